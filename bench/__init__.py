@@ -1,8 +1,11 @@
-"""Measurements of DistroML beside a peer, in the same run on the same machine: ``python -m bench NAME``.
+"""Benchmarks that compare DistroML with a baseline on the same machine: ``python -m bench NAME``.
 
-Machines drift, so nothing here asserts an absolute time: each row is a ratio to something that ran in between our
-own runs. ``table`` holds rows and their JSON; ``processes`` starts and ends what is measured; ``ours`` and
-``torchrun`` are the two sides of a training run, ``torchrun_ddp`` the peer's script; ``starts`` and ``spine`` are
-the measurements. ``heartbeats`` and ``barrier`` measure the control plane: ``control_plane`` starts a real leader
-(``leader_process``) and simulated agents (``agents_process``), which take orders (``players``).
+Machine speed drifts, so DistroML and the baseline (``peer`` in the code) run in turns and are compared by ratio. A
+benchmark consists of named parts, each of which returns rows of the result table.
+
+``table`` defines the rows and their JSON, and ``processes`` starts and stops the measured processes. ``ours`` and
+``torchrun`` are the two sides of a training run, and ``torchrun_ddp`` is the baseline's script. ``starts`` and
+``spine`` measure basic costs. ``heartbeats`` and ``barrier`` measure the control plane, for which ``control_plane``
+starts a real leader (``leader_process``) and simulated agents (``agents_process``). ``players`` sends commands to such
+subprocesses.
 """

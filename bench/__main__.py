@@ -1,7 +1,7 @@
-"""``python -m bench NAME [--quick] [--json FILE]``: run one benchmark; without a name, list them.
+"""``python -m bench NAME [--quick] [--json FILE]``: run one benchmark, or list them all if no name is given.
 
-Exit codes: 0 everything was measured (whether or not the aims were met), 1 some part failed, 2 wrong usage,
-3 ``compare`` found something worse.
+The exit code is 0 if everything was measured (even if targets were missed), 1 if a part failed, 2 for wrong usage, and
+3 if ``compare`` found a regression.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ BENCHMARKS = {
     "elections": "leader changes that nobody needed while a job trains on all slots",
     "compare": "COMMIT: the headline figures of this checkout beside those of a commit; names what got worse",
 }
-"""Name of the module -> one line on what it measures."""
+"""A one-line description of each benchmark, by name."""
 
 
 OPTIONS = ("load", "minutes", "peers", "rounds")
-"""Options of single benchmarks; a module names those that it takes in its own ``OPTIONS``."""
+"""The benchmark-specific options. Each module lists the ones that it accepts in its own ``OPTIONS``."""
 MAX_MINUTES = 24 * 60
 MAX_ROUNDS = 1000
 RESULTS = Path("bench-results")
 PIPE_WIDTH = 140
-"""Characters of a line where the output is no terminal."""
+"""The line width when the output is not a terminal."""
 T = TypeVar("T")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns the exit code."""
+    """Run the command line and return the exit code."""
     arguments = _parser().parse_intermixed_args(argv)
     if arguments.name is None:
         print(listing())
@@ -118,27 +118,27 @@ def _compare(
         if (arguments.rounds or verdict.MIN_ROUNDS) < verdict.MIN_ROUNDS:
             raise sides.Unusable(f"A verdict needs --rounds {verdict.MIN_ROUNDS} or more.")
         commits = sides.commits(arguments.commit)
-        found = _run(
+        comparison = _run(
             partial(command.run, commits, arguments.quick, only=only, rounds=arguments.rounds)
         )
     except (sides.Unusable, Broken) as error:
         print(error, file=sys.stderr)
         return report.FAILED if isinstance(error, Broken) else 2
     try:
-        write_json(found, file)
+        write_json(comparison, file)
         print(f"written to {file}")
     finally:
-        report.show(found, console)
-    return report.exit_code(found)
+        report.show(comparison, console)
+    return report.exit_code(comparison)
 
 
 def result_file(name: str, quick: bool) -> Path:
-    """Where the rows go if nothing else is said; the last run replaces the one before."""
+    """Return the default path of a benchmark's results. Each run overwrites the previous one."""
     return RESULTS / f"{name}{'-quick' if quick else ''}.json"
 
 
 def listing() -> str:
-    """The benchmarks, one per line."""
+    """Return the usage line and the list of benchmarks."""
     lines = [f"  {name:10} {line}" for name, line in BENCHMARKS.items()]
     return "\n".join(
         ["python -m bench NAME [--quick] [--only PART,...] [--rounds N] [--json FILE]", *lines]
@@ -191,15 +191,15 @@ def _rounds(text: str) -> int:
 
 
 def _python(text: str) -> str:
-    if (found := shutil.which(text)) is None:
+    if (path := shutil.which(text)) is None:
         raise argparse.ArgumentTypeError(
             f"{text} is no program; name a Python, such as peers/bin/python"
         )
-    return os.path.abspath(found)  # not resolved: that would leave its environment
+    return os.path.abspath(path)  # resolving symlinks would escape the virtual environment
 
 
 def _run(work: Callable[[Path, Say], Awaitable[T]]) -> T:
-    """In a temporary directory; SIGTERM and SIGHUP end it as SIGINT does, with everything cleaned up."""
+    """Run ``work`` with a temporary directory. Like SIGINT, SIGTERM and SIGHUP cancel it so that it cleans up."""
     console, began = Console(stderr=True), time.monotonic()
 
     def say(text: str) -> None:
@@ -213,15 +213,20 @@ def _run(work: Callable[[Path, Say], Awaitable[T]]) -> T:
                 asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         return await work(place, say)
 
-    with tempfile.TemporaryDirectory(prefix="distroml-bench-") as place:
-        return asyncio.run(cancellable(Path(place)))
+    with tempfile.TemporaryDirectory(prefix="distroml-bench-") as scratch:
+        return asyncio.run(cancellable(Path(scratch)))
 
 
 async def _measure(
-    name: str, quick: bool, only: tuple[str, ...], options: Mapping[str, Any], place: Path, say: Say
+    name: str,
+    quick: bool,
+    only: tuple[str, ...],
+    options: Mapping[str, Any],
+    directory: Path,
+    say: Say,
 ) -> Report:
-    began, started_at, facts = time.monotonic(), datetime.now(UTC), environment(place)
-    rows, failures = await _module(name).run(quick, place, say, only, **options)
+    began, started_at, facts = time.monotonic(), datetime.now(UTC), environment(directory)
+    rows, failures = await _module(name).run(quick, directory, say, only, **options)
     with contextlib.suppress(OSError):
         facts["load_1min_after"] = round(os.getloadavg()[0], 2)
     return Report(

@@ -1,8 +1,8 @@
-"""Many simulated agents in one process: learners over real links, with reports or whole supervisors and workers.
+"""A process that simulates many agents, which connect to the leader as learners over real links.
 
-Each agent has peer links of its own (four TCP connections with the leader), follows the log as far as acknowledging
-it, and reports. For barriers it also has the product's supervisor and barrier wire, and its workers are connections
-over the supervisor's Unix socket; only processes and training are missing.
+Each agent has its own peer links (four TCP connections to the leader), acknowledges the log and sends reports. For
+barrier benchmarks it also runs the real supervisor and barrier relay. Its workers are then connections to the
+supervisor's Unix socket, without processes or training.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from distroml.runtime.control.messages import (
 
 LEADER = "a"
 PACE_S = 0.002
-"""Reports that have become due within this time are sent one after the other."""
+"""The tick of the report loop. Reports that become due within one tick are sent back to back."""
 CLUSTER = "distroml"
 CONNECT_TIMEOUT_S = 60.0
 
@@ -55,7 +55,7 @@ class Agent:
     """One simulated node."""
 
     leader = LEADER
-    """As its barrier wire asks."""
+    """The leader's name, which ``BarrierRelay`` reads."""
 
     def __init__(self, name: str, leader: Address, port: int, slots: int) -> None:
         self.name = name
@@ -75,7 +75,7 @@ class Agent:
         self.index = 0
 
     def _follow(self, peer: str, body: bytes) -> None:
-        """Acknowledge the log as a learner does, without keeping it."""
+        """Acknowledge log entries like a learner, without storing them."""
         message = decode(body)
         if isinstance(message, Append):
             self.index = message.prev_index + len(message.entries)
@@ -83,7 +83,7 @@ class Agent:
             self.links.send(peer, Channel.RAFT, encode(reply))
 
     def train(self, job_id: str, run_id: str, generation: int, ranks: Sequence[int]) -> None:
-        """From now on its report says that these ranks train."""
+        """Report these ranks as training from now on."""
         workers = tuple(
             WorkerFact(
                 job_id=job_id,
@@ -101,7 +101,7 @@ class Agent:
         self.report = replace(self.report, workers=(*others, *workers))
 
     def send_report(self) -> bool:
-        """The next one, in which each worker has completed a step more."""
+        """Send a report in which every worker has advanced one step. Return whether the link accepted it."""
         last = self.report
         self.report = replace(
             last,
@@ -114,7 +114,7 @@ class Agent:
 
 
 class PlayedWorker(asyncio.Protocol):
-    """A worker's end of the control socket: arrives when told, and notes when it is released."""
+    """A simulated worker on the control socket, which records when it arrives at and leaves each barrier."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._plan = plan
@@ -137,7 +137,7 @@ class PlayedWorker(asyncio.Protocol):
         transport.write(encode_frame(hello))
 
     def arrive(self, name: str) -> None:
-        """Stand at a barrier."""
+        """Announce this worker's arrival at the named barrier."""
         assert self._transport is not None
         generation = self._plan.join.generation if self._plan.join else 0
         self.arrived_s.append(time.monotonic())
@@ -150,7 +150,7 @@ class PlayedWorker(asyncio.Protocol):
 
 
 class PlayedSpawner:
-    """In place of a forkserver: a spawned worker is a connection. No process is made, none is named or killed."""
+    """A stand-in for the forkserver that records worker plans instead of starting processes."""
 
     def __init__(self, log_path: Path, events: SpawnEvents, listen: Path) -> None:
         self.ready = True
@@ -171,7 +171,7 @@ class PlayedSpawner:
 
 
 class Host:
-    """What an agent has beside its links where its workers meet at barriers."""
+    """The real supervisor and barrier relay of one simulated agent."""
 
     def __init__(self, agent: Agent, state: ClusterState, directory: Path) -> None:
         self._state = state
@@ -208,7 +208,7 @@ class Host:
         agent.links.subscribe(Channel.BARRIER, self.wire.on_frame)
 
     async def start(self) -> list[PlayedWorker]:
-        """Its workers, connected and greeted."""
+        """Start the supervisor, connect its simulated workers, and return them after their handshakes."""
         await self.supervisor.start(warm=False)
         self.supervisor.converge(self._state)
         loop = asyncio.get_running_loop()
@@ -229,7 +229,7 @@ class Host:
 
 
 class Orders:
-    """What the benchmark may ask of the agents."""
+    """The commands that the benchmark can send to the simulated agents."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -242,7 +242,7 @@ class Orders:
         self._began_s = self._cpu_began_s = 0.0
 
     async def connect(self, leader: str, names: list[str], slots: int) -> None:
-        """Make the agents and wait for their links; they report from then on, every 200 ms."""
+        """Create the agents, wait until they are connected, and start reporting every 200 ms."""
         address = Address.parse(leader)
         for name, port in zip(names, free_ports(len(names)), strict=True):
             agent = Agent(name, address, port, slots)
@@ -258,18 +258,18 @@ class Orders:
     async def train(
         self, job_id: str, run_id: str, generation: int, ranks: dict[str, list[int]]
     ) -> None:
-        """The reports speak of these ranks from now on."""
+        """Make each agent report its ranks as training."""
         for agent in self._agents:
             agent.train(job_id, run_id, generation, ranks.get(agent.name, []))
 
     async def report_every(self, interval_s: float) -> None:
-        """Change the interval of each agent; counts begin anew."""
+        """Set the report interval of all agents and reset the counters."""
         self._interval_s = interval_s
         self._sent = self._dropped = 0
         self._began_s, self._cpu_began_s = time.monotonic(), time.process_time()
 
     async def count(self) -> dict[str, float]:
-        """Reports sent and dropped since the interval was set, with the CPU time of this process."""
+        """Return the reports sent and dropped, and the wall and CPU time, since the interval was set."""
         return {
             "sent": self._sent,
             "dropped": self._dropped,
@@ -278,7 +278,7 @@ class Orders:
         }
 
     async def employ(self, state: str) -> int:
-        """Give the agents supervisors and connected workers, as the replicated state (base64) says."""
+        """Start supervisors and simulated workers for a base64-encoded cluster state. Return the worker count."""
         decoded = decode_state(b64decode(state))
         for agent in self._agents:
             host = Host(agent, decoded, self._directory / agent.name)
@@ -289,7 +289,7 @@ class Orders:
     async def meet(
         self, name: str, rounds: int, first_s: float, period_s: float
     ) -> list[list[list[float]]]:
-        """All workers arrive at a barrier at each of ``rounds`` monotonic times; [arrivals, releases] by worker."""
+        """Run ``rounds`` barriers, one every ``period_s`` from the monotonic time ``first_s``."""
         for worker in self._workers:
             del worker.arrived_s[:], worker.released_s[:]
         for number in range(rounds):
@@ -303,7 +303,7 @@ class Orders:
         return [[list(worker.arrived_s), list(worker.released_s)] for worker in self._workers]
 
     async def repeats(self) -> int:
-        """How often agents had to say again that they wait."""
+        """Return how often the agents had to resend a barrier arrival."""
         return sum(host.wire.counters.get("repeats", 0) for host in self._hosts)
 
     async def close(self) -> None:
@@ -314,7 +314,7 @@ class Orders:
         await asyncio.gather(*(agent.links.close() for agent in self._agents))
 
     async def _pace(self) -> None:
-        """Each agent once per interval, evenly spread; what cannot be sent in time is not made up for."""
+        """Send one report per agent and interval, evenly spaced. After a stall, catch up by at most one interval."""
         due, turn = 0.0, 0
         last_s = time.monotonic()
         while True:

@@ -1,4 +1,4 @@
-"""One route of aiohttp as its manual writes it, without an access log: what any request costs by itself."""
+"""A minimal aiohttp server with one route and no access log, as the baseline for the cost of a request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ async def _health(request: web.Request) -> web.Response:
 
 
 async def _serve() -> tuple[int, int]:
-    """Returns the process id and the port."""
+    """Start the server and return the pid and port."""
     # Until it has freed a larger block, glibc maps new pages for each of asyncio's reads. A node is past that once it
     # has started, and this server must not look slower for being small.
     bytearray(4 * 1024 * 1024)

@@ -1,7 +1,8 @@
-"""A barrier in bare asyncio, of the same shape as the product's: what the sockets and the event loop cost by themselves.
+"""A minimal asyncio barrier with DistroML's topology, as the baseline for socket and event loop costs.
 
-Workers write one byte to their agent over a Unix socket, agents one byte to the server over TCP once all theirs have,
-and the server answers all once it has heard of all. No names, no fencing, no loss: not a barrier to use.
+Each worker writes one byte to its agent over a Unix socket. Once all its workers have, the agent writes one byte to the
+server over TCP, and the server responds once all agents have. There are no names, fencing or loss handling, so this is
+not a usable barrier.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ BYTE = b"\x01"
 
 
 class Counting(asyncio.Protocol):
-    """Hears bytes of ``expected`` connections, and answers all of them once told."""
+    """A connection that reports each received byte to its ``Hall`` as an arrival."""
 
     def __init__(self, hall: Hall) -> None:
         self._hall = hall
@@ -35,7 +36,7 @@ class Counting(asyncio.Protocol):
 
 
 class Hall:
-    """Where ``expected`` connections meet; by itself it answers them, an agent asks the server first."""
+    """A barrier for ``expected`` connections. With an ``upstream``, it waits for the server before releasing them."""
 
     def __init__(self, expected: int) -> None:
         self._expected, self._heard = expected, 0
@@ -71,7 +72,7 @@ class Upstream(asyncio.Protocol):
 
 
 class BareWorker(asyncio.Protocol):
-    """Writes a byte and notes when one comes back."""
+    """A worker that sends one byte per barrier and records when the response arrives."""
 
     def __init__(self) -> None:
         self._transport: asyncio.WriteTransport | None = None
@@ -92,7 +93,7 @@ class BareWorker(asyncio.Protocol):
 
 
 class Orders:
-    """What the benchmark may ask."""
+    """The commands that the benchmark can send to this process."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -100,7 +101,7 @@ class Orders:
         self._servers: list[asyncio.Server] = []
 
     async def serve(self, agents: int) -> int:
-        """Be the server; returns its port."""
+        """Start the barrier server and return its port."""
         hall = Hall(agents)
         loop = asyncio.get_running_loop()
         server = await loop.create_server(lambda: Counting(hall), "127.0.0.1", 0)
@@ -108,7 +109,7 @@ class Orders:
         return int(server.sockets[0].getsockname()[1])
 
     async def employ(self, port: int, workers: list[int]) -> None:
-        """Be agents with that many workers each."""
+        """Start one agent per entry of ``workers``, with that many workers."""
         loop = asyncio.get_running_loop()
         for number, count in enumerate(workers):
             hall = Hall(count)
@@ -123,7 +124,10 @@ class Orders:
     async def meet(
         self, name: str, rounds: int, first_s: float, period_s: float
     ) -> list[list[list[float]]]:
-        """As ``agents_process``; ``name`` is not needed."""
+        """Run ``rounds`` barriers, one every ``period_s`` from the monotonic time ``first_s``.
+
+        Return each worker's arrival times and release times.
+        """
         for worker in self._workers:
             del worker.arrived_s[:], worker.released_s[:]
         for number in range(rounds):

@@ -1,12 +1,12 @@
-"""The control plane's barrier for 100 and 1,000 workers, beside bare asyncio in the same shape.
+"""Benchmark of the control plane's barrier with 100 and 1,000 workers, compared with bare asyncio.
 
-All workers arrive at the same instant, period after period: a Unix socket to the agent, peer links to the leader, and
-back, all real (``leader_process``, ``agents_process``). Reports and the log's heartbeats go on meanwhile. A worker's
-wait is from its own arrival to its release.
+In each period, all workers arrive at the same instant. Messages take the real path: a Unix socket to the agent, peer
+links to the leader, and back (``leader_process``, ``agents_process``). Reports and Raft heartbeats continue meanwhile.
+A worker's wait lasts from its own arrival to its release.
 
-What is simulated costs what it would not in production: the ends of all workers and all their agents share one or two
-processes, so a worker's wait holds the work of all others. ``bare_process`` pays the same and does nothing else, on
-as many sockets; so the ratio is what the product adds, and the wait itself an upper bound.
+Unlike in production, all workers and agents share one or two processes, so each wait includes the work of all the
+others. ``bare_process`` has the same overhead and number of sockets. The ratio therefore shows what DistroML adds, and
+the absolute wait is an upper bound.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from bench.table import RUST_PEER, Aim, Row, compare, percentile
 
 BARE = "bare asyncio, same sockets"
 RUST_P99_MS = 48.0
-"""Of a barrier of 100 workers, on its own machine."""
+"""The Rust baseline's p99 for a barrier of 100 workers, measured on a different machine."""
 LEAD_S = 0.3
-"""From the order until the first arrival: by then all processes have it."""
+"""The delay before the first arrival, which lets all processes receive the command."""
 AGENTS_PER_PROCESS = 63
 MEET_TIMEOUT_S = 120.0
 
@@ -37,12 +37,12 @@ Times = list[list[list[float]]]
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     repetitions: int
     rounds: dict[int, int]
     periods_s: dict[int, float]
-    """From one barrier to the next. Both by number of workers."""
+    """The interval between barriers. Like ``rounds``, it is keyed by the number of workers."""
 
 
 PERIODS_S = {100: 0.1, 1000: 0.6}
@@ -51,21 +51,21 @@ QUICK = Scale(repetitions=3, rounds={100: 15, 1000: 5}, periods_s=PERIODS_S)
 
 
 class Meeting(Struct, frozen=True):
-    """One repetition: many barriers one after the other."""
+    """The measurements of one repetition, which is a series of barriers."""
 
     waits_ms: list[float]
-    """Of each worker at each barrier."""
+    """The wait of each worker at each barrier."""
     whole_ms: list[float]
-    """Of each barrier, from the first arrival to the last release."""
+    """The time from the first arrival to the last release of each barrier."""
     leader_cpu_ms: float = 0.0
-    """CPU time of the leader per barrier, for its frames alone."""
+    """The leader's CPU time per barrier, counting only barrier frames."""
     agents_cpu_ms: float = 0.0
-    """The same of all processes that play agents and workers, reports included."""
+    """The CPU time per barrier of all simulated agents and workers, including their reports."""
     repeats: int = 0
 
 
 async def hundred(bench: Bench[Scale]) -> list[Row]:
-    """100 workers on 13 agents."""
+    """Measure barriers of 100 workers on 13 agents."""
     rows = await _measured(bench, 100)
     p99 = rows[1].values.ours
     versus = compare("wait p99, 100 workers", "ms", "lower", ours=p99, peer_name=RUST_PEER,
@@ -74,7 +74,7 @@ async def hundred(bench: Bench[Scale]) -> list[Row]:
 
 
 async def thousand(bench: Bench[Scale]) -> list[Row]:
-    """1,000 workers on 125 agents."""
+    """Measure barriers of 1,000 workers on 125 agents."""
     return await _measured(bench, 1000)
 
 
@@ -92,27 +92,27 @@ async def _measured(bench: Bench[Scale], workers: int) -> list[Row]:
             own.append(await _ours(plane, f"repetition-{number}", rounds, period_s))
             bare.append(_meeting(await _meet(bare_crowd, "bare", rounds, period_s)))
     who = f"{workers:,} workers"
-    best = min(percentile(one.waits_ms, 0.99) for one in own)
+    best = min(percentile(meeting.waits_ms, 0.99) for meeting in own)
     note = (
-        f"best repetition {best:.2f} ms; {sum(one.repeats for one in own)} repeats of agents in "
+        f"best repetition {best:.2f} ms; {sum(meeting.repeats for meeting in own)} repeats of agents in "
         f"{scale.repetitions * rounds} barriers"
     )
 
     def row(quantity: str, values: Callable[[Meeting], float], note: str = "") -> Row:
-        return compare(f"{quantity}, {who}", "ms", "lower", ours=[values(one) for one in own],
-                       peer_name=BARE, peer=[values(one) for one in bare], note=note)  # fmt: skip
+        return compare(f"{quantity}, {who}", "ms", "lower", ours=[values(meeting) for meeting in own],
+                       peer_name=BARE, peer=[values(meeting) for meeting in bare], note=note)  # fmt: skip
 
     return [
-        row("wait p50", lambda one: percentile(one.waits_ms, 0.5)),
-        row("wait p99", lambda one: percentile(one.waits_ms, 0.99), note),
-        row("whole barrier p50", lambda one: percentile(one.whole_ms, 0.5)),
-        row("whole barrier p99", lambda one: percentile(one.whole_ms, 0.99)),
+        row("wait p50", lambda meeting: percentile(meeting.waits_ms, 0.5)),
+        row("wait p99", lambda meeting: percentile(meeting.waits_ms, 0.99), note),
+        row("whole barrier p50", lambda meeting: percentile(meeting.whole_ms, 0.5)),
+        row("whole barrier p99", lambda meeting: percentile(meeting.whole_ms, 0.99)),
         *(
             compare(f"processor of {whose} per barrier, {who}", "ms", "lower", ours=values,
                     peer_name="", peer=[])
             for whose, values in (
-                ("the leader", [one.leader_cpu_ms for one in own]),
-                ("agents' and workers' ends", [one.agents_cpu_ms for one in own]),
+                ("the leader", [meeting.leader_cpu_ms for meeting in own]),
+                ("agents' and workers' ends", [meeting.agents_cpu_ms for meeting in own]),
             )
         ),
     ]  # fmt: skip
@@ -137,7 +137,7 @@ async def _agents_cpu_s(plane: ControlPlane) -> float:
 
 
 async def _bare_crowd(stack: AsyncExitStack, directory: Path, workers: int) -> list[Player]:
-    """The same number of workers, agents and processes without the product."""
+    """Start the bare asyncio baseline with the same number of workers, agents and processes."""
     counts = [SLOTS] * (workers // SLOTS) + [workers % SLOTS] * (workers % SLOTS > 0)
     log_path = directory / "bare.log"
     server = await stack.enter_async_context(playing("bare_process", [], log_path))
@@ -153,13 +153,13 @@ async def _bare_crowd(stack: AsyncExitStack, directory: Path, workers: int) -> l
 
 async def _meet(crowd: list[Player], name: str, rounds: int, period_s: float) -> Times:
     first_s = time.monotonic() + LEAD_S
-    asked = (
+    requests = (
         player.ask(
             "meet", MEET_TIMEOUT_S, name=name, rounds=rounds, first_s=first_s, period_s=period_s
         )
         for player in crowd
     )
-    return [worker for part in await asyncio.gather(*asked) for worker in part]
+    return [worker for part in await asyncio.gather(*requests) for worker in part]
 
 
 def _meeting(
@@ -187,6 +187,6 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "repetitions")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,6 +1,6 @@
-"""Keeps one core busy as training does: forward, backward and update of a small model, for ever.
+"""A CPU load generator that trains a small model on one core indefinitely.
 
-Run as ``python -m bench.burn``; ends with the process that started it.
+Run it as ``python -m bench.burn``. It exits with its parent process.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BATCH = 64
 
 @contextmanager
 def all_cores(directory: Path) -> Iterator[None]:
-    """One process per core while the context lasts."""
+    """Keep every core busy for the duration of the context."""
     with ExitStack() as stack:
         for number in range(os.cpu_count() or 1):
             stack.enter_context(running(["-m", "bench.burn"], directory / f"burn-{number}.log"))

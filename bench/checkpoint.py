@@ -1,7 +1,7 @@
-"""Checkpoints: how fast a state becomes durable, how long training stands still for it, how fast it comes back.
+"""Benchmark of checkpoints: save throughput, the stall of training, and restore throughput.
 
-Everything is beside what the same disk and memory do without us (dd, one memcpy) and beside torch's own ways: Distributed
-Checkpoint (DCP), torch.save, safetensors. Players take turns, each writes a new file, and the disk is idle before each turn.
+The baselines are the raw disk and memory (dd, one memcpy), Distributed Checkpoint (DCP), torch.save and safetensors.
+They take turns, each writes a new file, and the disk is idle before each turn.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ PEERS = {
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     state_bytes: int
     rounds: int
     ranks: tuple[int, ...]
     commits: int
     rate_s: float
-    """How long commits and steps are counted, each time."""
+    """The duration of each measurement of commit and step rates."""
 
 
 FULL = Scale(state_bytes=1024 * MIB, rounds=5, ranks=(1, 4), commits=200, rate_s=20.0)
 QUICK = Scale(state_bytes=256 * MIB, rounds=3, ranks=(1, 4), commits=20, rate_s=5.0)
 COMMIT_EVERY = 25
-"""Steps between the checkpoints whose latency is measured: they follow one another without overlap."""
+"""The checkpoint interval in steps when measuring latency, long enough that checkpoints do not overlap."""
 RUST_RATE = 22.5
 
 
@@ -68,22 +68,24 @@ class Ranks:
         self.size_bytes = 0
 
     async def save(self, kind: str) -> tuple[float, float, Checkpoint | None]:
-        """One checkpoint of all ranks: seconds of the longest stall, seconds until whole, our record of it."""
+        """Save on all ranks. Return the longest stall and total time in seconds, and DistroML's record, if any."""
         self._serial += 1
         self._settle()
         began = time.perf_counter()
-        told = await asyncio.gather(
+        results = await asyncio.gather(
             *(
                 player.ask("save", ORDER_TIMEOUT_S, kind=kind, directory=str(self.directory), step=self._serial)
                 for player in self.players
             )
         )  # fmt: skip
-        checkpoint = self.commit([one["shard"] for one in told]) if told[0]["shard"] else None
+        checkpoint = (
+            self.commit([result["shard"] for result in results]) if results[0]["shard"] else None
+        )
         whole_s = time.perf_counter() - began
-        return max(one["stall_s"] for one in told), whole_s, checkpoint
+        return max(result["stall_s"] for result in results), whole_s, checkpoint
 
     def commit(self, shards: Sequence[Any]) -> Checkpoint:
-        """What the leader does once all shards are durable, but for the log."""
+        """Write the manifest as the leader does once all shards are durable, but without a log entry."""
         return write_manifest(
             FileStore(self.directory),
             job_id=JOB,
@@ -94,7 +96,7 @@ class Ranks:
         )
 
     def _settle(self) -> None:
-        """Remove what the last turn wrote, and have the disk idle."""
+        """Delete the files of the previous turn and flush the disk."""
         shutil.rmtree(self.directory, ignore_errors=True)
         self.directory.mkdir()
         os.sync()
@@ -102,27 +104,29 @@ class Ranks:
 
 @asynccontextmanager
 async def ranks(bench: Bench[Scale], count: int, threads: int = 1) -> AsyncIterator[Ranks]:
-    """So many ranks, each with the whole state in memory."""
-    place = bench.directory / f"ranks-{count}-{time.monotonic_ns()}"
-    place.mkdir()
+    """Run ``count`` rank processes, each with the whole state in memory."""
+    directory = bench.directory / f"ranks-{count}-{time.monotonic_ns()}"
+    directory.mkdir()
     async with AsyncExitStack() as stack:
         players = []
         for rank in range(count):
-            arguments = [rank, count, place / "meet", bench.scale.state_bytes, threads]
+            arguments = [rank, count, directory / "meet", bench.scale.state_bytes, threads]
             players.append(
                 await stack.enter_async_context(
-                    playing("checkpoint_process", list(map(str, arguments)), place / f"{rank}.log")
+                    playing(
+                        "checkpoint_process", list(map(str, arguments)), directory / f"{rank}.log"
+                    )
                 )
             )
-        made = Ranks(players, place / "store")
+        job = Ranks(players, directory / "store")
         sizes = await asyncio.gather(*(p.ask("size", ORDER_TIMEOUT_S) for p in players))
-        made.size_bytes = sizes[0]
-        yield made
-    shutil.rmtree(place, ignore_errors=True)
+        job.size_bytes = sizes[0]
+        yield job
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 async def save(bench: Bench[Scale]) -> list[Row]:
-    """Bytes per second until the whole state is durable, with 1 and more ranks."""
+    """Measure the throughput of a durable save, with one rank and with several."""
     rows = []
     for count in bench.scale.ranks:
         async with ranks(bench, count) as job:
@@ -135,7 +139,7 @@ async def save(bench: Bench[Scale]) -> list[Row]:
                         if kind == "dd"
                         else (await job.save(kind))[1]
                     )
-                    if number >= 0:  # the first round is for buffers and disk to be used once
+                    if number >= 0:  # the first round only warms up buffers and disk
                         rates[kind].append(job.size_bytes / seconds / 1e9)
         what = f"save, {_size(job.size_bytes)}, {count} rank{'s' * (count > 1)}"
         rows.append(_rate(what, rates, "dd", "dd conv=fdatasync", Aim("ratio", ">=", 0.9)))
@@ -144,22 +148,32 @@ async def save(bench: Bench[Scale]) -> list[Row]:
 
 
 async def stall(bench: Bench[Scale]) -> list[Row]:
-    """How long a step loop stands still for a checkpoint."""
+    """Measure how long a checkpoint blocks the training loop."""
     async with ranks(bench, 1) as job:
         (player,) = job.players
-        found: dict[str, list[float]] = {kind: [] for kind in ("memcpy", "ours", "dcp-async")}
+        measurements: dict[str, list[float]] = {
+            kind: [] for kind in ("memcpy", "ours", "dcp-async")
+        }
         for number in range(-1, bench.scale.rounds):
             bench.say(f"stall: round {number + 1}")
-            for kind in _turns(list(found), number):
+            for kind in _turns(list(measurements), number):
                 if kind == "memcpy":
                     seconds = await player.ask("memcpy", ORDER_TIMEOUT_S)
                 else:
                     seconds = (await job.save(kind))[0]
                 if number >= 0:
-                    found[kind].append(seconds * 1024 * MIB / job.size_bytes)
+                    measurements[kind].append(seconds * 1024 * MIB / job.size_bytes)
     what = "stall of the step loop per GiB"
     return [
-        compare(what, "s", "lower", ours=found["ours"], peer_name=name, peer=found[kind], aim=aim)
+        compare(
+            what,
+            "s",
+            "lower",
+            ours=measurements["ours"],
+            peer_name=name,
+            peer=measurements[kind],
+            aim=aim,
+        )
         for kind, name, aim in (
             ("memcpy", "one memcpy", Aim("ratio", ">=", 1 / 1.2)),
             ("dcp-async", "DCP async_save", None),
@@ -168,27 +182,28 @@ async def stall(bench: Bench[Scale]) -> list[Row]:
 
 
 async def training(bench: Bench[Scale]) -> list[Row]:
-    """What a checkpoint costs a training process that uses all cores meanwhile."""
+    """Measure how much a background save slows down training that uses all cores."""
     async with ranks(bench, 1, threads=os.cpu_count() or 1) as job:
         (player,) = job.players
-        found: dict[str, list[dict[str, float]]] = {"ours": [], "dcp-async": []}
-        place = bench.directory / "training"
+        measurements: dict[str, list[dict[str, float]]] = {"ours": [], "dcp-async": []}
+        directory = bench.directory / "training"
         for number in range(-1, bench.scale.rounds):
             bench.say(f"training: round {number + 1}")
-            for kind in _turns(list(found), number):
-                shutil.rmtree(place, ignore_errors=True)
-                place.mkdir()
+            for kind in _turns(list(measurements), number):
+                shutil.rmtree(directory, ignore_errors=True)
+                directory.mkdir()
                 os.sync()
-                told = await player.ask("train", ORDER_TIMEOUT_S, kind=kind, directory=str(place), step=number + 2)  # fmt: skip
+                timings = await player.ask("train", ORDER_TIMEOUT_S, kind=kind, directory=str(directory), step=number + 2)  # fmt: skip
                 if number >= 0:
-                    found[kind].append(told)
+                    measurements[kind].append(timings)
     peer = "DCP async_save"
 
     def of(kind: str, name: str) -> list[float]:
-        return [one[name] for one in found[kind]]
+        return [result[name] for result in measurements[kind]]
 
     slower = {
-        kind: [one["during_s"] / one["rest_s"] for one in told] for kind, told in found.items()
+        kind: [result["during_s"] / result["rest_s"] for result in results]
+        for kind, results in measurements.items()
     }
     note = f"the write took {median(of('ours', 'wall_s')):.2f} s beside {median(of('dcp-async', 'wall_s')):.2f} s"
     size = _size(job.size_bytes)
@@ -199,11 +214,11 @@ async def training(bench: Bench[Scale]) -> list[Row]:
 
 
 async def restore(bench: Bench[Scale]) -> list[Row]:
-    """Bytes per second from files to a state that can be trained; from the page cache and from the disk."""
+    """Measure the throughput of restoring a trainable state, from the page cache and from disk."""
     async with ranks(bench, 1) as job:
         (player,) = job.players
         kinds = ("ours", "safetensors", "dcp")
-        found: dict[str, dict[str, list[float]]] = {
+        measurements: dict[str, dict[str, list[float]]] = {
             where: {kind: [] for kind in kinds} for where in ("memory", "disk")
         }
         _, _, checkpoint = await job.save("ours")
@@ -216,7 +231,7 @@ async def restore(bench: Bench[Scale]) -> list[Row]:
         places = {"ours": store, "safetensors": plain, "dcp": torchs / "dcp-1"}
         for number in range(-1, bench.scale.rounds):
             bench.say(f"restore: round {number + 1}")
-            for where, rates in found.items():
+            for where, rates in measurements.items():
                 for kind in _turns(kinds, number):
                     await player.ask("spoil", ORDER_TIMEOUT_S)
                     if where == "disk":
@@ -227,7 +242,7 @@ async def restore(bench: Bench[Scale]) -> list[Row]:
                         rates[kind].append(job.size_bytes / seconds / 1e9)
     unverified = Aim("ratio", ">=", 0.8)
     rows = []
-    for where, rates in found.items():
+    for where, rates in measurements.items():
         what = f"restore and verify {_size(job.size_bytes)} from {where}"
         name = "safetensors load_file, unverified"
         rows.append(_rate(what, rates, "safetensors", name, unverified))
@@ -236,27 +251,27 @@ async def restore(bench: Bench[Scale]) -> list[Row]:
 
 
 async def compression(bench: Bench[Scale]) -> list[Row]:
-    """Zstandard beside nothing, on random weights: the least that it can save, and what it costs."""
+    """Measure the time and space of zstd compression on random weights, which is its worst case."""
     async with ranks(bench, 1) as job:
-        found: dict[str, list[float]] = {"ours-zstd": [], "ours": []}
+        measurements: dict[str, list[float]] = {"ours-zstd": [], "ours": []}
         sizes: dict[str, int] = {}
         for number in range(-1, min(3, bench.scale.rounds)):
             bench.say(f"compression: round {number + 1}")
-            for kind in _turns(list(found), number):
+            for kind in _turns(list(measurements), number):
                 _, seconds, checkpoint = await job.save(kind)
                 assert checkpoint is not None
                 sizes[kind] = checkpoint.size_bytes
                 if number >= 0:
-                    found[kind].append(seconds)
+                    measurements[kind].append(seconds)
     share = sizes["ours-zstd"] / sizes["ours"]
     note = f"compressed, uniformly random weights take {100 * share:.1f} % of their size"
     return [
-        compare("save with compression: zstd", "s", "lower", ours=found["ours-zstd"], peer_name="ours without", peer=found["ours"], note=note)
+        compare("save with compression: zstd", "s", "lower", ours=measurements["ours-zstd"], peer_name="ours without", peer=measurements["ours"], note=note)
     ]  # fmt: skip
 
 
 async def s3(bench: Bench[Scale]) -> list[Row]:
-    """Bytes per second of a shard to an S3 server, beside the bare library."""
+    """Measure the throughput of uploading a shard to S3, compared with bare aiobotocore."""
     size = min(bench.scale.state_bytes, S3_BYTES)
     async with uploads(bench.directory, size) as players:
         rates: dict[str, list[float]] = {"ours": [], "bare": []}
@@ -276,7 +291,7 @@ async def s3(bench: Bench[Scale]) -> list[Row]:
 
 
 async def commit(bench: Bench[Scale]) -> list[Row]:
-    """From the last durable shard until every node knows the commit, in a job of four ranks on three nodes."""
+    """Measure the time from the last durable shard until all three nodes report the commit, with four ranks."""
     rows = []
     shared = bench.directory / "shared"
     shared.mkdir()
@@ -285,14 +300,14 @@ async def commit(bench: Bench[Scale]) -> list[Row]:
             kind = store.partition(":")[0]
             bench.say(f"commit: {bench.scale.commits} to {kind}")
             spec = commits.small(COMMIT_EVERY, store)
-            found = await commits.latencies_s(cluster, spec, bench.scale.commits)
+            latencies = await commits.latencies_s(cluster, spec, bench.scale.commits)
             what = f"last shard durable ({kind}) to committed on all nodes"
-            rows += percentiles(what, [1000 * one for one in found], unit="ms")
+            rows += percentiles(what, [1000 * seconds for seconds in latencies], unit="ms")
     return rows
 
 
 async def rate(bench: Bench[Scale]) -> list[Row]:
-    """Commits per second of a job of four ranks that saves a small state after each step, and what that costs."""
+    """Measure the commit and step rates of a four-rank job that saves a small state after every step."""
     committed, stepped, plain = [], [], []
     async with cluster_at(bench.directory) as cluster:
         for number in range(bench.scale.rounds):
@@ -324,13 +339,13 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named; rows and what failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)
 
 
 def _turns(kinds: Sequence[str], number: int) -> list[str]:
-    """Who goes first changes from round to round."""
+    """Rotate ``kinds`` so that a different one goes first in each round."""
     turn = number % len(kinds)
     return [*kinds[turn:], *kinds[:turn]]
 
@@ -344,7 +359,7 @@ def _rate(
 
 
 def _forget(directory: Path) -> None:
-    """Have the page cache hold nothing of the files in ``directory``."""
+    """Evict the files in ``directory`` from the page cache."""
     for path in directory.rglob("*"):
         if path.is_file():
             with path.open("rb") as file:
@@ -357,7 +372,7 @@ def _size(size_bytes: int) -> str:
 
 
 async def _dd(directory: Path, size_bytes: int) -> float:
-    """Seconds of dd for so many bytes, to the disk."""
+    """Return the seconds that dd takes to write and sync ``size_bytes``."""
     file = directory / "dd"
     file.unlink(missing_ok=True)
     os.sync()

@@ -1,6 +1,6 @@
-"""Commits of small checkpoints through a whole cluster: four ranks, three nodes, shards, copies, manifest, log.
+"""Measures commits of small checkpoints by four ranks on three nodes, including replication, manifest and log.
 
-All that a checkpoint costs beside its bytes. Whoever watches is a client of each node, as a user's would be.
+This is the fixed overhead of a checkpoint. Commits are observed as a user would, through a client of each node.
 """
 
 from __future__ import annotations
@@ -23,39 +23,40 @@ from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
 from distroml.spec import JobSpec
 
 KEPT = 1000
-"""Files must be there when they are looked at."""
+"""The number of checkpoints to retain, so that their files still exist when they are inspected."""
 COMMIT_TIMEOUT_S = 30.0
 
 Seen = dict[int, float]
-"""When a node told of the commit of a step, by ``time.time()``."""
+"""The Unix time at which one node reported the commit of each step."""
 
 
 def small(every_n_steps: int | None, store: str = "local") -> JobSpec:
-    """A job of four ranks whose state has 0.3 MB, which saves so often; None: never."""
+    """Return the spec of a four-rank job with a 0.3 MB state. It never saves if ``every_n_steps`` is None."""
     spec = SMALL.spec(WORKERS, epochs=ENDLESS_EPOCHS, checkpoint_every=every_n_steps)
     checkpointing = replace(spec.checkpointing, store=store, keep_last=KEPT)
     return replace(spec, checkpointing=checkpointing)
 
 
 async def latencies_s(cluster: LocalCluster, spec: JobSpec, commits: int) -> list[float]:
-    """From the last shard's file (and its copy) in place until the last node's client read of the commit.
+    """Return, per commit, the seconds from the last shard or replica file until the last node reported it.
 
-    A file is in place when it was renamed, by the kernel's clock, which is up to a tick (4 ms) behind: never too little.
+    A file counts from its rename. The kernel's file timestamps lag by up to a tick (4 ms), so the result is never too
+    low.
     """
     async with live_job.training(cluster, spec) as job:
         run_id = (await job.view())["run_id"]
         async with _watched(cluster, job) as seen:
             everywhere = await _told_by_all(seen, commits)
-        found = []
-        for step, told_s in everywhere.items():
+        latencies = []
+        for step, reported_s in everywhere.items():
             path = checkpoint_directory(job.job_id, run_id, step)
             shared = Path(spec.checkpointing.store.removeprefix("file://"), path)
-            found.append(told_s - _in_place_s(cluster.copies(path) or [shared]))
-    return found
+            latencies.append(reported_s - _in_place_s(cluster.copies(path) or [shared]))
+    return latencies
 
 
 async def rates(cluster: LocalCluster, spec: JobSpec, duration_s: float) -> tuple[float, float]:
-    """Commits and steps per second of a job that trains steadily. On a busy machine it is watched until it has made one."""
+    """Return a job's steady commits and steps per second. The window is extended until it has made progress."""
     async with live_job.training(cluster, spec) as job, _watched(cluster, job) as seen:
         first, began_s = (await job.view())["step"], time.time()
         for own in seen:
@@ -72,7 +73,7 @@ async def rates(cluster: LocalCluster, spec: JobSpec, duration_s: float) -> tupl
 
 @asynccontextmanager
 async def _watched(cluster: LocalCluster, job: LiveJob) -> AsyncIterator[list[Seen]]:
-    """What each node's client reads of commits from now on."""
+    """Record the commits that each node reports, for the duration of the context."""
     seen: list[Seen] = [{} for _ in cluster.nodes]
     async with AsyncExitStack() as stack:
         tasks = []
@@ -95,17 +96,17 @@ async def _watch(client: AsyncClient, job_id: str, seen: Seen) -> None:
 
 
 async def _told_by_all(seen: list[Seen], commits: int) -> Seen:
-    """So many steps that all nodes told of, with the time at which the last one did."""
+    """Wait until all nodes have reported ``commits`` commits, and return the time of each step's last report."""
 
     def everywhere() -> list[int]:
-        return sorted(set.intersection(*(set(one) for one in seen)))
+        return sorted(set.intersection(*(set(times) for times in seen)))
 
     await until(
         lambda: len(everywhere()) >= commits, f"{commits} commits", COMMIT_TIMEOUT_S + commits
     )
-    return {step: max(one[step] for one in seen) for step in everywhere()[:commits]}
+    return {step: max(times[step] for times in seen) for step in everywhere()[:commits]}
 
 
 def _in_place_s(places: Iterable[Path]) -> float:
-    shards = [file for place in places for file in place.glob("*.safetensors")]
+    shards = [file for directory in places for file in directory.glob("*.safetensors")]
     return max(file.stat().st_ctime_ns for file in shards) / 1e9

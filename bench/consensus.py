@@ -1,13 +1,13 @@
-"""Consensus: writes per second and their latency on three nodes with fsync, beside three members of etcd.
+"""Benchmark of write throughput and latency on three nodes with fsync, compared with a three-member etcd.
 
-Both parts run three processes on loopback on the same disk, and take turns with etcd round by round:
+Both parts run three processes on loopback and on the same disk, alternating with etcd in each round:
 
-- ``http``: POST /api/jobs beside etcd's PUT over its HTTP/JSON gateway, by the same driver. Ours includes HTTP, JSON,
-  the checks of a job, consensus, fsync, and the state machine with the whole queue; etcd's includes HTTP, JSON, its
-  own gRPC hop, consensus, fsync and its key-value store. One client talks to the leader, more are spread over all
-  nodes, as clients of either are.
-- ``raft``: proposals made inside the leader's process: links, log, fsync, proposer and state machine, without HTTP
-  and jobs. etcd has no such entry, so the peer is its gateway again; that figure carries HTTP and ours does not.
+- ``http`` compares POST /api/jobs with etcd's PUT over its HTTP/JSON gateway, using the same driver. Both include HTTP,
+  JSON, consensus and fsync. DistroML also validates the job and updates the state machine with its whole queue, and
+  etcd adds a gRPC hop and its key-value store. A single client talks to the leader, and several are spread over all
+  nodes.
+- ``raft`` proposes inside the leader's process. It covers links, log, fsync, proposer and state machine, but not HTTP
+  or jobs. etcd has no such entry point, so the baseline is again its gateway, which does include HTTP.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ WARM_UP_S = 0.5
 WARM_UP_JOBS = 2000
 DISK_APPENDS = 200
 SUBMIT_AIMS = {16: 0.5, 256: 0.5}
-"""The least ratio to etcd's rate, by number of clients. A submit does far more than a PUT."""
+"""The target ratio to etcd's rate, by number of clients. A submit does far more work than a PUT."""
 COMMIT_AIMS = {256: 1.0}
 _SUBMIT = post("/api/jobs", msgspec.json.encode(JobSpec(name="bench-write")))
 
 Loads = dict[int, Load]
-"""By number of clients."""
+"""The results of load tests, by number of clients."""
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     rounds: int
     seconds: float
-    """Of each load."""
+    """The duration of each load test."""
 
 
 FULL = Scale(rounds=5, seconds=3.0)
@@ -55,12 +55,12 @@ QUICK = Scale(rounds=1, seconds=0.5)
 
 
 async def http(bench: Bench[Scale]) -> list[Row]:
-    """Acknowledged writes over HTTP."""
+    """Measure acknowledged writes over HTTP."""
     return await _compare(bench, "submits over HTTP", _our_http, SUBMIT_AIMS)
 
 
 async def raft(bench: Bench[Scale]) -> list[Row]:
-    """Commits of proposals that are made in the leader's process."""
+    """Measure commits of proposals made inside the leader's process."""
     return await _compare(bench, "commits in process", partial(_our_raft, bench.say), COMMIT_AIMS)
 
 
@@ -78,41 +78,46 @@ async def _compare(
     disk: list[list[float]] = []
     for number in range(scale.rounds):
         bench.say(f"{what}: round {number + 1} of {scale.rounds}")
-        place = bench.directory / f"round-{number}"
-        sides = [partial(_add, own, ours, place / "ours")]
+        directory = bench.directory / f"round-{number}"
+        sides = [partial(_add, own, ours, directory / "ours")]
         if has_peer:
-            sides.append(partial(_add, peer, _etcd, place / "etcd"))
+            sides.append(partial(_add, peer, _etcd, directory / "etcd"))
         for side in sides[number % len(sides) :] + sides[: number % len(sides)]:
             await side(scale.seconds)
-        disk.append(appends(place / "appends", DISK_APPENDS))
+        disk.append(appends(directory / "appends", DISK_APPENDS))
     return rows(what, own, peer, disk, aims)
 
 
 async def _add(
-    to: list[Loads], side: Callable[[Path, float], Awaitable[Loads]], place: Path, seconds: float
+    to: list[Loads],
+    side: Callable[[Path, float], Awaitable[Loads]],
+    directory: Path,
+    seconds: float,
 ) -> None:
-    to.append(await side(place, seconds))
+    to.append(await side(directory, seconds))
 
 
-async def _our_http(place: Path, seconds: float) -> Loads:
-    async with LocalCluster(place, nodes=3, slots=0) as cluster:
+async def _our_http(directory: Path, seconds: float) -> Loads:
+    async with LocalCluster(directory, nodes=3, slots=0) as cluster:
         leader = await cluster.leader()
         ports = {name: int(node.url.rpartition(":")[2]) for name, node in cluster.nodes.items()}
         first = [("127.0.0.1", ports.pop(leader))]
-        every = first + [("127.0.0.1", port) for port in ports.values()]
-        warm = await closed_loop(every, lambda: _SUBMIT, len(every), WARM_UP_S, most=WARM_UP_JOBS)
-        # A full queue refuses jobs, so on a fast machine a load ends early, with its share of the room.
+        endpoints = first + [("127.0.0.1", port) for port in ports.values()]
+        warm = await closed_loop(
+            endpoints, lambda: _SUBMIT, len(endpoints), WARM_UP_S, most=WARM_UP_JOBS
+        )
+        # A full queue rejects jobs, so each load test stops early once it has used its share of the capacity.
         room = MAX_JOBS - len(warm.latencies_s) - max(CLIENTS)
         loads: Loads = {}
         for clients in CLIENTS:
-            at, most = first if clients == 1 else every, room // (len(CLIENTS) - len(loads))
+            at, most = first if clients == 1 else endpoints, room // (len(CLIENTS) - len(loads))
             loads[clients] = await closed_loop(at, lambda: _SUBMIT, clients, seconds, most)
             room -= len(loads[clients].latencies_s)
         return loads
 
 
-async def _our_raft(say: Say, place: Path, seconds: float) -> Loads:
-    async with RaftTrio(place) as trio:
+async def _our_raft(say: Say, directory: Path, seconds: float) -> Loads:
+    async with RaftTrio(directory) as trio:
         await trio.load(1, WARM_UP_S)
         loads = {clients: await trio.load(clients, seconds) for clients in CLIENTS}
         if trio.leaders_lost:
@@ -120,14 +125,16 @@ async def _our_raft(say: Say, place: Path, seconds: float) -> Loads:
         return loads
 
 
-async def _etcd(place: Path, seconds: float) -> Loads:
-    async with etcd.EtcdCluster(place) as cluster:
+async def _etcd(directory: Path, seconds: float) -> Loads:
+    async with etcd.EtcdCluster(directory) as cluster:
         first = [("127.0.0.1", cluster.ports[await cluster.leader()])]
-        every = cluster.endpoints()
+        endpoints = cluster.endpoints()
         request = etcd.puts()
-        await closed_loop(every, request, len(every), WARM_UP_S)
+        await closed_loop(endpoints, request, len(endpoints), WARM_UP_S)
         return {
-            clients: await closed_loop(first if clients == 1 else every, request, clients, seconds)
+            clients: await closed_loop(
+                first if clients == 1 else endpoints, request, clients, seconds
+            )
             for clients in CLIENTS
         }
 
@@ -135,15 +142,15 @@ async def _etcd(place: Path, seconds: float) -> Loads:
 def rows(
     what: str, own: list[Loads], peer: list[Loads], disk: list[list[float]], aims: dict[int, float]
 ) -> list[Row]:
-    """Rate, p50 and p99 for each number of clients.
+    """Return rows with the rate, p50 and p99 for each number of clients.
 
     Args:
-        own, peer: one value per round; without an etcd there is no ``peer``, and the disk takes its place for one
+        own, peer: the results of each round. Without etcd, ``peer`` is empty and the disk is the baseline for one
             client.
-        disk: seconds of each append of each round.
-        aims: the least ratio of the rates, by number of clients.
+        disk: the duration of each append in each round, in seconds.
+        aims: the target ratio of the rates, by number of clients.
     """
-    found = []
+    table = []
     disk_ms = [Load(seconds, sum(seconds)).ms(0.5) for seconds in disk]
     name = "etcd, HTTP gateway" if peer else ""
     note = f"one {PEER} takes {sorted(disk_ms)[len(disk_ms) // 2]:.2f} ms here"
@@ -152,7 +159,7 @@ def rows(
     for clients in CLIENTS:
         who = "1 client" if clients == 1 else f"{clients} clients"
         at_one = clients == min(CLIENTS)
-        found.append(
+        table.append(
             compare(
                 f"{what}, {who}",
                 "1/s",
@@ -167,7 +174,7 @@ def rows(
         for share in (0.5, 0.99):
             beside = [loads[clients].ms(share) for loads in peer]
             alone = not peer and at_one and share == 0.5
-            found.append(
+            table.append(
                 compare(
                     f"{what}, {who}: p{share * 100:g}",
                     "ms",
@@ -178,7 +185,7 @@ def rows(
                     aim=Aim("ratio", ">=", 1) if peer and at_one and share == 0.5 else None,
                 )
             )
-    return found
+    return table
 
 
 OPTIONS = frozenset({"rounds"})
@@ -188,6 +195,6 @@ PARTS: dict[str, Part[Scale]] = {"http": http, "raft": raft}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)

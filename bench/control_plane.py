@@ -14,28 +14,28 @@ from bench.players import Player, playing
 from distroml.local_cluster import free_ports
 
 SLOTS = 8
-"""Workers of each agent, at most."""
+"""The maximum number of workers per agent."""
 AGENTS_PER_PROCESS = 63
 START_TIMEOUT_S = 120.0
 
 
 class ControlPlane(Struct, frozen=True):
-    """The started parts, and what the coordinator placed."""
+    """A running leader, its simulated agents, and the placement of their job."""
 
     leader: Player
     crowd: list[Player]
-    """Each plays some of the agents."""
+    """The processes that simulate the agents."""
     placed: dict[str, Any]
 
     async def all_agents(self, order: str, timeout_s: float = 30.0, **arguments: Any) -> list[Any]:
-        """The same order to every process of agents."""
-        asked = (player.ask(order, timeout_s, **arguments) for player in self.crowd)
-        return list(await asyncio.gather(*asked))
+        """Send a command to every agent process and return their results."""
+        requests = (player.ask(order, timeout_s, **arguments) for player in self.crowd)
+        return list(await asyncio.gather(*requests))
 
 
 @asynccontextmanager
 async def control_plane(directory: Path, workers: int) -> AsyncIterator[ControlPlane]:
-    """A job of ``workers`` ranks trains, as far as the leader can tell, and each agent reports every 200 ms."""
+    """Run a leader and simulated agents, which report every 200 ms that a job of ``workers`` ranks is training."""
     names = [f"agent-{number:03}" for number in range(-(-workers // SLOTS))]
     peer_port, http_port = free_ports(2)
     flags = ["--name", "a", "--peers", f"a=127.0.0.1:{peer_port}", "--slots", "0"]

@@ -1,8 +1,8 @@
-"""Long distances: three voters in network namespaces, with the manual's settings for each of its distances.
+"""Benchmark of three voters on high-latency links, with the settings that the manual recommends for each latency.
 
-A write is measured in round trips, since Raft needs one at the leader, and two at a follower that hands the write on.
-The response's way to the client is taken off. A leader is lost in two ways: its process is killed, which closes its
-connections, or it is cut off, which only a timeout shows. Needs root.
+Writes are measured in round trips: Raft needs one at the leader, and two at a follower that forwards the write. The
+delay of the response to the client is subtracted. The leader is either killed, which closes its connections, or
+partitioned, which only a timeout reveals. The nodes run in network namespaces, which requires root.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ CUT = DISTANCE + 1
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured at each distance."""
+    """The number of measurements at each distance."""
 
     writes: int
     losses: int
-    """Of each kind."""
+    """The number of leader failures of each type."""
 
 
 FULL = Scale(writes=20, losses=5)
@@ -40,7 +40,7 @@ QUICK = Scale(writes=3, losses=1)
 
 
 async def at_distance(one_way_ms: int, bench: Bench[Scale]) -> list[Row]:
-    """The rows of one distance."""
+    """Measure writes and failovers at the given one-way delay."""
     if missing := missing_for_namespaces():
         raise Broken(missing)
     one_way_s, apart = one_way_ms / 1000, f"{one_way_ms} ms one way"
@@ -51,7 +51,7 @@ async def at_distance(one_way_ms: int, bench: Bench[Scale]) -> list[Row]:
         for role, name, least in (("the leader", leader, 1), ("a follower", follower, 2)):
             bench.say(f"{apart}: writes at {role}")
             times = await _writes(cluster, name, bench.scale.writes)
-            ratios = [(one - one_way_s) / (2 * one_way_s) for one in times]
+            ratios = [(took_s - one_way_s) / (2 * one_way_s) for took_s in times]
             aim = Aim("ours", "<=", least + 0.25)
             rows.append(alone(f"{apart}: a write at {role}", ratios, unit="round trips", aim=aim))
         for how, cut in (("killed", False), ("cut off", True)):
@@ -76,9 +76,12 @@ async def _writes(cluster: LocalCluster, name: str, count: int) -> list[float]:
 
 
 async def _lose_leader(cluster: LocalCluster, network: Network, *, cut: bool) -> float:
-    """Seconds until a write at another voter is acknowledged. The lost one is back afterwards."""
+    """Kill or partition the leader, and return the seconds until another voter acknowledges a write.
+
+    The old leader has rejoined by the time this returns.
+    """
     name = await cluster.leader(RETURN_TIMEOUT_S)
-    other = random.choice([one for one in cluster.nodes if one != name])
+    other = random.choice([voter for voter in cluster.nodes if voter != name])
     async with cluster.client(other) as client:
         await client.ready()
         await asyncio.sleep(random.uniform(0, KILL_SPREAD_S))
@@ -108,6 +111,6 @@ PARTS: dict[str, Part[Scale]] = {f"{ms}ms": partial(at_distance, ms) for ms in m
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All distances, or those named: rows, and one line for each that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "losses")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,6 +1,6 @@
-"""Real nodes in network namespaces, each the same distance from all others, with TLS between them.
+"""Real nodes in network namespaces, with TLS and the same latency between all of them.
 
-All that a node sends is delayed, also to clients: a response takes the one-way delay, and a request no time.
+Only outgoing packets are delayed, so a client's request arrives at once and its response takes the one-way delay.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from distroml.local_cluster import LocalCluster
 
 MANUAL = ROOT / "docs/operations/distance.md"
 DISTANCE = 0
-"""The number under which the network knows the delays; faults take others."""
+"""The fault number under which the delays are registered in ``Network``. Actual faults must use others."""
 
 
 def manual_flags() -> dict[int, list[str]]:
-    """The flags that the manual gives, by one-way delay in milliseconds."""
+    """Parse the recommended node flags from the manual, by one-way delay in milliseconds."""
     rows = re.findall(r"^\| (\d+) ms \| \d+ ms \| `(.+)` \|$", MANUAL.read_text(), re.MULTILINE)
     return {int(one_way): flags.split() for one_way, flags in rows}
 
@@ -37,7 +37,7 @@ async def distant_cluster(
     jitter_ms: float = 0.0,
     environ: Mapping[str, str] = {},
 ) -> AsyncIterator[tuple[LocalCluster, Network]]:
-    """The delays are there before the nodes first meet.
+    """Run a cluster with delayed links. The delays are in place before the nodes first connect.
 
     Raises:
         NetworkUnusable: this machine allows no namespaces, or no delays.
@@ -67,7 +67,10 @@ async def distant_cluster(
 
 
 def _move_into(network: Network, cluster: LocalCluster) -> None:
-    """Each node keeps its ports, at the address of its namespace. Its certificate lacks that, so the API is plain."""
+    """Configure each node to run in its namespace, on the same ports.
+
+    The certificates do not cover the new addresses, so the API uses plain HTTP.
+    """
     moved = {
         at: at.replace("127.0.0.1", network.addresses[name])
         for name, node in cluster.nodes.items()
@@ -75,7 +78,7 @@ def _move_into(network: Network, cluster: LocalCluster) -> None:
     }
 
     def move(text: str) -> str:
-        return re.sub(r"127\.0\.0\.1:\d+", lambda found: moved[found[0]], text)
+        return re.sub(r"127\.0\.0\.1:\d+", lambda match: moved[match[0]], text)
 
     cluster.ca_file = None
     for name, node in cluster.nodes.items():

@@ -1,9 +1,8 @@
-"""Elections that nobody needed: a training job on all slots of three nodes, and the leader must stay the leader.
+"""Benchmark that counts spurious elections while a training job loads all slots of three nodes.
 
-Three nodes on this machine run one job with as many workers as there are slots, with checkpoints, for ``--minutes``.
-The nodes' terms before and after say how many elections there were; each one is spurious, since nothing fails. Rounds
-of pre-votes are counted too: they disturb nobody, but each one is a silence that reached the election timeout. The
-settings are the nodes' defaults, or those in DISTROML_ELECTION_TIMEOUT_MS and DISTROML_HEARTBEAT_MS.
+The job runs with checkpoints for ``--minutes``. Nothing fails, so every increase of the term is a spurious election.
+Pre-vote rounds are counted too: they are harmless, but each means that a node's election timeout expired. The nodes use
+their defaults unless DISTROML_ELECTION_TIMEOUT_MS or DISTROML_HEARTBEAT_MS is set.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from distroml.node.config.settings import NodeSettings
 OPTIONS = frozenset({"minutes"})
 NODES = 3
 SLOTS = max(1, (os.cpu_count() or 1) // 2)
-"""Of each node: with three nodes, one and a half busy workers per core."""
+"""The slots per node. Three nodes then run one and a half busy workers per core."""
 ENDLESS_EPOCHS = 1_000_000
 CHECKPOINT_EVERY = 50
 TRAINING_TIMEOUT_S = 180.0
@@ -38,7 +37,7 @@ PRE_VOTES = 'distroml_raft_loop_total{event="pre_vote_rounds"}'
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The duration of this benchmark."""
 
     minutes: float
 
@@ -48,7 +47,7 @@ QUICK = Scale(minutes=0.1)
 
 
 class _Sample(Struct, frozen=True):
-    """What the cluster says at one moment."""
+    """The cluster's leader and the job's progress at one moment."""
 
     leader: str | None
     term: int
@@ -57,7 +56,7 @@ class _Sample(Struct, frozen=True):
 
 
 async def training(bench: Bench[Scale]) -> list[Row]:
-    """Leader changes, terms and rounds of pre-votes while a job trains on all slots."""
+    """Count leader changes, terms and pre-vote rounds while a job trains on all slots."""
     workers = NODES * SLOTS
     spec = MILLION.spec(workers, epochs=ENDLESS_EPOCHS, checkpoint_every=CHECKPOINT_EVERY)
     async with (
@@ -91,7 +90,7 @@ def _settings() -> str:
 
 
 async def _watch(client: AsyncClient, job_id: str, seconds: float) -> list[_Sample]:
-    """Samples from beginning to end, at least two."""
+    """Sample the cluster for ``seconds``, and at least twice."""
     until = time.monotonic() + seconds
     samples = [await _sample(client, job_id)]
     while len(samples) < 2 or time.monotonic() < until:
@@ -101,25 +100,25 @@ async def _watch(client: AsyncClient, job_id: str, seconds: float) -> list[_Samp
 
 
 async def _sample(client: AsyncClient, job_id: str) -> _Sample:
-    told, job = await client.leader(), await client.job(job_id)
-    return _Sample(told["leader"], told["term"], job["restarts"], job["step"])
+    view, job = await client.leader(), await client.job(job_id)
+    return _Sample(view["leader"], view["term"], job["restarts"], job["step"])
 
 
 async def pre_vote_rounds(cluster: LocalCluster) -> int:
-    """How often any node has asked for pre-votes since it started."""
+    """Return the total number of pre-vote rounds since the nodes started."""
 
     def read(url: str) -> int:
-        with urllib.request.urlopen(f"{url}/metrics", timeout=10.0) as answer:
-            return counter(answer.read().decode(), PRE_VOTES)
+        with urllib.request.urlopen(f"{url}/metrics", timeout=10.0) as response:
+            return counter(response.read().decode(), PRE_VOTES)
 
     return sum([await asyncio.to_thread(read, node.url) for node in cluster.nodes.values()])
 
 
 def counter(exposition: str, series: str) -> int:
-    """The value of one series in the Prometheus text format.
+    """Return the value of a series in the Prometheus text format.
 
     Raises:
-        Broken: it is not there.
+        Broken: the series is missing.
     """
     for line in exposition.splitlines():
         if line.startswith(f"{series} "):
@@ -128,17 +127,17 @@ def counter(exposition: str, series: str) -> int:
 
 
 def leader_changes(leaders: list[str | None]) -> int:
-    """How often one leader followed another; nobody known in between is none."""
+    """Count the changes of leader, ignoring samples without one."""
     known = [name for name in leaders if name is not None]
-    return sum(one != other for one, other in itertools.pairwise(known))
+    return sum(earlier != later for earlier, later in itertools.pairwise(known))
 
 
 def rows(samples: list[_Sample], pre_votes: int, note: str) -> list[Row]:
-    """Changes over the samples, of which all but steps and pre-votes should be none."""
+    """Return rows with the changes across the samples. All except steps and pre-votes should be zero."""
     first, last = samples[0], samples[-1]
     counts = (
-        ("spurious leader changes", leader_changes([one.leader for one in samples]), True),
-        ("spurious elections (terms)", max(one.term for one in samples) - first.term, True),
+        ("spurious leader changes", leader_changes([sample.leader for sample in samples]), True),
+        ("spurious elections (terms)", max(sample.term for sample in samples) - first.term, True),
         ("restarts of the job", last.restarts - first.restarts, True),
         ("rounds of pre-votes", pre_votes, False),
         ("steps trained meanwhile", last.step - first.step, False),
@@ -169,7 +168,7 @@ async def run(
     *,
     minutes: float | None = None,
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = QUICK if quick else FULL
     if minutes is not None:
         scale = replace(scale, minutes=minutes)

@@ -1,4 +1,4 @@
-"""Three members of etcd on loopback: the peer of everything that is about consensus.
+"""A three-member etcd cluster on loopback, the baseline of the consensus benchmarks.
 
 Driven over the HTTP/JSON gateway of their client ports (``/v3/kv/put``), which etcd serves by itself.
 """
@@ -39,20 +39,20 @@ CALL_TIMEOUT_S = 2.0
 
 
 def installed() -> bool:
-    """Whether there is an etcd to compare with."""
+    """Return whether etcd is on ``PATH``."""
     return shutil.which(PROGRAM) is not None
 
 
 def version() -> str:
-    """Such as ``etcd 3.4.23``."""
-    told = subprocess.run(
+    """Return the program name and version, such as ``etcd 3.4.23``."""
+    output = subprocess.run(
         [PROGRAM, "--version"], capture_output=True, text=True, timeout=START_TIMEOUT_S, check=True
     ).stdout
-    return f"etcd {told.partition('etcd Version:')[2].split()[0]}"
+    return f"etcd {output.partition('etcd Version:')[2].split()[0]}"
 
 
 def puts() -> Callable[[], bytes]:
-    """Makes the requests of a load: ``VALUE_BYTES`` random bytes under one key after another."""
+    """Return a factory of requests that write ``VALUE_BYTES`` random bytes to each key in turn."""
     numbers = itertools.count()
 
     def request() -> bytes:
@@ -62,15 +62,15 @@ def puts() -> Callable[[], bytes]:
 
 
 def put_request(key: str, value: bytes) -> bytes:
-    """One write over the gateway."""
+    """Build the raw HTTP request for one write through the gateway."""
     return post(PUT, _json(_pair(key, value)))
 
 
 class EtcdCluster:
-    """``async with EtcdCluster(directory) as etcd: ...``; leaving ends all members, whatever happened.
+    """An async context manager that runs three etcd members and always stops them on exit.
 
-    All settings are etcd's own defaults but for addresses and directories: fsync is on, heartbeats come each 100 ms,
-    and elections begin after 1000 ms.
+    Apart from addresses and directories, it uses etcd's defaults: fsync is on, the heartbeat interval is 100 ms, and
+    the election timeout is 1000 ms.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -78,7 +78,7 @@ class EtcdCluster:
         self._directory = directory
         ports = free_ports(2 * len(MEMBERS))
         self.ports = dict(zip(MEMBERS, ports, strict=False))
-        """Where clients reach each member."""
+        """The client port of each member."""
         self._peer_ports = dict(zip(MEMBERS, ports[len(MEMBERS) :], strict=True))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -106,7 +106,9 @@ class EtcdCluster:
         """Start a member, for the first time or again."""
         client = f"http://127.0.0.1:{self.ports[name]}"
         peer = f"http://127.0.0.1:{self._peer_ports[name]}"
-        everyone = ",".join(f"{one}=http://127.0.0.1:{at}" for one, at in self._peer_ports.items())
+        everyone = ",".join(
+            f"{member}=http://127.0.0.1:{at}" for member, at in self._peer_ports.items()
+        )
         arguments = [PROGRAM, "--name", name, "--data-dir", str(self._directory / name)]
         arguments += ["--listen-client-urls", client, "--advertise-client-urls", client]
         arguments += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
@@ -122,17 +124,17 @@ class EtcdCluster:
             )
 
     def kill(self, name: str) -> None:
-        """SIGKILL; ``reap`` before it is started again."""
+        """SIGKILL a member. Call ``reap`` before restarting it."""
         self._processes[name].send_signal(signal.SIGKILL)
 
     def reap(self, name: str) -> None:
         self._processes[name].wait()
 
     async def leader(self) -> str:
-        """The member that all members say leads.
+        """Wait until all members agree on a leader, and return its name.
 
         Raises:
-            Broken: they do not agree within ``START_TIMEOUT_S``, or one has ended.
+            Broken: they do not agree within ``START_TIMEOUT_S``, or a member has exited.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -140,9 +142,9 @@ class EtcdCluster:
                 if process.poll() is not None:
                     output = self._log(name).read_text(errors="replace")
                     raise Broken(f"etcd {name} ended with {process.returncode}: {tail(output)}")
-            answers = [await asyncio.to_thread(self._status, name) for name in MEMBERS]
-            ids = {answer["header"]["member_id"]: n for n, answer in zip(MEMBERS, answers, strict=True) if answer}  # fmt: skip
-            leaders = {answer.get("leader") for answer in answers if answer}
+            responses = [await asyncio.to_thread(self._status, name) for name in MEMBERS]
+            ids = {response["header"]["member_id"]: n for n, response in zip(MEMBERS, responses, strict=True) if response}  # fmt: skip
+            leaders = {response.get("leader") for response in responses if response}
             if len(ids) == len(MEMBERS) and len(leaders) == 1 and (only := leaders.pop()) in ids:
                 return ids[only]
             await asyncio.sleep(POLL_S)
@@ -152,18 +154,18 @@ class EtcdCluster:
         return self.call(name, "/v3/maintenance/status", {})
 
     def call(self, name: str, path: str, document: Mapping[str, Any]) -> dict[str, Any] | None:
-        """One blocking request to one member; None where it does not answer with success."""
+        """Send a blocking request to a member. Return the JSON response, or None on failure."""
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.ports[name]}{path}", data=_json(document)
         )
         try:
-            with urllib.request.urlopen(request, timeout=CALL_TIMEOUT_S) as answer:
-                return dict(json.load(answer))
+            with urllib.request.urlopen(request, timeout=CALL_TIMEOUT_S) as response:
+                return dict(json.load(response))
         except (OSError, ValueError):
             return None
 
     def put(self, name: str, key: str, value: bytes) -> bool:
-        """One blocking write at one member: whether it was acknowledged."""
+        """Send a blocking write to a member and return whether it was acknowledged."""
         return self.call(name, PUT, _pair(key, value)) is not None
 
     def _log(self, name: str) -> Path:

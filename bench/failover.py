@@ -1,10 +1,9 @@
-"""Failover: SIGKILL of the leader's process under writes, until the next write is acknowledged; nothing may be lost.
+"""Benchmark of failover: the time from killing the leader to the next acknowledged write, with no write lost.
 
-Three real nodes serve a few clients that write all the time. A kill is followed at once by one more write through the
-product's client, which is given all nodes and moves on from those that do not answer, as a user's would. The time
-from the kill to its acknowledgement is what counts. The killed node is started again and caught up before the next
-kill. At the end every node must have every write that was ever acknowledged. With ``--load`` all cores are busy with
-training all the while. etcd's members, with etcd's own defaults, are killed in the same way beside it.
+Three real nodes serve a few clients that write continuously. Right after each SIGKILL, one more write is sent through
+DistroML's client, which knows all nodes and fails over between them. The killed node is restarted and catches up before
+the next kill. At the end, every node must have every acknowledged write. With ``--load``, training keeps all cores
+busy. The baseline is etcd with its default settings, killed in the same way.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ from distroml.spec import JobSpec
 OPTIONS = frozenset({"load"})
 WRITERS = 4
 WRITE_PAUSE_S = 0.2
-"""Between two writes of one writer: all that is written stays in the queue, which is bounded."""
+"""The pause between a writer's writes. Every job stays in the queue, which is bounded."""
 KILL_SPREAD_S = 0.3
-"""Kills come at random within this, so that they do not keep step with heartbeats."""
+"""The maximum random delay before a kill, so that kills are not synchronized with heartbeats."""
 RETURN_TIMEOUT_S = 60.0
 ETCD_PAUSE_S = 0.02
-"""Between two attempts of the write to etcd, of which each goes to another member."""
+"""The pause between attempts to write to etcd, each of which goes to the next member."""
 NEXT_WRITE_TIMEOUT_S = 60.0
 CATCH_UP_TIMEOUT_S = 60.0
 JOBS_PER_PAGE = 10_000
@@ -49,7 +48,7 @@ _SPEC = JobSpec(name="bench-failover")
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     kills: int
     etcd_kills: int
@@ -61,7 +60,7 @@ QUICK = Scale(kills=2, etcd_kills=1, load=False)
 
 
 async def kills(bench: Bench[Scale]) -> list[Row]:
-    """Times from kill to the next acknowledged write, and how many acknowledged writes are missing."""
+    """Measure the time from each kill to the next acknowledged write, and count lost writes."""
     with ExitStack() as stack:
         if bench.scale.load:
             stack.enter_context(burn.all_cores(bench.directory))
@@ -78,13 +77,13 @@ async def kills(bench: Bench[Scale]) -> list[Row]:
 
 
 def rows(own: list[float], peer: list[float], note: str) -> list[Row]:
-    """p50, p99 and the greatest of the times from kill to the next acknowledged write, in seconds."""
+    """Return rows with the p50, p99 and maximum of the failover times, in seconds."""
     wanted = (
         ("p50", 0.5, Aim("ours", "<=", 0.5)),
         ("p99", 0.99, Aim("ours", "<=", 1.0)),
         ("max", 1.0, None),
     )
-    found = [
+    table = [
         compare(
             f"kill of the leader to the next write: {name}",
             "s",
@@ -97,21 +96,21 @@ def rows(own: list[float], peer: list[float], note: str) -> list[Row]:
         for name, share, aim in wanted
     ]
     values = Values(ours=own, peer=peer)
-    found[0] = replace(found[0], note=note)
-    return [replace(row, runs=len(own), values=values) for row in found]
+    table[0] = replace(table[0], note=note)
+    return [replace(row, runs=len(own), values=values) for row in table]
 
 
 class Writes(Struct):
-    """What the writers have done."""
+    """The outcomes of all writes during the benchmark."""
 
     acknowledged: set[str] = msgspec.field(default_factory=set)
-    """Ids of jobs."""
+    """The ids of the acknowledged jobs."""
     unanswered: int = 0
     missing: int = 0
     """Acknowledged writes that some node does not have at the end, once for each node."""
 
     async def write(self, client: AsyncClient) -> bool:
-        """One write: whether it was acknowledged."""
+        """Submit one job and return whether it was acknowledged."""
         try:
             job = await client.submit(_SPEC)
         except Unavailable:
@@ -141,7 +140,7 @@ async def _ours(bench: Bench[Scale]) -> tuple[list[float], Writes]:
 
 @asynccontextmanager
 async def _writers(cluster: LocalCluster, writes: Writes) -> AsyncIterator[None]:
-    """``WRITERS`` clients that write all the time, each beginning at another node."""
+    """Run ``WRITERS`` clients that write continuously, starting at different nodes."""
 
     async def write(first: int) -> None:
         names = list(cluster.nodes)
@@ -163,7 +162,7 @@ async def _writers(cluster: LocalCluster, writes: Writes) -> AsyncIterator[None]
 
 
 async def _kill(cluster: LocalCluster, name: str, client: AsyncClient, writes: Writes) -> float:
-    """Seconds from SIGKILL to the acknowledgement of a write that was begun right after it.
+    """SIGKILL a node and return the seconds until a subsequent write is acknowledged.
 
     Raises:
         Broken: none was acknowledged within ``NEXT_WRITE_TIMEOUT_S``.
@@ -177,7 +176,7 @@ async def _kill(cluster: LocalCluster, name: str, client: AsyncClient, writes: W
 
 
 async def _missing_at(cluster: LocalCluster, name: str, wanted: set[str]) -> set[str]:
-    """Which of the acknowledged jobs this node does not have, after it had time to catch up."""
+    """Return the acknowledged jobs that a node is still missing after time to catch up."""
     missing = wanted
     deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
     async with cluster.client(name) as client:
@@ -188,14 +187,14 @@ async def _missing_at(cluster: LocalCluster, name: str, wanted: set[str]) -> set
 
 
 async def _jobs(client: AsyncClient) -> set[str]:
-    found: set[str] = set()
+    job_ids: set[str] = set()
     cursor: str | None = None
     while True:
         page = await client.jobs(limit=JOBS_PER_PAGE, cursor=cursor)
-        found |= {job["job_id"] for job in page["jobs"]}
+        job_ids |= {job["job_id"] for job in page["jobs"]}
         cursor = page["next_cursor"]
         if cursor is None:
-            return found
+            return job_ids
 
 
 def _missing(writes: Writes) -> Row:
@@ -211,7 +210,7 @@ def _missing(writes: Writes) -> Row:
 
 
 async def _etcd(bench: Bench[Scale]) -> list[float]:
-    """The same with etcd; its writes go to one member after another until one acknowledges."""
+    """Measure etcd's failover times, trying each remaining member in turn until one acknowledges the write."""
     times: list[float] = []
     async with etcd.EtcdCluster(bench.directory / "etcd") as cluster:
         for number in range(bench.scale.etcd_kills):
@@ -221,7 +220,7 @@ async def _etcd(bench: Bench[Scale]) -> list[float]:
             killed_at = time.monotonic()
             cluster.kill(name)
             async with within(NEXT_WRITE_TIMEOUT_S, f"a write to etcd after the kill of {name}"):
-                await _put_somewhere(cluster, [one for one in etcd.MEMBERS if one != name])
+                await _put_somewhere(cluster, [member for member in etcd.MEMBERS if member != name])
             times.append(time.monotonic() - killed_at)
             cluster.reap(name)
             cluster.start(name)
@@ -241,10 +240,10 @@ PARTS: dict[str, Part[Scale]] = {"kills": kills}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), *, load: bool = False
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = replace(QUICK if quick else FULL, load=load)
-    found, failures = await run_parts(PARTS, only, scale, directory, say)
+    table, failures = await run_parts(PARTS, only, scale, directory, say)
     failures += [
-        f"{row.quantity}: {row.ours:g}" for row in found if row.quantity == LOST and row.ours
+        f"{row.quantity}: {row.ours:g}" for row in table if row.quantity == LOST and row.ours
     ]
-    return found, failures
+    return table, failures

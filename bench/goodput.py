@@ -1,7 +1,6 @@
-"""Useful steps per second while ranks are killed at a steady pace: ours and torchrun's.
+"""Measures useful steps per second under DistroML and torchrun while ranks are killed at regular intervals.
 
-A step is useful once: what is done again after a failure does not count. So it is the gain in completed steps over
-the time, however often they were trained.
+Steps that are repeated after a failure count only once.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ STEADY_TIMEOUT_S = 60.0
 
 
 class Goodput(Struct, frozen=True):
-    """What became of the time."""
+    """The rate of useful steps in a measurement, and the number of kills during it."""
 
     rate: float
     """Useful steps per second."""
@@ -37,7 +36,7 @@ class Goodput(Struct, frozen=True):
 
 
 async def of_ours(job: LiveJob, duration_s: float, rng: random.Random) -> Goodput:
-    """Of a job that trains steadily."""
+    """Measure the goodput of a DistroML job that is already training."""
 
     async def kill() -> bool:
         pids = [worker["pid"] for worker in (await job.view())["workers"] if worker["pid"]]
@@ -52,7 +51,7 @@ async def of_ours(job: LiveJob, duration_s: float, rng: random.Random) -> Goodpu
 async def of_torchrun(
     spec: JobSpec, directory: Path, duration_s: float, rng: random.Random
 ) -> Goodput:
-    """Of a torchrun that trains steadily; it may restart as often as it must."""
+    """Start torchrun and measure its goodput once it trains steadily. It may restart as often as necessary."""
     async with torchrun.elastic(spec, directory) as peer:
         ranks = _Ranks()
         async with within(STEADY_TIMEOUT_S, "torchrun to train steadily"):
@@ -67,7 +66,7 @@ async def of_torchrun(
             began, first = time.monotonic(), ranks.step
             kills = await _kill_at_a_steady_pace(kill, began, duration_s)
             if listening.done():
-                listening.result()  # raises: it ended
+                listening.result()  # raises, because torchrun exited
             return Goodput((ranks.step - first) / (time.monotonic() - began), kills)
         finally:
             listening.cancel()
@@ -75,7 +74,7 @@ async def of_torchrun(
 
 
 class _Ranks:
-    """What torchrun's ranks told of themselves."""
+    """The pids and progress that torchrun's ranks have reported."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -96,7 +95,7 @@ class _Ranks:
 async def _kill_at_a_steady_pace(
     kill: Callable[[], Awaitable[bool]], began: float, duration_s: float
 ) -> int:
-    """One every ``KILL_EVERY_S``, the last that long before the end; how many hit a living process."""
+    """Call ``kill`` every ``KILL_EVERY_S``, leaving the last interval free. Return how many kills hit a process."""
     kills = 0
     for number in range(1, int(duration_s / KILL_EVERY_S)):
         await asyncio.sleep(max(0.0, began + number * KILL_EVERY_S - time.monotonic()))

@@ -1,10 +1,12 @@
-"""Heartbeats of 1,000 simulated workers on 125 agents to one leader: what one costs, and how many it holds.
+"""Benchmark of heartbeats from 1,000 simulated workers on 125 agents: the cost per report and the maximum rate.
 
-The leader is a whole node in a process of its own (``leader_process``), the agents are learners with real peer links
-on loopback in two others (``agents_process``). Handling is everything that the node does with a report: decoding,
-observations, what goes on to the other learners, rendezvous keys, waking the coordinator. Not in it are the kernel's
-work, cutting frames, and the coordinator's turn, which runs beside it and has a row of its own. The cluster has no key
-and no TLS. Agents acknowledge the log and keep none of it; they send no metrics.
+The leader is a real node in its own process (``leader_process``). The agents are learners in two other processes, with
+real peer links on loopback (``agents_process``). They acknowledge the log without storing it, and send no metrics. The
+cluster has no key and no TLS.
+
+"Handling" covers everything that the node does with a report: decoding, observations, forwarding to other learners,
+rendezvous keys and waking the coordinator. It excludes kernel time, framing, and the coordinator's turn, which has its
+own row.
 """
 
 from __future__ import annotations
@@ -21,20 +23,20 @@ from bench.processes import Broken
 from bench.table import RUST_PEER, Aim, Row, compare, percentile
 
 RUST_RATE = 11_500.0
-"""Worker-heartbeats per second, on its own machine."""
+"""The Rust baseline's worker heartbeats per second, measured on a different machine."""
 INTERVAL_S = 0.2
 HELD = 0.95
-"""Part of the reports sent that must have been handled when the window ends; the two ends are not quite at once."""
+"""The fraction of reports that must be handled in a window. The two sides' windows are slightly offset."""
 MAX_DELAY_S = 0.25
-"""A rate at which half of the reports wait longer than this builds up a backlog."""
+"""The median report delay above which a rate counts as building a backlog."""
 TRIES = 3
 DECODES = 2000
 FULL_SPEED = 0.95
-"""Part of a rate that the agents must reach for it to be judged."""
+"""The fraction of the target rate that the agents must reach for a window to count."""
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     workers: int
     windows: int
@@ -55,30 +57,30 @@ QUICK = Scale(workers=200, windows=2, window_s=2.0, searches=1, rates=(2_000, 11
 
 
 class Window(Struct, frozen=True, kw_only=True):
-    """One stretch of reports at one rate."""
+    """The measurements of one period of reports at a fixed rate."""
 
     sent_per_s: float
-    """Reports; the agents' count."""
+    """The reports per second, as counted by the agents."""
     handled: float
-    """Part of those sent."""
+    """The fraction of the sent reports that the leader handled."""
     dropped: int
     leader: dict[str, Any]
-    """As ``leader_process`` tells."""
+    """The raw measurements from ``leader_process``."""
     agents_cpu: float
-    """Processors that the agents took, together."""
+    """The number of cores that all agents used together."""
 
     @property
     def leader_cpu(self) -> float:
-        """Processors that the leader took."""
+        """The number of cores that the leader used."""
         return float(self.leader["cpu_s"] / self.leader["wall_s"])
 
     def ms(self, what: str, part: float) -> float:
-        """A percentile of the leader's times, in milliseconds."""
+        """Return a percentile of one of the leader's timings, in milliseconds."""
         return 1000 * percentile(self.leader[what], part)
 
 
 async def steady(bench: Bench[Scale]) -> list[Row]:
-    """Each agent reports every 200 ms, as in production."""
+    """Measure report handling while each agent reports every 200 ms, as in production."""
     scale, windows, alone = bench.scale, [], []
     async with control_plane(bench.directory, scale.workers) as plane:
         for number in range(scale.windows):
@@ -106,7 +108,7 @@ async def steady(bench: Bench[Scale]) -> list[Row]:
 
 
 async def rate(bench: Bench[Scale]) -> list[Row]:
-    """The agents report ever faster until the leader does not keep up."""
+    """Find the highest heartbeat rate that the leader sustains."""
     scale = bench.scale
     held: list[float] = []
     per_cpu: list[float] = []
@@ -136,18 +138,18 @@ async def rate(bench: Bench[Scale]) -> list[Row]:
 
 
 async def _tried(plane: ControlPlane, scale: Scale, target: int) -> tuple[Window, str]:
-    """A window at one rate, and why it was not held; other load on the machine may spoil all tries but one."""
+    """Try a rate up to ``TRIES`` times, to tolerate unrelated load. Return the last window and why it failed, if so."""
     for _ in range(TRIES):
         window = await _window(plane, scale.workers / target, scale.window_s / 2)
         why = _not_held(window, target)
         if not why:
             break
-        await _window(plane, INTERVAL_S, scale.window_s / 2)  # for what was left unread
+        await _window(plane, INTERVAL_S, scale.window_s / 2)  # drain the backlog
     return window, why
 
 
 def _not_held(window: Window, target: int) -> str:
-    """Why a rate does not count as held; empty if it does."""
+    """Return why the target rate was not sustained, or an empty string if it was."""
     if window.sent_per_s * SLOTS < FULL_SPEED * target:
         return f"the agents sent {window.sent_per_s * SLOTS:,.0f} of {target:,}/s, with {window.agents_cpu:.2f} cores"
     if window.dropped:
@@ -192,7 +194,7 @@ def _row(
         "lower",
         ours=[window.ms(what, part) for window in windows],
         peer_name=name,
-        peer=[1000 * percentile(one, of) for one in times],
+        peer=[1000 * percentile(durations, of) for durations in times],
         aim=aim,
         note=note,
     )
@@ -205,6 +207,6 @@ PARTS: dict[str, Part[Scale]] = {"steady": steady, "rate": rate}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "windows", "searches")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,8 +1,8 @@
-"""A closed loop of HTTP clients that costs little itself: what both sides of a comparison are driven with.
+"""A lightweight closed-loop HTTP load generator that drives both DistroML and the baselines.
 
-Each client keeps one connection alive, sends a request, waits for its answer, and sends the next. Requests are made
-beforehand or by a function, and of an answer only status and length are read, so that on a machine with few cores
-the driver takes as little as can be from those that it measures.
+Each client keeps one connection open and sends its next request as soon as the response arrives. Requests are raw
+bytes, and only the status and length of a response are parsed. This leaves as much CPU as possible to the servers on a
+machine with few cores.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ Endpoint = tuple[str, int]
 
 
 class Load(Struct, frozen=True):
-    """What one closed loop measured."""
+    """The latencies and duration of one load test."""
 
     latencies_s: list[float]
     wall_s: float
 
     @property
     def rate(self) -> float:
-        """Answers per second."""
+        """The number of responses per second."""
         return len(self.latencies_s) / self.wall_s
 
     def ms(self, share: float) -> float:
-        """A percentile of the latencies, in milliseconds."""
+        """Return a latency percentile in milliseconds."""
         return 1000 * percentile(self.latencies_s, share)
 
 
 def get(path: str, token: str = "") -> bytes:
-    """The bytes of one request without a body."""
+    """Build a raw GET request."""
     credentials = f"Authorization: Bearer {token}\r\n" if token else ""
     return f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{credentials}\r\n".encode()
 
 
 def post(path: str, body: bytes) -> bytes:
-    """The bytes of one request with a JSON body."""
+    """Build a raw POST request with a JSON body."""
     head = (
         f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\n\r\n"
@@ -64,14 +64,14 @@ async def closed_loop(
     seconds: float,
     most: float = math.inf,
 ) -> Load:
-    """``clients`` connections, spread evenly over the endpoints, for ``seconds``.
+    """Run a load test for ``seconds`` with ``clients`` connections, spread evenly over the endpoints.
 
     Args:
-        request: makes the next request, whoever sends it.
-        most: after so many answers no further request is sent, even if there is time left.
+        request: returns the next request to send.
+        most: the number of responses after which the test stops early.
 
     Raises:
-        Broken: an answer was no 2xx, a connection ended, or an answer took longer than ``ANSWER_TIMEOUT_S``.
+        Broken: a response was not 2xx, a connection closed, or the test overran by ``ANSWER_TIMEOUT_S``.
     """
     loop = asyncio.get_running_loop()
     latencies_s: list[float] = []
@@ -152,10 +152,10 @@ class _Client(asyncio.Protocol):
 
 
 def complete(answer: bytes) -> bool:
-    """Whether these bytes are one whole answer.
+    """Return whether the bytes contain a complete HTTP response.
 
     Raises:
-        ValueError: it is no 2xx, gives no length, or is longer than ``MAX_ANSWER_BYTES``.
+        ValueError: the response is not 2xx, has no length, or exceeds ``MAX_ANSWER_BYTES``.
     """
     end = answer.find(b"\r\n\r\n")
     if end < 0:
@@ -174,5 +174,5 @@ def complete(answer: bytes) -> bool:
     return True
 
 
-def _shown(answer: bytes) -> str:
-    return answer[:OUTPUT_TAIL_CHARACTERS].decode(errors="replace")
+def _shown(response: bytes) -> str:
+    return response[:OUTPUT_TAIL_CHARACTERS].decode(errors="replace")

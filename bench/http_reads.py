@@ -1,7 +1,7 @@
-"""GET requests per processor second of a whole node, beside a bare aiohttp route.
+"""Benchmark of GET requests per CPU second of a node, compared with a bare aiohttp route.
 
-Both servers are processes of their own and take turns under the same clients. All CPU time of the node counts,
-also that of consensus and reports. The bare route answers 16 bytes, whatever ours answers.
+The servers are separate processes and take turns under the same load. All of the node's CPU time counts, including
+consensus and reports. The bare route always returns 16 bytes, whatever the size of DistroML's response.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from distroml.local_cluster import LocalCluster
 CLIENTS = 32
 AIM = Aim("ratio", ">=", 0.7)
 _LIMITS_OUT_OF_REACH = ("--token-rate-limit", "1000000", "--address-rate-limit", "1000000")
-"""The limits still count each request."""
+"""Rate limits too high to trigger. The limiter still counts each request."""
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     runs: int
     seconds: float
@@ -42,13 +42,13 @@ QUICK = Scale(runs=7, seconds=0.25, jobs=300)
 
 
 class Server(Struct, frozen=True):
-    """A process that answers on loopback."""
+    """An HTTP server process on loopback."""
 
     pid: int
     port: int
 
     async def rate(self, requests: Iterator[bytes], seconds: float) -> float:
-        """Answers per processor second."""
+        """Run a load test and return the responses per CPU second of the server."""
         before_s = exact_cpu_s(self.pid)
         load = await closed_loop([("127.0.0.1", self.port)], requests.__next__, CLIENTS, seconds)
         return len(load.latencies_s) / (exact_cpu_s(self.pid) - before_s)
@@ -106,9 +106,9 @@ async def _compare(bench: Bench[Scale], ours: Server, token: str, *cases: _Case)
 
 
 async def submit_jobs(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
-    """The token of one project's reader, if the cluster has accounts, and the paths of its jobs.
+    """Submit jobs. Return a read token for their project (empty without accounts) and their API paths.
 
-    All jobs but the first have ended, as most have in a cluster that is in use.
+    All jobs except the first are cancelled, since most jobs in a real cluster have finished.
     """
     async with cluster.client() as client:
         token = ""
@@ -132,6 +132,6 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "runs")
     return await run_parts(PARTS, only, scale, directory, say)

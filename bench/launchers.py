@@ -1,4 +1,4 @@
-"""``user_script`` under torchrun and as a job of ours, timed by what its ranks note."""
+"""Runs ``user_script`` under torchrun or DistroML, and times it by the timestamps that its ranks write."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ SCRIPT = Path(__file__).with_name("user_script.py")
 STEP_TIMEOUT_S = 180.0
 MAX_LOG_LINES = 1000
 OUTCOME_POLL_S = 5.0
-"""Asking for a job more often would slow what is measured."""
+"""The interval for polling whether a job has finished. More frequent polls would disturb the measurement."""
 LOOK_S = 0.1
-"""Looking seldom costs no accuracy: the ranks note the time themselves."""
+"""The interval for polling the stamp file. It does not affect accuracy, since the ranks record the times."""
 
 
 class Stamp(NamedTuple):
-    """A rank has completed a step."""
+    """A rank's record of when it completed a step."""
 
     rank: int
     pid: int
@@ -42,7 +42,7 @@ class Stamp(NamedTuple):
 
 
 def stamps_in(file: Path) -> list[Stamp]:
-    """But for a line that is being written."""
+    """Read the stamps in a file, ignoring an incomplete last line."""
     return msgspec.json.Decoder(Stamp).decode_lines(file.read_bytes().rpartition(b"\n")[0])
 
 
@@ -53,17 +53,17 @@ async def stamps_until(
     fits: Callable[[Stamp], bool],
     timeout_s: float = STEP_TIMEOUT_S,
 ) -> list[Stamp]:
-    """Return the stamps of a rank once the last one fits. ``fits`` is called at each look."""
+    """Poll until a rank's newest stamp satisfies ``fits``, and return all its stamps. Each poll calls ``fits``."""
     async with within(timeout_s, what):
         while True:
-            stamps = [one for one in stamps_in(file) if one.rank == rank]
+            stamps = [stamp for stamp in stamps_in(file) if stamp.rank == rank]
             if stamps and fits(stamps[-1]):
                 return stamps
             await asyncio.sleep(LOOK_S)
 
 
 class Launch:
-    """One run of the script, which begins now."""
+    """One run of the script, timed from the creation of this object."""
 
     def __init__(self, place: Path) -> None:
         self.stamps = place / "stamps"
@@ -71,15 +71,15 @@ class Launch:
         self._began_s = time.monotonic()
 
     async def first_step_s(self) -> float:
-        """From the launch until a step was completed."""
+        """Return the seconds from the launch to the first completed step."""
         return (await self._first("the first step", lambda _: True)).at_s - self._began_s
 
     async def recovery_s(self) -> float:
-        """From SIGKILL of a rank until the process that replaces it has completed a step."""
-        victim = await self._first("steady training", lambda one: one.step >= STEPS_BEFORE_KILL)
+        """SIGKILL a rank and return the seconds until its replacement completes a step."""
+        victim = await self._first("steady training", lambda stamp: stamp.step >= STEPS_BEFORE_KILL)
         killed_s = time.monotonic()
         os.kill(victim.pid, signal.SIGKILL)
-        after = await self._first("a step after the kill", lambda one: one.pid != victim.pid)
+        after = await self._first("a step after the kill", lambda stamp: stamp.pid != victim.pid)
         if after.step == 0:
             raise Broken("the script began again at its first step")
         return after.at_s - killed_s
@@ -95,7 +95,7 @@ class Launch:
 
 @asynccontextmanager
 async def by_torchrun(place: Path) -> AsyncIterator[Launch]:
-    """Until the context ends."""
+    """Run the script under torchrun for the duration of the context."""
     launch = Launch(place)
     script = ("bench.user_script", f"--stamps={launch.stamps}", f"--snapshot={place}/snapshot.pt")
     async with restarted_by_torchrun(script, WORKERS, place):
@@ -117,11 +117,11 @@ async def by_launcher(launcher: str, place: Path) -> AsyncIterator[Launch]:
 async def by_us(
     cluster: LocalCluster, place: Path, *arguments: str, standby: bool = True
 ) -> AsyncIterator[Launch]:
-    """The context begins when its standby processes are ready."""
+    """Run the script as a DistroML job. Yield after its first step, once any standby processes are ready."""
     launch = Launch(place)
     arguments = (f"--stamps={launch.stamps}", *arguments)
     async with submitted(cluster, SCRIPT, arguments, WORKERS, place, standby=standby) as job:
-        await launch.first_step_s()  # asking for the job meanwhile would slow its start
+        await launch.first_step_s()  # polling the job earlier would slow its start
         if standby:
             await job.await_standbys()
         yield launch
@@ -130,7 +130,7 @@ async def by_us(
 def restarted_by_torchrun(
     script: Sequence[str], ranks: int, place: Path, environ: Mapping[str, str] = {}
 ) -> AbstractAsyncContextManager[object]:
-    """With the settings under which it recovers fastest."""
+    """Return a context that runs a script under torchrun, with the settings that let it recover fastest."""
     options = ("--standalone", "--nproc-per-node", str(ranks))
     return torchrun.launched(options, script, place, {**torchrun.OWN_STORES, **environ})
 
@@ -151,8 +151,8 @@ class Submitted(NamedTuple):
 
     async def await_standbys(self) -> None:
         def are_ready(job: dict[str, Any]) -> bool:
-            standbys = [one["standby"] for one in job["workers"]]
-            return sum(bool(one and one["ready"]) for one in standbys) == self.ranks
+            standbys = [worker["standby"] for worker in job["workers"]]
+            return sum(bool(standby and standby["ready"]) for standby in standbys) == self.ranks
 
         what = f"the standby processes of job {self.job_id}"
         await self.cluster.until(
@@ -168,7 +168,7 @@ def submitted(
     place: Path,
     **fields: object,
 ) -> AbstractAsyncContextManager[Submitted]:
-    """The script alone is sent, and its job is cancelled when the context ends."""
+    """Return a context that submits a single script file as a job, and cancels the job on exit."""
     code = place / "code"
     code.mkdir()
     shutil.copy(script, code)

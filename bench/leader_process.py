@@ -1,7 +1,7 @@
-"""The measured leader: a whole ``distroml-node``, the only voter, with clocks around what heartbeats cost it.
+"""A real single-voter ``distroml-node``, instrumented to measure the cost of heartbeats.
 
-Everything runs as in production: HTTP, Raft with learners, coordinator, history. Nothing of the node is replaced;
-``_take_report`` and the coordinator's turn are timed, and a probe notes how late the event loop is.
+HTTP, Raft with learners, the coordinator and history all run as in production. ``_take_report`` and the coordinator's
+turn are timed, and a probe records the event loop's lag.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ from distroml.node.lifecycle import Node
 from distroml.spec import Checkpointing, JobSpec, Resources
 
 PROBE_S = 0.005
-"""How often the event loop is asked whether it is late."""
+"""The interval between probes of the event loop's lag."""
 PROPOSE_TIMEOUT_S = 20.0
 JOB = "bench-control-plane"
 
 
 class Window:
-    """What was measured since the last reading."""
+    """The timings collected during one measurement window."""
 
     def __init__(self) -> None:
         self.began_s = time.monotonic()
         self.cpu_began_s = time.process_time()
         self.handling_s = array.array("d")
-        """Of each report: from the frame's body to the end of the node's own handler."""
+        """The wall time of the node's handler for each report."""
         self.handling_cpu_s = array.array("d")
-        """The same in CPU time, which other processes on the machine do not lengthen."""
+        """The handler's CPU time for each report, which other load on the machine does not inflate."""
         self.delay_s = array.array("d")
-        """Of each report: from the moment that the agent put into it to the end of the handler."""
+        """The time from each report's timestamp to the end of its handler."""
         self.turns_s = array.array("d")
-        """Of each turn of the coordinator."""
+        """The wall time of each coordinator turn."""
         self.turns_cpu_s = array.array("d")
         self.barrier_cpu_s = array.array("d")
-        """CPU time of each frame of a barrier, what is sent in answer included."""
+        """The CPU time for each barrier frame, including the responses."""
         self.late_s = array.array("d")
-        """Of each probe."""
+        """The event loop's lag at each probe."""
 
 
 class MeasuredNode(Node):
-    """A node that notes what reports and turns cost."""
+    """A node that times its report handling, barrier frames and coordinator turns."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -90,7 +90,7 @@ class MeasuredNode(Node):
             self.window.delay_s.append(time.time() - report.at)
 
     async def probe(self) -> None:
-        """Note how late the loop is, until cancelled."""
+        """Record the event loop's lag until cancelled."""
         while True:
             due_s = time.monotonic() + PROBE_S
             await asyncio.sleep(PROBE_S)
@@ -98,13 +98,13 @@ class MeasuredNode(Node):
 
 
 class Orders:
-    """What the benchmark may ask of the leader."""
+    """The commands that the benchmark can send to the leader."""
 
     def __init__(self, node: MeasuredNode) -> None:
         self._node = node
 
     async def ready(self) -> int:
-        """Its process id, once it leads and is registered."""
+        """Wait until the node is the leader and registered, and return its pid."""
         node = self._node
         await until(
             lambda: node.raft.is_leader and node.registration.done, "the leader to be ready"
@@ -112,15 +112,15 @@ class Orders:
         return os.getpid()
 
     async def register(self, agents: list[str], slots: int) -> None:
-        """Make the agents known to the log, as their own proposals would."""
+        """Register the simulated hosts in the log on their behalf."""
         for name in agents:
             command = RegisterNode(name=name, incarnation=1, http="http://127.0.0.1:1", slots=slots)
             await self._node.proposer.propose(command, PROPOSE_TIMEOUT_S)
 
     async def submit(self, workers: int) -> dict[str, Any]:
-        """A job of that many ranks, placed by the coordinator: its run and which ranks each agent has.
+        """Submit a job with ``workers`` ranks and wait until it is placed.
 
-        With it goes the replicated state, in base64.
+        Return its ids, the ranks of each agent, and the base64-encoded cluster state.
         """
         spec = JobSpec(
             name=JOB,
@@ -146,18 +146,18 @@ class Orders:
         }
 
     async def until_running(self) -> None:
-        """Until the coordinator has seen all ranks train."""
+        """Wait until the coordinator has marked the job as running."""
         await until(lambda: self._job().status is JobStatus.RUNNING, "all ranks to train")
 
     def _job(self) -> Job:
         return self._node.replica.state.jobs[JOB]
 
     async def forget(self) -> None:
-        """Begin a new window."""
+        """Start a new measurement window."""
         self._node.window = Window()
 
     async def decode_alone(self, times: int) -> list[float]:
-        """Seconds that each of so many decodings of the last report takes, with nothing around it."""
+        """Decode the last report ``times`` times in isolation, and return the seconds that each took."""
         decoder, body = msgspec.msgpack.Decoder(NodeReport), self._node.last_body
         taken_s = []
         for _ in range(times):
@@ -167,7 +167,7 @@ class Orders:
         return taken_s
 
     async def read(self) -> dict[str, Any]:
-        """What the window holds."""
+        """Return the measurements of the current window."""
         node, window = self._node, self._node.window
         job = node.replica.state.jobs.get(JOB)
         return {

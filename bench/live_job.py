@@ -1,8 +1,7 @@
-"""A job that trains on a cluster of real nodes while its ranks, nodes or leader are disturbed, again and again.
+"""A job on real nodes whose recovery from repeated failures of ranks, nodes or the leader is measured.
 
-One disturbance after another within the same job: each starts from steady training, and is over when the incident
-that it left has all its phases. The client is given all nodes and moves on from those that do not answer, as a
-user's would.
+Each fault is injected during steady training, and is over when its incident has all its phases. Like a user's client,
+the client knows all nodes and fails over between them.
 """
 
 from __future__ import annotations
@@ -25,45 +24,45 @@ from distroml.spec import JobSpec
 
 NODES = 3
 SLOTS = 2
-"""Of each node: the four ranks fit on any two of them."""
+"""The slots per node, enough for the four ranks to fit on any two nodes."""
 WORKERS = 4
 ENDLESS_EPOCHS = 1_000_000
 NEXT_STEP_TIMEOUT_S = 60.0
 INCIDENT_TIMEOUT_S = 30.0
 STEPS_BETWEEN = 20
-"""Steps between two disturbances: with progress in between, none counts as a repeated failure."""
+"""The steps between two faults. This progress keeps them from counting as repeated failures."""
 PHASES = ("detect", "decide", "abort", "rendezvous", "restore", "first_step", "total")
 
 Disturb = Callable[[dict[str, Any]], float]
-"""Does harm to what the job's view (``GET /api/jobs/ID``) shows; when it did, in seconds of ``time.time()``."""
+"""A function that injects a fault, given the job's view, and returns the Unix time of the injection."""
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
-    """One disturbance and what came of it."""
+    """The measurements of the recovery from one fault."""
 
     seen_s: float
-    """From the harm until a client had read of a completed step of a later generation."""
+    """The time from the fault until a client saw a completed step of a later generation."""
     first_step_s: float
-    """From the harm until the last rank had completed a step of that generation, by the rank's clock."""
+    """The time from the fault until the last rank completed a step of that generation, by the rank's clock."""
     phases_ms: dict[str, float]
-    """Of the incident; they begin when the failure was first observed."""
+    """The durations of the incident's phases, which start when the failure is first observed."""
     steps_lost: int
     reason: str
     source: str
 
 
 class LiveJob:
-    """The job, and what was done to it so far."""
+    """A handle for injecting faults into a running job and measuring its recovery."""
 
     def __init__(self, cluster: LocalCluster, client: AsyncClient, job_id: str) -> None:
         self.cluster, self.client, self.job_id = cluster, client, job_id
 
     async def view(self) -> dict[str, Any]:
-        """``GET /api/jobs/ID``."""
+        """Fetch the job's current view from the API."""
         return dict(await self.client.job(self.job_id))
 
     async def until_steady(self, steps: int = STEPS_BETWEEN) -> dict[str, Any]:
-        """Wait until its newest generation has done some steps since now, and show each rank's process."""
+        """Wait until the job has completed ``steps`` more steps and every rank has a pid, and return its view."""
         reached = (await self.view())["step"] + steps
         view: dict[str, Any] = await self.cluster.until(
             self.view,
@@ -74,10 +73,10 @@ class LiveJob:
         return view
 
     async def recover_from(self, disturb: Disturb) -> Recovery:
-        """Do harm right after a completed step, and wait for what follows.
+        """Inject a fault right after a completed step, and measure the recovery.
 
         Raises:
-            Broken: no step or no whole incident followed in time.
+            Broken: no new step or complete incident followed in time.
         """
         view = await self.until_steady()
         generation, harmed_at = view["generation"], 0.0
@@ -90,7 +89,7 @@ class LiveJob:
             await anext(events)
             harmed_at = disturb(view)
             async for event in events:
-                # Told again are also steps from before that nobody may have heard of.
+                # A new generation also resends earlier steps whose reports may have been lost.
                 if event["generation"] > generation:
                     seen.setdefault(event["step"], time.time())
                     if watching is None:
@@ -111,25 +110,25 @@ class LiveJob:
         )
 
     async def _incident(self, generation: int) -> dict[str, Any]:
-        """The newest incident, once it is over, of a generation that is at least this one."""
+        """Wait for a completed incident of this generation or a later one, and return it."""
 
         def is_whole(answer: dict[str, Any]) -> bool:
             newest = answer["incidents"][-1:]
             return any(i["generation"] >= generation and i["first_step_at"] for i in newest)
 
-        answer = await self.cluster.until(
+        response = await self.cluster.until(
             lambda: self.client.incidents(self.job_id),
             is_whole,
             f"the incident of generation {generation} of job {self.job_id}",
             timeout_s=INCIDENT_TIMEOUT_S,
         )
-        incident: dict[str, Any] = answer["incidents"][-1]
+        incident: dict[str, Any] = response["incidents"][-1]
         return incident
 
 
 @asynccontextmanager
 async def cluster_at(directory: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes, ready to fork workers."""
+    """Run a three-node cluster, and yield it once it can fork workers."""
     async with LocalCluster(directory / "ours", nodes=NODES, slots=SLOTS) as cluster:
         await until_warm(cluster)
         yield cluster
@@ -137,7 +136,7 @@ async def cluster_at(directory: Path) -> AsyncIterator[LocalCluster]:
 
 @asynccontextmanager
 async def training(cluster: LocalCluster, spec: JobSpec) -> AsyncIterator[LiveJob]:
-    """A job that trains steadily, on an idle cluster whose forkservers are warm; cancelled at the end."""
+    """Submit a job to a warm, idle cluster, yield it once it trains steadily, and cancel it on exit."""
     async with cluster.client() as client:
         await until_warm(cluster)
         job_id = (await client.submit(spec))["job_id"]
@@ -163,7 +162,7 @@ async def until_warm(cluster: LocalCluster, *names: str) -> None:
 def _warm(cluster: LocalCluster, client: AsyncClient, name: str) -> Awaitable[Any]:
     return cluster.until(
         client.health,
-        lambda answer: bool(answer["details"]["warm"]),
+        lambda response: bool(response["details"]["warm"]),
         f"the forkserver of node {name} to be warm",
         timeout_s=ours.FIRST_STEP_TIMEOUT_S,
     )

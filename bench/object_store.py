@@ -1,8 +1,8 @@
-"""A checkpoint's way to S3 beside a bare aiobotocore multipart upload of as many bytes to the same server.
+"""Compares a checkpoint upload to S3 with a bare aiobotocore multipart upload of the same size.
 
-The server is moto, in a process of its own: it is written in Python and slow, and both players wait for it.
-So this shows that the store adds nothing of weight to the upload; it does not show what it reaches on a fast network. Both have
-the same priority here; in a worker ours has a lower one than training, on purpose, and is slower where cores are short.
+The server is moto in a separate process, which is the bottleneck for both. The result shows the store's overhead, not
+its throughput on a fast network. Both uploads have the same priority here. In a worker, uploads deliberately have a
+lower priority than training, and are slower when cores are scarce.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ _KEYS = ("bench", "bench-secret")
 
 
 class Uploads:
-    """Both players, with one state in memory.
+    """An in-memory state that can be uploaded with DistroML or with bare aiobotocore.
 
     Args:
-        place: for the file with credentials.
+        place: the directory for the credentials file.
     """
 
     def __init__(self, endpoint: str, place: Path, size_bytes: int) -> None:
@@ -62,7 +62,7 @@ class Uploads:
         )
 
     def ours(self, step: int) -> float:
-        """Seconds until a shard of the state is durable, each piece hashed for the manifest as well."""
+        """Write the state as a shard and return the seconds until it is durable, including hashing for the manifest."""
         tensors = [
             TensorBytes(
                 f"model.{begin}", "F32", (PART_BYTES // 4,), self._state[begin : begin + PART_BYTES]
@@ -88,7 +88,7 @@ class Uploads:
         return seconds
 
     async def bare(self, number: int) -> float:
-        """Seconds of a multipart upload with the library's own settings."""
+        """Return the seconds that a multipart upload takes with aiobotocore's default settings."""
         async with self._client() as client:
             key = f"bare/{number}"
             free = asyncio.Semaphore(IN_FLIGHT)
@@ -97,10 +97,10 @@ class Uploads:
                 async with free:
                     begin = (part - 1) * PART_BYTES
                     data = bytes(self._state[begin : begin + PART_BYTES])
-                    told = await client.upload_part(
+                    response = await client.upload_part(
                         Bucket=BUCKET, Key=key, UploadId=upload, PartNumber=part, Body=data
                     )
-                    return {"PartNumber": part, "ETag": told["ETag"]}
+                    return {"PartNumber": part, "ETag": response["ETag"]}
 
             began = time.perf_counter()
             upload = (await client.create_multipart_upload(Bucket=BUCKET, Key=key))["UploadId"]
@@ -131,16 +131,16 @@ class Uploads:
 
 @asynccontextmanager
 async def uploads(place: Path, size_bytes: int) -> AsyncIterator[Uploads]:
-    """Both players and a server of their own."""
+    """Run an S3 server with a bucket, and yield an ``Uploads`` for it."""
     async with moto(place) as endpoint:
-        made = Uploads(endpoint, place, size_bytes)
-        await made.make_bucket()
-        yield made
+        uploader = Uploads(endpoint, place, size_bytes)
+        await uploader.make_bucket()
+        yield uploader
 
 
 @asynccontextmanager
 async def moto(place: Path) -> AsyncIterator[str]:
-    """The URL of an S3 server in a process of its own, whose log is in ``place``."""
+    """Run an S3 server process that logs into the directory ``place``, and yield its URL."""
     with _free_port() as port:
         pass
     with (place / "moto.log").open("wb") as log:

@@ -1,4 +1,4 @@
-"""Our side of a training run: a job over the API of a local cluster, observed as any client would."""
+"""The DistroML side of a training benchmark: submits a job to a local cluster and observes it through the API."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ END_TIMEOUT_S = 30.0
 
 
 async def time_to_first_step(cluster: LocalCluster, client: AsyncClient, spec: JobSpec) -> float:
-    """Seconds from POST until the client has seen a completed step; the job is cancelled then."""
+    """Return the seconds from submitting a job until the client sees its first step. The job is then cancelled."""
     began = time.monotonic()
     job_id = (await client.submit(spec))["job_id"]
     try:
@@ -35,7 +35,7 @@ async def time_to_first_step(cluster: LocalCluster, client: AsyncClient, spec: J
 
 
 async def train(client: AsyncClient, spec: JobSpec) -> TrainedRun:
-    """Train to the end undisturbed (nobody watches), then read the steps' times from the job's history.
+    """Run a job to completion without following its metrics, then read its step times from its history.
 
     Raises:
         Broken: the job did not complete in its first generation.
@@ -59,14 +59,14 @@ async def train(client: AsyncClient, spec: JobSpec) -> TrainedRun:
 
 
 def seconds_of(at: str) -> float:
-    """Unix seconds of a time in an answer."""
+    """Convert an API timestamp to Unix seconds."""
     return datetime.fromisoformat(at).timestamp()
 
 
 async def steps(
     client: AsyncClient, job_id: str, cursor: str | None = None
 ) -> AsyncGenerator[dict[str, Any]]:
-    """Metric events of completed steps, without those of evaluations."""
+    """Yield a job's metric events for completed steps, skipping evaluations."""
     async with aclosing(client.stream(job_id, cursor, types=["metric"])) as events:
         async for event in events:
             if "step_time" in event:
@@ -74,12 +74,12 @@ async def steps(
 
 
 async def cancel(cluster: LocalCluster, client: AsyncClient, job_id: str) -> None:
-    """End the job and wait until its workers are gone, so that they do not burden what comes next."""
+    """Cancel a job and wait until its workers have exited, so that they do not affect the next measurement."""
     await client.cancel(job_id)
     await client.wait(job_id, END_TIMEOUT_S)
     await cluster.until(
         client.workers,
-        lambda answer: not answer["workers"],
+        lambda response: not response["workers"],
         f"the workers of job {job_id} to end",
         timeout_s=END_TIMEOUT_S,
     )

@@ -1,4 +1,4 @@
-"""Runs the parts of a benchmark one after another: each in a directory of its own, and none stops the others."""
+"""Runs the parts of a benchmark in sequence, each in its own directory. A failed part does not stop the others."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from msgspec.structs import replace
 from bench.table import Row
 
 Say = Callable[[str], None]
-"""Tells what is being measured."""
+"""A callback that prints a progress message."""
 S = TypeVar("S")
 T = TypeVar("T", bound=Struct)
 
 
 class Bench(Struct, Generic[S], frozen=True, kw_only=True):
-    """What a part works with."""
+    """The context passed to each part of a benchmark."""
 
     scale: S
-    """How much is measured."""
+    """The benchmark's sizes and repetitions."""
     directory: Path
-    """Empty at first, removed afterwards."""
+    """An empty scratch directory, which is removed afterwards."""
     say: Say
 
 
@@ -31,14 +31,14 @@ Part = Callable[[Bench[S]], Awaitable[list[Row]]]
 
 
 def with_rounds(scale: T, rounds: int | None, *fields: str) -> T:
-    """The scale with ``--rounds``, if that was given, in the fields that count its rounds."""
+    """Return ``scale`` with the named fields set to ``rounds``, or unchanged if ``rounds`` is None."""
     return scale if rounds is None else replace(scale, **dict.fromkeys(fields, rounds))
 
 
 async def run_parts(
     parts: dict[str, Part[S]], only: Iterable[str], scale: S, directory: Path, say: Say
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     rows: list[Row] = []
     failures: list[str] = []
     for name in tuple(only) or tuple(parts):

@@ -31,11 +31,11 @@ class Case(Struct, frozen=True):
     quantity: str
     decide: Callable[[], Schedule]
     ranks: int
-    """That it must place."""
+    """The number of ranks that the scheduler must place."""
 
 
 def cluster() -> list[Host]:
-    """Nodes that follow each other by name lie in different racks."""
+    """Return the simulated hosts, sorted by name. Hosts with adjacent names are in different racks."""
     hosts = []
     for number in range(NODES):
         rack = number // NODES_PER_RACK
@@ -86,15 +86,21 @@ def _one_job() -> list[Case]:
     ranks = schedule([job], hosts).placements[job.job_id].members
     lost = next(host.location for host in hosts if host.node == ranks[0].node)
     left = {host.node: host for host in hosts if host.location != lost}
-    again = replace(job, recovering=True, survivors=tuple(one for one in ranks if one.node in left))
+    recovering = replace(
+        job, recovering=True, survivors=tuple(member for member in ranks if member.node in left)
+    )
     return [
         *cases,
-        Case("the same after the loss of a rack", partial(schedule, [again], left.values()), 1024),
+        Case(
+            "the same after the loss of a rack",
+            partial(schedule, [recovering], left.values()),
+            1024,
+        ),
     ]
 
 
 def _backfill() -> list[Case]:
-    """A job of 1,024 waits, and of the 500 behind it ten are short enough."""
+    """Build a case in which a job of 1,024 ranks waits, and 10 of the 500 behind it are short enough to backfill."""
     hosts, idle = cluster(), 50
     tenures = [
         Tenure(
@@ -124,7 +130,9 @@ async def _rows(cases: Callable[[], list[Case]], aim: Aim | None, bench: Bench[i
             began_s = time.process_time()
             plan = case.decide()
             times_ms.append(1000 * (time.process_time() - began_s))
-            if (placed := sum(len(one.members) for one in plan.placements.values())) != case.ranks:
+            if (
+                placed := sum(len(placement.members) for placement in plan.placements.values())
+            ) != case.ranks:
                 raise Broken(f"{case.quantity}: {placed} ranks were placed, not {case.ranks}")
         rows.append(
             compare(case.quantity, "ms", "lower", ours=times_ms, peer_name="", peer=[], aim=aim)
@@ -143,5 +151,5 @@ PARTS: dict[str, Part[int]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     return await run_parts(PARTS, only, rounds or (1 if quick else 9), directory, say)

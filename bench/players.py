@@ -1,7 +1,7 @@
-"""Processes that play a part in a measurement and take orders: JSON lines in, one JSON line out for each.
+"""Benchmark subprocesses that receive commands as JSON lines, and respond to each with one JSON line.
 
-A part is ``python -m bench.NAME ARGUMENTS``: ``Player`` starts and asks it, ``take_orders`` is its own main loop. It
-ends with its standard input, so that none outlives the benchmark.
+``playing`` starts ``python -m bench.NAME ARGUMENTS``, ``Player`` sends it commands, and ``take_orders`` is its main
+loop. The subprocess exits at the end of its standard input, so it never outlives the benchmark.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ import msgspec
 from bench.processes import Broken, die_with_parent, tail, within
 
 LINE_BYTES = 64 * 1024 * 1024
-"""One answer may hold every single measured time."""
+"""The maximum line length. One response may contain every individual measurement."""
 STOP_TIMEOUT_S = 10.0
 
 Order = Callable[..., Awaitable[Any]]
 
 
 class Player:
-    """A started part."""
+    """A handle for sending commands to a benchmark subprocess."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process, log_path: Path) -> None:
         self._name, self._process, self._log_path = name, process, log_path
@@ -36,21 +36,22 @@ class Player:
         return self._process.pid
 
     async def ask(self, order: str, timeout_s: float = 30.0, **arguments: Any) -> Any:
-        """Give an order and return what came of it.
+        """Send a command and return its result.
 
         Raises:
-            Broken: it failed, ended or took too long; with the end of the part's log.
+            Broken: the command failed or timed out, or the process exited. In the last case the message includes the
+                tail of its log.
         """
         stdin, stdout = self._process.stdin, self._process.stdout
         assert stdin is not None
         assert stdout is not None
         async with within(timeout_s, f"{self._name}: {order}"):
             stdin.write(msgspec.json.encode([order, arguments]) + b"\n")
-            answer = await stdout.readline()
-        if not answer:
-            said = tail(self._log_path.read_text(errors="replace"))
-            raise Broken(f"{self._name} ended instead of answering '{order}': {said}")
-        error, result = msgspec.json.decode(answer)
+            response = await stdout.readline()
+        if not response:
+            output = tail(self._log_path.read_text(errors="replace"))
+            raise Broken(f"{self._name} ended instead of answering '{order}': {output}")
+        error, result = msgspec.json.decode(response)
         if error:
             raise Broken(f"{self._name}: {order}: {error}")
         return result
@@ -60,7 +61,7 @@ class Player:
 async def playing(
     module: str, arguments: Sequence[str], log_path: Path, environ: Mapping[str, str] | None = None
 ) -> AsyncIterator[Player]:
-    """The part ``bench.MODULE`` while the context lasts; asked to end, then killed."""
+    """Run ``bench.MODULE`` as a subprocess. On exit, close its input, and kill it after a timeout."""
     with log_path.open("ab") as log:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -89,7 +90,7 @@ async def playing(
 
 
 async def take_orders(orders: Mapping[str, Order]) -> None:
-    """Obey until standard input ends; a failed order is answered with its error."""
+    """Execute commands from standard input until it closes, and write each result or error to standard output."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=LINE_BYTES)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)

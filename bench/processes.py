@@ -1,6 +1,6 @@
-"""Processes that are measured from outside: what they cost, when they answer, and that they end.
+"""Helpers that start, time and stop the processes under measurement.
 
-Each runs in a process group of its own and is waited for; a bound on its time is always given.
+Each process runs in its own process group and is reaped, and waits have timeouts.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ PR_SET_PDEATHSIG = 1
 
 
 class Cost(Struct, frozen=True):
-    """What a process took."""
+    """The CPU time and wall time of a process."""
 
     cpu_s: float
     wall_s: float
 
 
 class Broken(RuntimeError):
-    """Something that was measured failed or took too long; says what and shows the end of its output."""
+    """A measurement failed or timed out. The message says why and may include the tail of the process's output."""
 
 
 @asynccontextmanager
 async def within(timeout_s: float, what: str) -> AsyncIterator[None]:
-    """Bound the block's time.
+    """Limit the block to ``timeout_s``.
 
     Raises:
-        Broken: it took longer; names ``what`` was awaited.
+        Broken: the block timed out. The message includes ``what``.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -56,7 +56,7 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.
     """Wait until a condition holds.
 
     Raises:
-        Broken: it did not within ``timeout_s``; names ``what`` was awaited.
+        Broken: the wait timed out. The message includes ``what``.
     """
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
@@ -67,10 +67,10 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.
 
 
 def run_to_end(argv: Sequence[str], timeout_s: float = 60.0) -> Cost:
-    """Run ``python argv...`` to its end: CPU time of it and of what it waited for, and wall time.
+    """Run ``python argv...`` to completion. Return its wall time and CPU time, including that of reaped children.
 
     Raises:
-        Broken: it ended with another code than 0, or not within ``timeout_s``.
+        Broken: the exit code was not 0, or the process timed out.
     """
     before, began = _children_cpu_s(), time.monotonic()
     with subprocess.Popen(
@@ -94,7 +94,7 @@ def run_to_end(argv: Sequence[str], timeout_s: float = 60.0) -> Cost:
 
 
 def _children_cpu_s() -> float:
-    """Of all children reaped so far; finer than os.times(), which counts ticks."""
+    """Return the CPU time of all reaped children, more precisely than the ticks of ``os.times()``."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
@@ -103,7 +103,7 @@ def _children_cpu_s() -> float:
 def running(
     argv: Sequence[str], log_path: Path, environ: Mapping[str, str] | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """``python argv...`` while the context lasts; SIGTERM, then SIGKILL ends it."""
+    """Run ``python argv...`` for the duration of the context, then terminate it."""
     with log_path.open("ab") as log:
         process = subprocess.Popen(
             [sys.executable, *argv],
@@ -121,7 +121,7 @@ def running(
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """SIGTERM, SIGKILL after ``STOP_TIMEOUT_S``, reap."""
+    """Terminate and reap a process, escalating to SIGKILL after ``STOP_TIMEOUT_S``."""
     with contextlib.suppress(ProcessLookupError):
         process.send_signal(signal.SIGTERM)
     try:
@@ -139,10 +139,10 @@ def start_cost(
     timeout_s: float = 30.0,
     poll_s: float = POLL_S,
 ) -> Cost:
-    """Start a server and ask until it answers 200: its CPU time up to then, and wall time.
+    """Start a server and return its CPU time and wall time until ``path`` responds with status 200.
 
     Raises:
-        Broken: it ended, or did not answer within ``timeout_s``.
+        Broken: the server exited or timed out.
     """
     began = time.monotonic()
     with running(argv, log_path) as process:
@@ -167,13 +167,13 @@ def _answers(port: int, path: str) -> bool:
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a process so far, all its threads included (proc(5): stat, fields 14 and 15)."""
+    """Return the user and system time of all threads of a process (proc(5): stat, fields 14 and 15)."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def exact_cpu_s(pid: int) -> float:
-    """As ``cpu_s``, but not in ticks (clock_getcpuclockid(3))."""
+    """Return the CPU time of a process at full clock resolution instead of in ticks (clock_getcpuclockid(3))."""
     clock = ctypes.c_int()
     if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise Broken(f"process {pid} has no clock: {os.strerror(error)}")
@@ -181,7 +181,7 @@ def exact_cpu_s(pid: int) -> float:
 
 
 def kill_tree(pid: int) -> None:
-    """SIGKILL a process and all below it; it is stopped first, so that it neither starts nor reaps any meanwhile."""
+    """SIGKILL a process and its descendants. Each is suspended first, so that it cannot fork or reap meanwhile."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGSTOP)
         for child in _children(pid):
@@ -190,16 +190,16 @@ def kill_tree(pid: int) -> None:
 
 
 def _children(pid: int) -> list[int]:
-    found = []
+    children = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError, ValueError):
             if parent_of(int(entry.name)) == pid:
-                found.append(int(entry.name))
-    return found
+                children.append(int(entry.name))
+    return children
 
 
 def parent_of(pid: int) -> int:
-    """0 for a process that has none (proc(5): stat, field 4)."""
+    """Return the parent pid of a process, or 0 if it has none (proc(5): stat, field 4)."""
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
@@ -209,5 +209,5 @@ def die_with_parent() -> None:
 
 
 def tail(output: str) -> str:
-    """The end of what a process wrote, for an error message."""
+    """Return the end of a process's output, for an error message."""
     return output[-OUTPUT_TAIL_CHARACTERS:].strip() or "(no output)"

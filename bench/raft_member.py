@@ -1,7 +1,7 @@
-"""One voter without HTTP, agent or workers: links, log, fsync, state machine and proposer, as a node has them.
+"""A voter with a node's links, log, fsync, state machine and proposer, but without HTTP, agent or workers.
 
-Run by ``bench.raft_trio`` as a process of its own. Commands come as lines of JSON on standard input, answers go as
-lines of JSON to standard output; the end of the input ends the process.
+``bench.raft_trio`` runs it as a separate process. It reads JSON requests from standard input, writes JSON responses to
+standard output, one per line, and exits at the end of its input.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from distroml.node.config.checked import raft_settings
 from distroml.node.config.settings import NodeSettings
 
 VALUE_BYTES = 256
-"""Payload of a command, as of etcd's values."""
+"""The payload size of a command, equal to that of the values written to etcd."""
 INCARNATION = 1
 PROPOSE_TIMEOUT_S = 30.0
 REGISTER_PAUSE_S = 0.05
 MAX_LINE_BYTES = 64 * 1024 * 1024
-"""The latencies of one load are one line."""
+"""The maximum line length. One line holds all latencies of a load test."""
 
 
 class Ask(Struct, frozen=True):
-    """Propose with ``clients`` at once for ``seconds``; 0 clients: only say whether this member leads."""
+    """A request for a load test. With 0 clients it only queries whether the member is the leader."""
 
     clients: int = 0
     seconds: float = 0.0
@@ -50,7 +50,7 @@ class Answer(Struct, frozen=True):
 
 
 class Member:
-    """What of a node takes part in consensus."""
+    """The consensus components of a node."""
 
     def __init__(self, name: str, peers: dict[str, Address], data_dir: Path) -> None:
         self.name = name
@@ -98,7 +98,7 @@ class Member:
         await self.links.close()
 
     async def load(self, clients: int, seconds: float) -> Load:
-        """A closed loop of proposals; each one is applied here before the next of its client."""
+        """Run a closed-loop load test, in which each client waits until its proposal is applied locally."""
         command = SetNodeStatus(
             name=self.name,
             incarnation=INCARNATION,
@@ -120,7 +120,7 @@ class Member:
 
 
 async def serve(name: str, peers: dict[str, Address], data_dir: Path) -> None:
-    """Answer until the input ends."""
+    """Run a member and handle requests until standard input closes."""
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -130,8 +130,8 @@ async def serve(name: str, peers: dict[str, Address], data_dir: Path) -> None:
         while line := await lines.readline():
             ask = msgspec.json.decode(line, type=Ask)
             load = await member.load(ask.clients, ask.seconds) if ask.clients else None
-            answer = Answer(leads=member.raft.is_leader, load=load)
-            sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
+            response = Answer(leads=member.raft.is_leader, load=load)
+            sys.stdout.buffer.write(msgspec.json.encode(response) + b"\n")
             sys.stdout.buffer.flush()
     finally:
         await member.stop()
@@ -143,10 +143,10 @@ def main() -> None:
     parser.add_argument("name")
     parser.add_argument("peers", help="name=host:port,...")
     parser.add_argument("data_dir", type=Path)
-    given = parser.parse_args()
-    pairs = (entry.partition("=") for entry in given.peers.split(","))
+    args = parser.parse_args()
+    pairs = (entry.partition("=") for entry in args.peers.split(","))
     peers = {name: Address.parse(at) for name, _, at in pairs}
-    asyncio.run(serve(given.name, peers, given.data_dir))
+    asyncio.run(serve(args.name, peers, args.data_dir))
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ ATTEMPTS = 3
 
 
 class RaftTrio:
-    """``async with RaftTrio(directory) as trio: load = await trio.load(256, 3.0)``."""
+    """An async context manager that runs three ``raft_member`` processes for load tests."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -32,7 +32,7 @@ class RaftTrio:
         self._peers = ",".join(f"{n}=127.0.0.1:{p}" for n, p in zip(NAMES, ports, strict=True))
         self.processes: dict[str, asyncio.subprocess.Process] = {}
         self.leaders_lost = 0
-        """How often a leader did not lead any more at the end of its load."""
+        """The number of load tests during which the leader lost its leadership."""
 
     async def __aenter__(self) -> RaftTrio:
         try:
@@ -64,7 +64,7 @@ class RaftTrio:
             )
 
     async def _end(self) -> None:
-        """The end of their input tells them; SIGKILL whoever does not hear."""
+        """Stop the members by closing their input, and kill any that do not exit in time."""
         for process in self.processes.values():
             assert process.stdin is not None
             process.stdin.close()
@@ -80,7 +80,7 @@ class RaftTrio:
             await process.wait()
 
     async def leader(self) -> str:
-        """The name of the member that leads, once one does."""
+        """Wait until a member is the leader, and return its name."""
         while True:
             for name in NAMES:
                 if (await self._ask(name, Ask())).leads:
@@ -88,7 +88,7 @@ class RaftTrio:
             await asyncio.sleep(POLL_S)
 
     async def load(self, clients: int, seconds: float) -> Load:
-        """A closed loop of proposals in the leader's process; once more if leadership changed meanwhile.
+        """Run a load test in the leader's process, and repeat it if the leadership changed meanwhile.
 
         Raises:
             Broken: the leader changed ``ATTEMPTS`` times, or a member ended.
@@ -96,9 +96,9 @@ class RaftTrio:
         for _ in range(ATTEMPTS):
             name = await self.leader()
             async with within(seconds + ANSWER_TIMEOUT_S, f"the load of {clients} clients"):
-                answer = await self._ask(name, Ask(clients, seconds))
-            if answer.leads and answer.load is not None:
-                return answer.load
+                response = await self._ask(name, Ask(clients, seconds))
+            if response.leads and response.load is not None:
+                return response.load
             self.leaders_lost += 1
         raise Broken(f"{ATTEMPTS} leaders in turn lost leadership under {clients} clients")
 

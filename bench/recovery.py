@@ -1,9 +1,9 @@
-"""Recovery in place: from harm done to a running job until it trains again, and what being able to costs.
+"""Benchmark of in-place recovery: the time from a fault to the next step, and the overhead without faults.
 
-A job of four ranks trains a million parameters on three real nodes: agents, Raft, commits through the log. Within
-that one job a worker is killed or stopped, or a node or the leader loses power, time after time. Beside it torchrun's
-elastic restarts train the same thing on the same machine, with its own store for each attempt and a short monitor
-interval, which is the best that it can do, and torchft, where it is installed, with its timeouts cut short.
+A four-rank job trains a million parameters on three real nodes. Workers are repeatedly killed or suspended, and nodes
+or the leader lose power. The baselines train the same model on the same machine. torchrun's elastic restarts use their
+fastest settings: a separate store per attempt and a short monitor interval. torchft, if it is installed, uses shortened
+timeouts.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from distroml.spec import Hyperparameters, JobSpec
 ENDLESS_RESTARTS = 10_000
 OWN_CHECKPOINT_EVERY = 200
 PEER_CHECKPOINT_EVERY = 10
-"""The peer goes back to its last checkpoint; ours only where no rank survives."""
+"""torchrun's checkpoint interval. It rolls back after every failure, and DistroML only if no rank survives."""
 AGENT_CPU_AIM = 2.0
 RETURN_TIMEOUT_S = 60.0
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     kills: int
     peer_kills: int
@@ -49,7 +49,7 @@ class Scale(Struct, frozen=True, kw_only=True):
     leader_kills: int
     throughput_runs: int
     epochs: dict[str, int]
-    """By workload; the first epoch is not counted."""
+    """The number of epochs for each workload. The first epoch is not measured."""
     cpu_s: float
     """How long the agents' CPU time is watched."""
     goodput_s: float
@@ -80,7 +80,7 @@ QUICK = Scale(
 
 
 def endless(checkpoint_every: int = OWN_CHECKPOINT_EVERY) -> JobSpec:
-    """A million parameters under AdamW on four ranks, for as long as nobody cancels it."""
+    """Return the spec of a four-rank job that trains a million parameters with AdamW until it is cancelled."""
     spec = MILLION.spec(WORKERS, epochs=ENDLESS_EPOCHS, checkpoint_every=checkpoint_every)
     knobs = Hyperparameters(
         batch_size=spec.hyperparameters.batch_size,
@@ -92,7 +92,7 @@ def endless(checkpoint_every: int = OWN_CHECKPOINT_EVERY) -> JobSpec:
 
 
 async def kill(bench: Bench[Scale]) -> list[Row]:
-    """SIGKILL of a random worker, beside torchrun's restart of all and torchft's survivors."""
+    """Measure recovery from SIGKILL of a random worker, compared with torchrun and torchft."""
     peer = []
     for number in range(bench.scale.peer_kills):
         bench.say(f"kill: torchrun, round {number + 1}")
@@ -100,13 +100,13 @@ async def kill(bench: Bench[Scale]) -> list[Row]:
     survivors = await _torchft(bench)
     rng = random.Random(1)
     async with _job(bench) as job:
-        found = []
+        recoveries = []
         for number in range(bench.scale.kills):
             bench.say(f"kill: {number + 1} of {bench.scale.kills}")
-            found.append(await job.recover_from(signalling(rng, signal.SIGKILL)))
+            recoveries.append(await job.recover_from(signalling(rng, signal.SIGKILL)))
     what = f"kill -9 of 1 of {WORKERS} workers"
-    seen = [one.seen_s for one in found]
-    stepped = [one.first_step_s for one in found]
+    seen = [recovery.seen_s for recovery in recoveries]
+    stepped = [recovery.first_step_s for recovery in recoveries]
     late = sum(seconds >= torchrun.RECOVERY_TIMEOUT_S for seconds in peer)
     note = (
         f"the peer's best of {len(peer)} is {min(peer):.2f} s, {min(peer) / median(seen):.1f} times our median; "
@@ -125,73 +125,76 @@ async def kill(bench: Bench[Scale]) -> list[Row]:
         note=note,
     )
     return [
-        replace(best, runs=len(found), values=Values(ours=seen, peer=peer)),
-        *torchft.rows(what, GLOBAL_BATCH // WORKERS, found, survivors),
+        replace(best, runs=len(recoveries), values=Values(ours=seen, peer=peer)),
+        *torchft.rows(what, GLOBAL_BATCH // WORKERS, recoveries, survivors),
         *percentiles(
             f"{what} to the next step",
             stepped,
             p50=Aim("ours", "<=", 0.25),
             p99=Aim("ours", "<=", 0.5),
         ),
-        *_phases(what, found),
-        _lost(what, found),
+        *_phases(what, recoveries),
+        _lost(what, recoveries),
     ]
 
 
 async def _torchft(bench: Bench[Scale]) -> list[torchft.Recovery]:
-    """What became of the same kills there; nothing where it is not installed."""
+    """Measure torchft's recovery from the same kills. Return an empty list if it is not installed."""
     if not torchft.installed():
         bench.say(f"kill: {torchft.HOW_TO_GET}")
         return []
-    found = []
+    recoveries = []
     for number in range(bench.scale.peer_kills):
         bench.say(f"kill: torchft, round {number + 1}")
-        found.append(await torchft.time_to_recover(endless(), bench.directory))
-    return found
+        recoveries.append(await torchft.time_to_recover(endless(), bench.directory))
+    return recoveries
 
 
 async def stop(bench: Bench[Scale]) -> list[Row]:
-    """SIGSTOP of a random worker: told from a slow one by its state, then replaced."""
+    """Measure recovery from SIGSTOP of a random worker, which its process state distinguishes from a slow one."""
     rng = random.Random(2)
     async with _job(bench) as job:
-        found = await _repeat(
+        recoveries = await _repeat(
             bench, "stop", bench.scale.stops, job, signalling(rng, signal.SIGSTOP)
         )
     what = f"SIGSTOP of 1 of {WORKERS} workers"
-    after = [(one.phases_ms["total"] - one.phases_ms["detect"]) / 1000 for one in found]
+    after = [
+        (recovery.phases_ms["total"] - recovery.phases_ms["detect"]) / 1000
+        for recovery in recoveries
+    ]
     return [
         alone(
             f"{what}: from its detection to the next step",
             after,
             aim=Aim("ours", "<=", 0.5),
-            note=f"from the signal it takes {median([one.first_step_s for one in found]):.2f} s, most of which is "
+            note=f"from the signal it takes {median([recovery.first_step_s for recovery in recoveries]):.2f} s, most of which is "
             "the grace that a stopped process has",
         ),
-        *_phases(what, found),
-        _lost(what, found),
+        *_phases(what, recoveries),
+        _lost(what, recoveries),
     ]
 
 
 async def node(bench: Bench[Scale]) -> list[Row]:
-    """Power failure of a node that does not lead and has ranks."""
-    found = []
+    """Measure recovery from the power failure of a follower that runs ranks."""
+    recoveries = []
     async with _job(bench) as job:
         for number in range(bench.scale.node_kills):
             bench.say(f"node: {number + 1} of {bench.scale.node_kills}")
             leader = await job.cluster.leader(RETURN_TIMEOUT_S)
-            found.append(await _lose_node(job, lambda names, led=leader: names - {led}))  # type: ignore[misc]
+            recoveries.append(await _lose_node(job, lambda names, led=leader: names - {led}))  # type: ignore[misc]
     what = "power failure of a node with ranks"
-    stepped = [one.first_step_s for one in found]
+    stepped = [recovery.first_step_s for recovery in recoveries]
     return [
         *percentiles(f"{what} to the next step", stepped),
-        *_phases(what, found),
-        _lost(what, found),
+        *_phases(what, recoveries),
+        _lost(what, recoveries),
     ]
 
 
 async def leader(bench: Bench[Scale]) -> list[Row]:
-    """Power failure of the node that leads, and that has ranks too."""
-    found = []
+    """Measure recovery from the power failure of a leader that runs ranks."""
+    recoveries = []
     async with _job(bench) as job:
         for number in range(bench.scale.leader_kills):
             bench.say(f"leader: {number + 1} of {bench.scale.leader_kills}")
@@ -199,18 +202,18 @@ async def leader(bench: Bench[Scale]) -> list[Row]:
             if name not in _nodes_of(await job.view()):
                 await job.client.transfer_leadership(min(_nodes_of(await job.view())))
                 name = await job.cluster.leader(RETURN_TIMEOUT_S)
-            found.append(await _lose_node(job, lambda names, led=name: names & {led}))  # type: ignore[misc]
+            recoveries.append(await _lose_node(job, lambda names, led=name: names & {led}))  # type: ignore[misc]
     what = "power failure of the leader, which has ranks"
-    stepped = [one.first_step_s for one in found]
+    stepped = [recovery.first_step_s for recovery in recoveries]
     return [
         *percentiles(f"{what} to the next step", stepped, p50=Aim("ours", "<=", 1.2)),
-        *_phases(what, found),
-        _lost(what, found),
+        *_phases(what, recoveries),
+        _lost(what, recoveries),
     ]
 
 
 async def steps(bench: Bench[Scale]) -> list[Row]:
-    """Steady steps per second where nothing fails, and what the agents take of the processor meanwhile."""
+    """Measure the step rate and the agents' CPU use without faults."""
     rows: list[Row] = []
     scale = bench.scale
     async with cluster_at(bench.directory) as cluster:
@@ -231,7 +234,7 @@ async def steps(bench: Bench[Scale]) -> list[Row]:
 
 
 async def goodput(bench: Bench[Scale]) -> list[Row]:
-    """Useful steps per second while a random rank is killed every few seconds."""
+    """Measure useful steps per second while a random rank is killed every few seconds."""
     duration_s = bench.scale.goodput_s
     bench.say(f"goodput: torchrun, {duration_s:g} s")
     peer = await under_fire.of_torchrun(
@@ -257,7 +260,7 @@ async def goodput(bench: Bench[Scale]) -> list[Row]:
 
 
 def signalling(rng: random.Random, number: int) -> live_job.Disturb:
-    """Harm that is a signal to the process of a random rank."""
+    """Return a fault that sends a signal to the process of a random rank."""
 
     def disturb(view: dict[str, Any]) -> float:
         pid = rng.choice(view["workers"])["pid"]
@@ -269,7 +272,7 @@ def signalling(rng: random.Random, number: int) -> live_job.Disturb:
 
 
 async def _lose_node(job: LiveJob, choose: Callable[[set[str]], set[str]]) -> Recovery:
-    """Power failure of one of the nodes with ranks; afterwards it is started again and warm."""
+    """Power off a node with ranks and measure the recovery. Then restart the node and wait until it is warm."""
     lost: list[str] = []
 
     def disturb(view: dict[str, Any]) -> float:
@@ -293,11 +296,11 @@ def _nodes_of(view: dict[str, Any]) -> set[str]:
 async def _repeat(
     bench: Bench[Scale], name: str, times: int, job: LiveJob, disturb: live_job.Disturb
 ) -> list[Recovery]:
-    found = []
+    recoveries = []
     for number in range(times):
         bench.say(f"{name}: {number + 1} of {times}")
-        found.append(await job.recover_from(disturb))
-    return found
+        recoveries.append(await job.recover_from(disturb))
+    return recoveries
 
 
 # --- what it runs on -------------------------------------------------------------------------------------------
@@ -310,8 +313,8 @@ async def _job(bench: Bench[Scale]) -> AsyncIterator[LiveJob]:
 
 
 async def agent_shares(cluster: LocalCluster, seconds: float) -> list[float]:
-    """The percent of a core that each agent takes in the next seconds."""
-    pids = [pid for one in cluster.nodes.values() if (pid := one.pid)]
+    """Measure each agent's CPU use for ``seconds``, in percent of a core."""
+    pids = [pid for member in cluster.nodes.values() if (pid := member.pid)]
     before, began = [exact_cpu_s(pid) for pid in pids], time.monotonic()
     await asyncio.sleep(seconds)
     after, took_s = [exact_cpu_s(pid) for pid in pids], time.monotonic() - began
@@ -319,7 +322,7 @@ async def agent_shares(cluster: LocalCluster, seconds: float) -> list[float]:
 
 
 async def _agents(bench: Bench[Scale], cluster: LocalCluster, workload: Workload) -> Row:
-    """CPU time of each agent while a job trains and nobody asks anything."""
+    """Measure each agent's CPU use while a job trains and no requests arrive."""
     bench.say(f"steps: agents beside {workload.name}, {bench.scale.cpu_s:g} s")
     spec = workload.spec(WORKERS, epochs=ENDLESS_EPOCHS)
     async with live_job.training(cluster, spec) as job:
@@ -339,17 +342,21 @@ async def _agents(bench: Bench[Scale], cluster: LocalCluster, workload: Workload
 # --- rows ------------------------------------------------------------------------------------------------------
 
 
-def _phases(what: str, found: Sequence[Recovery]) -> list[Row]:
+def _phases(what: str, recoveries: Sequence[Recovery]) -> list[Row]:
     return [
-        alone(f"{what}: {phase}", [one.phases_ms.get(phase, 0.0) for one in found], unit="ms")
+        alone(
+            f"{what}: {phase}",
+            [recovery.phases_ms.get(phase, 0.0) for recovery in recoveries],
+            unit="ms",
+        )
         for phase in PHASES
     ]
 
 
-def _lost(what: str, found: Sequence[Recovery]) -> Row:
-    most = float(max(one.steps_lost for one in found))
+def _lost(what: str, recoveries: Sequence[Recovery]) -> Row:
+    most = float(max(recovery.steps_lost for recovery in recoveries))
     row = alone(f"{what}: most steps lost", [most], unit="1", aim=Aim("ours", "<=", 0))
-    return replace(row, runs=len(found))
+    return replace(row, runs=len(recoveries))
 
 
 OPTIONS = frozenset({"rounds"})
@@ -366,6 +373,6 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "peer_kills", "throughput_runs")
     return await run_parts(PARTS, only, scale, directory, say)

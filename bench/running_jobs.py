@@ -1,4 +1,4 @@
-"""A real node with accounts, and many jobs that train as far as it can tell: their agents are simulated."""
+"""A real node with accounts and many running jobs, whose agents are simulated."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from distroml.local_cluster import free_ports
 from distroml.security import tokens
 
 WORKERS = 4
-"""Of each job."""
+"""The number of workers per job."""
 POLL_S = 0.1
 
 
 class RunningJobs(Struct, frozen=True):
-    """The node, and what it can be asked about."""
+    """The connection details of the node and the ids of its running jobs."""
 
     pid: int
     port: int
     token: str
-    """Of a reader of the jobs' project."""
+    """A token with read access to the jobs' project."""
     job_ids: list[str]
 
 
 @asynccontextmanager
 async def running_jobs(directory: Path, count: int, *flags: str) -> AsyncIterator[RunningJobs]:
-    """Each worker has done another step in each report, five times a second. No metrics are sent."""
+    """Run a node with ``count`` simulated jobs. Each worker reports five steps a second, but no metrics."""
     agents = [f"agent-{number:03}" for number in range(-(-count * WORKERS // SLOTS))]
     peer_port, port = free_ports(2)
     admin, token_file = tokens.new_token(), directory / "admin-token"

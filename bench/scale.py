@@ -1,7 +1,7 @@
-"""How costs grow with the length of a job, with jobs and with ranks, beside an earlier version.
+"""Benchmark of how costs grow with the number of steps, jobs and ranks, compared with an earlier version.
 
-CPU time and bytes count, so other load on the machine does little. Each curve is measured in a process of its own, once
-with today's package and once with that of then, which git has.
+It measures CPU time and bytes, which other load on the machine barely affects. Each curve runs in a separate process,
+once with the current package and once with the earlier one from git.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ PROGRAM = Path(__file__).with_name("scale_process.py")
 
 
 class Curve(Struct, frozen=True):
-    """One quantity over sizes."""
+    """A quantity and the sizes at which it is measured."""
 
     quantity: str
-    """With the size in place of ``{}``."""
+    """The row label, with ``{}`` as a placeholder for the size."""
     unit: str
     sizes: tuple[int, ...]
     quick: tuple[int, ...]
@@ -45,13 +45,13 @@ CURVES = {
 
 
 def exponent(values: Mapping[int, float]) -> float:
-    """Of the power of the size with which a cost grows, from the smallest to the largest."""
+    """Return the exponent k for which cost grows as size**k between the smallest and the largest size."""
     low, high = min(values), max(values)
     return math.log(values[high] / values[low]) / math.log(high / low)
 
 
 async def _measured(curve: str, sizes: tuple[int, ...], package: Path) -> dict[int, list[float]]:
-    """The values by size, as that copy of the package has them."""
+    """Measure a curve with the given copy of the package, and return the values by size."""
     environ = {**os.environ, "PYTHONPATH": str(package), "PYTHONSAFEPATH": "1"}
     process = await asyncio.create_subprocess_exec(
         sys.executable, str(PROGRAM), curve, *map(str, sizes),
@@ -59,7 +59,7 @@ async def _measured(curve: str, sizes: tuple[int, ...], package: Path) -> dict[i
     )  # fmt: skip
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            out, said = await process.communicate()
+            out, errors = await process.communicate()
     except TimeoutError:
         raise Broken(f"{curve} took more than {TIMEOUT_S:g} s") from None
     finally:
@@ -67,7 +67,7 @@ async def _measured(curve: str, sizes: tuple[int, ...], package: Path) -> dict[i
             process.kill()
             await process.wait()
     if process.returncode:
-        raise Broken(f"{curve} ended with {process.returncode}: {said.decode()[-2000:]}")
+        raise Broken(f"{curve} ended with {process.returncode}: {errors.decode()[-2000:]}")
     return {int(size): values for size, values in json.loads(out).items()}
 
 
@@ -101,7 +101,7 @@ async def _rows(name: str, bench: Bench[bool]) -> list[Row]:
 
 
 def _medians(values: Mapping[int, list[float]]) -> dict[int, float]:
-    return {size: median(found) for size, found in values.items()}
+    return {size: median(samples) for size, samples in values.items()}
 
 
 PARTS: dict[str, Part[bool]] = {name: partial(_rows, name) for name in CURVES}
@@ -110,5 +110,5 @@ PARTS: dict[str, Part[bool]] = {name: partial(_rows, name) for name in CURVES}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     return await run_parts(PARTS, only, quick, directory, say)

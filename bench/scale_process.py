@@ -1,7 +1,6 @@
-"""One curve of ``bench.scale``, measured in a process of its own: ``scale_process.py CURVE SIZE...``.
+"""``scale_process.py CURVE SIZE...``: measure one curve of ``bench.scale`` and print the values by size as JSON.
 
-It runs with this version of the package and with an older one, whichever ``PYTHONPATH`` has, so it imports nothing else.
-It prints one JSON object: the values by size.
+It runs with whichever version of the package is on ``PYTHONPATH``, so it must not import ``bench``.
 """
 
 from __future__ import annotations
@@ -43,12 +42,12 @@ LEARNERS = 128
 SLOTS = 8
 TURNS = 10
 SUBMITS = 400
-"""So many that jobs make room twice."""
+"""The submits per round, enough to trigger the eviction of old jobs twice."""
 ROUNDS = 5
 
 
 class Log:
-    """What a log has made of its entries."""
+    """A cluster state to which commands are applied directly, without Raft."""
 
     def __init__(self) -> None:
         self.state = ClusterState(level=levels.NEWEST)
@@ -60,18 +59,20 @@ class Log:
         self.state = applied.state
 
     def running(self, number: int, members: tuple[Member, ...]) -> str:
-        """A job that trains on these; returns its id."""
+        """Add a running job with these members and return its id."""
         name = f"job-{number}"
         spec = JobSpec(resources=Resources(workers=len(members)))
         self.apply(c.SubmitJob(job_id=name, run_id=name, spec=spec))
-        made = Generation(number=1, members=members, reason="first", formed_at=AT, resume_step=0)
-        self.apply(c.FormGeneration(job_id=name, generation=made))
+        generation = Generation(
+            number=1, members=members, reason="first", formed_at=AT, resume_step=0
+        )
+        self.apply(c.FormGeneration(job_id=name, generation=generation))
         self.apply(c.MarkRunning(job_id=name, generation=1, total_steps=100))
         return name
 
 
 def turn(jobs: int) -> list[float]:
-    """Milliseconds of the coordinator's turn while so many jobs train on 100 nodes and nothing happens."""
+    """Return the CPU milliseconds of each idle coordinator turn, with ``jobs`` jobs running on 100 nodes."""
     log = Log()
     names = [f"n{number:03}" for number in range(NODES)]
     for name in names:
@@ -105,7 +106,7 @@ def turn(jobs: int) -> list[float]:
 
 
 def submit(jobs: int) -> list[float]:
-    """Milliseconds in which a node applies a submit while it has so many jobs, which have ended."""
+    """Return the CPU milliseconds per applied submit in each round, with ``jobs`` finished jobs in the state."""
     log = Log()
     log.apply(c.RegisterNode(name="a", incarnation=1, http="http://a", slots=SLOTS))
     log.running(0, (Member(0, 0, "a", 1),))
@@ -127,7 +128,7 @@ def submit(jobs: int) -> list[float]:
 
 
 class _Sent:
-    """Counts what the leader sends."""
+    """A stand-in for the peer links that counts the bytes sent."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -138,7 +139,7 @@ class _Sent:
 
 
 def keys(ranks: int) -> list[float]:
-    """Megabytes that the leader passes on among 128 learners until all ranks of a job know where to meet."""
+    """Return the megabytes that the leader relays among 128 learners for the rendezvous of one job."""
     log, sent = Log(), _Sent()
     names = [f"n{number:03}" for number in range(LEARNERS)]
     for name in names:
@@ -203,7 +204,7 @@ def _report(name: str, sequence: int, *workers: WorkerFact) -> NodeReport:
 
 
 def plot(steps: int) -> list[float]:
-    """Seconds of a plot of a job with so many steps, while another such job is looked at in turn."""
+    """Return the CPU seconds of each plot query, alternating between two jobs of ``steps`` steps."""
     return asyncio.run(_plots(steps))
 
 
@@ -227,7 +228,7 @@ async def _plots(steps: int) -> list[float]:
 
 
 def _metrics(step: int) -> bytes:
-    """As a rank tells them, some 100 bytes."""
+    """Return a realistic metric record of about 100 bytes."""
     values = {
         "loss": 1 / step,
         "lr": 0.1,
@@ -247,10 +248,10 @@ CURVES: dict[str, Callable[[int], list[float]]] = {
 
 
 def main(argv: list[str]) -> None:
-    """Measure and print."""
+    """Measure the named curve at each size and print the results."""
     curve, *sizes = argv
-    found: dict[str, Any] = {size: CURVES[curve](int(size)) for size in sizes}
-    print(json.dumps(found))
+    results: dict[str, Any] = {size: CURVES[curve](int(size)) for size in sizes}
+    print(json.dumps(results))
 
 
 if __name__ == "__main__":

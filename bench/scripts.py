@@ -1,4 +1,4 @@
-"""People's own scripts: how fast one is back after a kill, how fast it starts, and what sending its code costs.
+"""Benchmark of user scripts: recovery from a kill, startup time, and the cost of uploading code.
 
 The same script of four ranks runs on three real nodes and under ``torchrun --standalone``, in turns.
 """
@@ -31,16 +31,16 @@ START_AIM = Aim("ratio", ">=", 1)
 
 
 async def kill(bench: Bench[int]) -> list[Row]:
-    """SIGKILL of a rank: with standby processes, without them, and with ``distroml.elastic``."""
-    taken = await _in_turns(bench, [*RECOVERY_AIMS, PEER], Launch.recovery_s)
+    """Measure recovery from a killed rank with standby processes, without them, and with ``distroml.elastic``."""
+    times = await _in_turns(bench, [*RECOVERY_AIMS, PEER], Launch.recovery_s)
     return [
         compare(
             f"kill -9 of 1 of {WORKERS} ranks to the next step: {side}",
             "s",
             "lower",
-            ours=taken[side],
+            ours=times[side],
             peer_name="torchrun, restarting",
-            peer=taken[PEER],
+            peer=times[PEER],
             aim=aim,
         )
         for side, aim in RECOVERY_AIMS.items()
@@ -48,28 +48,28 @@ async def kill(bench: Bench[int]) -> list[Row]:
 
 
 async def start(bench: Bench[int]) -> list[Row]:
-    """From sending the code to nodes that run already, and from the start of torchrun."""
-    taken = await _in_turns(bench, ["standby", PEER], Launch.first_step_s)
+    """Compare the time to the first step, from uploading code to running nodes and from launching torchrun."""
+    times = await _in_turns(bench, ["standby", PEER], Launch.first_step_s)
     what, peer = f"submit to first step, {WORKERS} ranks", "torchrun --standalone"
-    own = taken["standby"]
-    return [compare(what, "s", "lower", ours=own, peer_name=peer, peer=taken[PEER], aim=START_AIM)]
+    own = times["standby"]
+    return [compare(what, "s", "lower", ours=own, peer_name=peer, peer=times[PEER], aim=START_AIM)]
 
 
 async def launcher(bench: Bench[int]) -> list[Row]:
     """Measure how much later the first step comes under ``distroml-run`` than under torchrun."""
-    taken: dict[str, list[float]] = {side: [] for side in LAUNCHERS}
+    times: dict[str, list[float]] = {side: [] for side in LAUNCHERS}
     for number in range(bench.scale):
         for side in reversed(LAUNCHERS) if number % 2 else LAUNCHERS:
             place = bench.directory / f"{side}-{number}"
             place.mkdir(parents=True)
             async with by_launcher(side, place) as launch:
-                taken[side].append(await launch.first_step_s())
-            bench.say(f"round {number + 1}, {side}: {taken[side][-1]:.2f} s")
-    own, peer = taken.values()
+                times[side].append(await launch.first_step_s())
+            bench.say(f"round {number + 1}, {side}: {times[side][-1]:.2f} s")
+    own, peer = times.values()
     return [
         alone(
             f"distroml-run to first step, {WORKERS} ranks: later than torchrun",
-            [one - other for one, other in zip(own, peer, strict=True)],
+            [own_s - peer_s for own_s, peer_s in zip(own, peer, strict=True)],
             aim=Aim("ours", "<=", 2),
             note=f"{median(own):.2f} s beside {median(peer):.2f} s",
         )
@@ -77,7 +77,7 @@ async def launcher(bench: Bench[int]) -> list[Row]:
 
 
 async def resubmit(bench: Bench[int]) -> list[Row]:
-    """A submit of files that the cluster has, beside one without code."""
+    """Compare resubmitting code that the cluster already has with a submit without code."""
     code = _project(bench.directory / "code")
     again, bare, wanted = [], [], []
     async with cluster_at(bench.directory) as cluster:
@@ -93,7 +93,7 @@ async def resubmit(bench: Bench[int]) -> list[Row]:
         alone(f"{what}: files to send", wanted, unit="1", aim=Aim("ours", "<=", 0)),
         alone(
             f"{what}: more than one without code",
-            [one - other for one, other in zip(again, bare, strict=True)],
+            [again_s - bare_s for again_s, bare_s in zip(again, bare, strict=True)],
             aim=Aim("ours", "<", 0.3),
             note=f"{median(again):.3f} s beside {median(bare):.3f} s",
         ),
@@ -103,16 +103,16 @@ async def resubmit(bench: Bench[int]) -> list[Row]:
 async def _in_turns(
     bench: Bench[int], sides: Sequence[str], measure: Callable[[Launch], Awaitable[float]]
 ) -> dict[str, list[float]]:
-    """Seconds by side; who goes first changes from round to round."""
-    taken: dict[str, list[float]] = {side: [] for side in sides}
+    """Measure each side in every round, rotating which goes first. Return the seconds by side."""
+    times: dict[str, list[float]] = {side: [] for side in sides}
     async with cluster_at(bench.directory) as cluster:
         for number in range(bench.scale):
             turn = number % len(sides)
             for side in (*sides[turn:], *sides[:turn]):
                 async with _launch(side, cluster, bench.directory / f"{side}-{number}") as launch:
-                    taken[side].append(await measure(launch))
-                bench.say(f"round {number + 1}, {side}: {taken[side][-1]:.2f} s")
-    return taken
+                    times[side].append(await measure(launch))
+                bench.say(f"round {number + 1}, {side}: {times[side][-1]:.2f} s")
+    return times
 
 
 def _launch(side: str, cluster: LocalCluster, place: Path) -> AbstractAsyncContextManager[Launch]:
@@ -134,7 +134,7 @@ def _project(folder: Path) -> Path:
 
 
 async def _submit_s(cluster: LocalCluster, code: Path | None) -> float:
-    """Until the job is acknowledged; listing and hashing the files count."""
+    """Return the seconds until a submit is acknowledged, including listing, hashing and uploading its files."""
     async with cluster.client() as client:
         began_s = time.monotonic()
         name = await client.upload_code(code) if code else None
@@ -145,15 +145,15 @@ async def _submit_s(cluster: LocalCluster, code: Path | None) -> float:
 
 
 async def _files_wanted(cluster: LocalCluster, code: Path) -> int:
-    """How many a node asks for; a client sends these and no others."""
+    """Return how many files a node reports as missing, which are exactly those that a client would upload."""
     async with aiohttp.request(
         "POST",
         f"{cluster.urls[0]}/api/code",
         data=trees.encode(pack(code).tree),
         headers={"Content-Type": "application/json"},
         raise_for_status=True,
-    ) as answer:
-        return len((await answer.json())["missing"])
+    ) as response:
+        return len((await response.json())["missing"])
 
 
 OPTIONS = frozenset({"rounds"})
@@ -168,6 +168,6 @@ PARTS: dict[str, Part[int]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     rounds = rounds or (QUICK_ROUNDS if quick else ROUNDS)
     return await run_parts(PARTS, only, rounds, directory, say)

@@ -1,7 +1,7 @@
-"""The spine: what starting, submitting, stepping and writing cost, each beside its peer.
+"""Benchmark of the basic operations (startup, submit, training steps and writes), each against a baseline.
 
-Parts are independent of each other; each has its own cluster, interleaves our runs with the peer's, and cleans up.
-Which model and how often is in ``Scale``, so ``--quick`` differs from the full run in numbers only.
+The parts are independent: each has its own cluster, alternates with its baseline, and cleans up. All sizes are in
+``Scale``, so ``--quick`` differs from a full run only in those numbers.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ ENDLESS_EPOCHS = 1_000_000
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     start_runs: int
     worker_counts: tuple[int, ...]
     first_step_runs: int
     throughput_runs: int
     epochs: dict[str, int]
-    """By workload; the first epoch is not counted."""
+    """The number of epochs for each workload. The first epoch is not measured."""
     write_rounds: int
     writes: int
 
@@ -59,14 +59,14 @@ QUICK = Scale(
 
 
 async def start(bench: Bench[Scale]) -> list[Row]:
-    """Import, version and node start."""
+    """Measure ``import distroml``, ``distroml --version`` and the startup of a node."""
     runs = bench.scale.start_runs
     bench.say(f"start: {runs} runs of import, --version and node start")
     return [*starts.commands(runs), *starts.node(runs, bench.directory)]
 
 
 async def submit(bench: Bench[Scale]) -> list[Row]:
-    """Submit to first completed step on a warm node, and from nothing, beside launching torchrun."""
+    """Measure the time to the first step on a warm node and from a cold start, compared with torchrun."""
     rows = []
     async with _one_node(bench) as cluster, cluster.client() as client:
         for workers in bench.scale.worker_counts:
@@ -99,7 +99,7 @@ async def submit(bench: Bench[Scale]) -> list[Row]:
 
 
 async def _time_from_nothing(directory: Path, spec: JobSpec) -> float:
-    """Seconds from the launch of a node until a job submitted at once has completed its first step."""
+    """Return the seconds from launching a node until an immediately submitted job completes its first step."""
     began = time.monotonic()
     async with LocalCluster(directory, nodes=1, slots=SLOTS) as cluster, cluster.client() as client:
         ready_s = time.monotonic() - began
@@ -107,7 +107,7 @@ async def _time_from_nothing(directory: Path, spec: JobSpec) -> float:
 
 
 async def steps(bench: Bench[Scale]) -> list[Row]:
-    """Steady steps per second, beside plain DDP under torchrun."""
+    """Measure the steady step rate, compared with plain DDP under torchrun."""
     rows = []
     async with _one_node(bench) as cluster, cluster.client() as client:
         for workload in (SMALL, MILLION):
@@ -127,19 +127,19 @@ async def steps(bench: Bench[Scale]) -> list[Row]:
 
 
 async def write(bench: Bench[Scale]) -> list[Row]:
-    """Latency and rate of acknowledged submits on three nodes, beside fdatasync."""
+    """Measure the latency and rate of acknowledged submits on three nodes, compared with fdatasync."""
     bench.say(f"write: {bench.scale.write_rounds} rounds of {bench.scale.writes} submits")
     return await writes.measure(bench.scale.write_rounds, bench.scale.writes, bench.directory)
 
 
 @asynccontextmanager
 async def _one_node(bench: Bench[Scale]) -> AsyncIterator[LocalCluster]:
-    """A cluster of one node whose forkserver is warm."""
+    """Run a single-node cluster, and yield it once its forkserver is warm."""
     async with LocalCluster(bench.directory / "one-node", nodes=1, slots=SLOTS) as cluster:
         async with cluster.client() as client:
             await cluster.until(
                 client.health,
-                lambda answer: bool(answer["details"]["warm"]),
+                lambda response: bool(response["details"]["warm"]),
                 "the forkserver to be warm",
                 timeout_s=WARM_TIMEOUT_S,
             )
@@ -158,7 +158,7 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(
         QUICK if quick else FULL,
         rounds,

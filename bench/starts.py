@@ -1,4 +1,4 @@
-"""What it costs to import, to ask for the version, and to start a node."""
+"""Measures the cost of importing DistroML, printing its version and starting a node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BARE_APP = dedent("""
 
 
 def commands(runs: int) -> list[Row]:
-    """``import distroml`` (which must not import torch) and ``distroml --version`` beside an empty program."""
+    """Compare ``import distroml`` (which must not import torch) and ``distroml --version`` with an empty program."""
     rounds = [
         (run_to_end(NOTHING), run_to_end(IMPORT), run_to_end(VERSION)) for _ in range(1 + runs)
     ]
@@ -39,7 +39,7 @@ def commands(runs: int) -> list[Row]:
 
 
 def node(runs: int, directory: Path) -> list[Row]:
-    """``distroml-node`` with no slots, from nothing to /ready = 200, beside a bare aiohttp application."""
+    """Compare the time until a node without slots is ready with that of a bare aiohttp application."""
     ours: list[Cost] = []
     bare: list[Cost] = []
     for number in range(1 + runs):

@@ -1,6 +1,6 @@
-"""Rows of a benchmark: medians, ratios and aims, as a table for people and as JSON for whoever compares runs.
+"""Benchmark results (medians, ratios and targets) and their output as a table or as JSON.
 
-``ratio`` is above 1 where ours is better, whatever the unit: peer/ours for times, ours/peer for rates.
+A ``ratio`` above 1 always means that DistroML is better: it is peer/ours for times and ours/peer for rates.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 
 RUST_PEER = "a Rust peer reports"
-"""Whose figures of itself stand in place of a measurement."""
+"""The label of a baseline whose numbers are self-reported rather than measured here."""
 Better = Literal["lower", "higher"]
 
 _COMPARE: dict[str, Callable[[float, float], bool]] = {
@@ -34,14 +34,14 @@ _COMPARE: dict[str, Callable[[float, float], bool]] = {
 
 
 class Aim(Struct, frozen=True):
-    """What a row should reach: ``Aim("ratio", ">=", 0.95)``."""
+    """The target of a row, such as ``Aim("ratio", ">=", 0.95)``."""
 
     subject: Literal["ours", "ratio"]
     relation: Literal["<", "<=", ">=", ">"]
     value: float
 
     def met(self, ours: float, ratio: float | None) -> bool | None:
-        """Whether it is reached; None where there is no ratio to judge."""
+        """Return whether the target is met, or None if it needs a ratio and there is none."""
         judged = ours if self.subject == "ours" else ratio
         return None if judged is None else _COMPARE[self.relation](judged, self.value)
 
@@ -57,7 +57,7 @@ class Values(Struct, frozen=True):
 
 
 class Row(Struct, frozen=True, kw_only=True):
-    """One quantity of ours beside that of a peer; both are medians over ``runs`` interleaved runs."""
+    """One quantity for DistroML and a baseline, each as the median of interleaved runs."""
 
     quantity: str
     unit: str
@@ -65,17 +65,17 @@ class Row(Struct, frozen=True, kw_only=True):
     peer_name: str
     peer: float | None
     ratio: float | None
-    """Above 1 where ours is better."""
+    """The ratio of the medians, which is above 1 if DistroML is better."""
     aim: str
     aim_met: bool | None
     runs: int
-    """Of the side that ran less often."""
+    """The number of runs of the side that ran less often."""
     note: str = ""
     values: Values
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """All that one call of a benchmark found out."""
+    """The complete results of one benchmark run."""
 
     bench: str
     quick: bool
@@ -88,18 +88,14 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def median(values: Sequence[float]) -> float:
-    """The middle value, or the mean of the two middle ones.
-
-    Raises:
-        ValueError: there is none.
-    """
+    """Return the median. Raise ``ValueError`` if there are no values."""
     if not values:
         raise ValueError("there is no median of no values")
     return statistics.median(values)
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The least value that is not exceeded by ``share`` of the values (nearest rank); 1.0 gives the greatest.
+    """Return the nearest-rank percentile for the fraction ``share``. A share of 1.0 yields the maximum.
 
     Raises:
         ValueError: there is no value, or ``share`` is not in (0, 1].
@@ -120,7 +116,7 @@ def compare(
     aim: Aim | None = None,
     note: str = "",
 ) -> Row:
-    """A row from the values of single runs."""
+    """Build a row that compares the median of DistroML's runs with that of a baseline's."""
     own, other = median(ours), median(peer) if peer else None
     ratio = None if other is None else _ratio(own, other, better)
     return Row(
@@ -146,14 +142,14 @@ def alone(
     aim: Aim | None = None,
     note: str = "",
 ) -> Row:
-    """A row without a peer; less is better."""
+    """Build a row without a baseline, for a quantity in which lower is better."""
     return compare(quantity, unit, "lower", ours=values, peer_name="", peer=[], aim=aim, note=note)
 
 
 def percentiles(
     quantity: str, values: Sequence[float], *, unit: str = "s", **aims: Aim
 ) -> list[Row]:
-    """Rows of p50, p99 and the greatest of ``values``; ``aims`` by these names (``max``)."""
+    """Build rows for the p50, p99 and maximum of ``values``. ``aims`` takes the keys ``p50``, ``p99`` and ``max``."""
     wanted = (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
     rows = [
         alone(f"{quantity}: {name}", [percentile(values, share)], unit=unit, aim=aims.get(name))
@@ -170,40 +166,40 @@ def _ratio(ours: float, peer: float, better: Better) -> float | None:
 
 
 def environment(directory: Path) -> dict[str, str | int | float]:
-    """What the numbers depend on; nothing that names the machine.
+    """Describe the hardware, software and load that affect the results, without identifying the machine.
 
     Args:
-        directory: where the benchmark writes; its kind of file system decides what an fsync costs.
+        directory: the benchmark's scratch directory, whose file system determines the cost of fsync.
     """
-    one, five, _ = os.getloadavg()
+    load_1min, load_5min, _ = os.getloadavg()
     return {
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",
         "python": platform.python_version(),
         "cores": os.cpu_count() or 0,
         "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30, 1),
         "filesystem": _filesystem(directory),
-        "load_1min_before": round(one, 2),
-        "load_5min_before": round(five, 2),
+        "load_1min_before": round(load_1min, 2),
+        "load_5min_before": round(load_5min, 2),
         **{name: metadata.version(name) for name in ("distroml", "torch", "aiohttp", "msgspec")},
     }
 
 
 def _filesystem(directory: Path) -> str:
-    """Type of the file system that holds ``directory``: that of the longest mount point above it."""
-    place, found = directory.resolve(), (0, "unknown")
+    """Return the type of the file system that holds ``directory``, by the longest matching mount point."""
+    path, best = directory.resolve(), (0, "unknown")
     try:
         mounts = Path("/proc/mounts").read_text().splitlines()
     except OSError:
-        return found[1]
+        return best[1]
     for line in mounts:
         _, point, kind, *_ = line.split()
-        if place.is_relative_to(point):
-            found = max(found, (len(point), kind))
-    return found[1]
+        if path.is_relative_to(point):
+            best = max(best, (len(point), kind))
+    return best[1]
 
 
 def write_json(report: Struct, path: Path) -> None:
-    """Write the report, indented; the directory is made."""
+    """Write the report as indented JSON, creating the directory if necessary."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
 
@@ -243,7 +239,7 @@ def show(report: Report, console: Console) -> None:
 
 
 def figure(value: float | None) -> str:
-    """Three significant digits, without an exponent."""
+    """Format a number with at least three significant digits (up to six decimals) and no exponent."""
     if value is None:
         return "-"
     if value == 0 or abs(value) >= 1000:

@@ -1,4 +1,4 @@
-"""Steady steps per second of our jobs, with either reduction, beside the same training under plain torchrun DDP."""
+"""Compares the steady step rate of DistroML jobs, with either reduction, to plain DDP under torchrun."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.workloads import TrainedRun, Workload, steps_per_s
 from distroml.client import AsyncClient
 
 LOSS_TOLERANCE = 0.01
-"""Relative; sides that train the same thing end with the same loss but for rounding."""
+"""The relative tolerance for final losses, which should differ only by rounding."""
 
 
 async def beside_torchrun(
@@ -27,11 +27,11 @@ async def beside_torchrun(
     directory: Path,
     say: Say,
 ) -> list[Row]:
-    """A row for each reduction; who goes first changes from round to round.
+    """Return a row that compares each reduction with torchrun. The order of the sides rotates between rounds.
 
     Args:
-        epochs: of each run; the first is not counted.
-        aims: reduction -> least ratio.
+        epochs: the number of epochs per run. The first is not measured.
+        aims: the target ratio for each reduction.
     """
     sides = [*aims, "peer"]
     rates: dict[str, list[float]] = {side: [] for side in sides}

@@ -1,6 +1,7 @@
-"""The peer that keeps its survivors: torchft, a lighthouse and one torchrun per replica group.
+"""The torchft baseline: a lighthouse and one torchrun per replica group.
 
-It recovers without a checkpoint, as ours does. What the killed group would have trained until it is back is left out.
+Like DistroML, torchft keeps the surviving ranks and recovers without a checkpoint. It skips the samples of the killed
+group until that group rejoins.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ HOW_TO_GET = (
     "(the development environment has all that it needs, and --no-deps keeps the torch that is there)"
 )
 LIGHTHOUSE_TIMEOUT_S = 60.0
-"""Importing torchft imports torch."""
+"""The startup timeout of the lighthouse, which has to import torch."""
 STEADY_TIMEOUT_S = 180.0
-"""Eight processes import torch before the first step."""
+"""The timeout for reaching steady training. Eight processes import torch before the first step."""
 LIGHTHOUSE = {
     "quorum_tick_ms": 10,
     "heartbeat_timeout_ms": 200,
@@ -43,47 +44,49 @@ LIGHTHOUSE = {
 }
 HEARTBEAT_MS = 20
 TIMEOUT_MS = 2000
-"""What was tuned; its own defaults are 100, 5000 and 60000 ms for the lighthouse, 100 ms and 60 s for the groups.
+"""The timeout of a collective, tuned for fast recovery together with ``LIGHTHOUSE`` and ``HEARTBEAT_MS``.
 
-A killed group counts as alive until its heartbeats are too old, and the quorum waits for it. A survivor that is no
-neighbour of it in Gloo's ring stays in its collective until that times out or the others leave the group, and the
-quorum waits for it as long as one may join late: with two of four as the least quorum, the other two go on without it and
-it catches up. The collective's timeout is also all the time that a returning group has to fetch the state.
+torchft's defaults are 100, 5000 and 60000 ms for the lighthouse, and 100 ms and 60 s for the groups.
+
+The quorum waits for a killed group until its heartbeats expire. A survivor that is not its neighbor in Gloo's ring
+stays in the collective until that times out or the others leave the process group. The quorum waits for such a survivor
+up to the join timeout. With a minimum quorum of two out of four, the other two then continue, and the survivor catches
+up. This timeout also limits how long a rejoining group may take to fetch the state.
 """
 
 
 def installed() -> bool:
-    """Whether there is a torchft to compare with."""
+    """Return whether torchft is installed."""
     return importlib.util.find_spec(PACKAGE) is not None
 
 
 def version() -> str:
-    """Such as ``torchft 0.2.0``."""
+    """Return the package name and version, such as ``torchft 0.2.0``."""
     return f"{PACKAGE} {metadata.version(PACKAGE)}"
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
-    """What came of a killed group; the times are lower bounds where they are ``RECOVERY_TIMEOUT_S``."""
+    """The cost of recovering from a killed group. A time equal to ``RECOVERY_TIMEOUT_S`` is a lower bound."""
 
     step_s: float
-    """From the kill until a survivor had told of a completed step without the killed group."""
+    """The time from the kill until a survivor reported a step without the killed group."""
     whole_s: float
-    """From the kill until a completed step of all groups had been told of."""
+    """The time from the kill until a step with all groups was reported."""
     steps_discarded: int
-    """Most that one survivor began and threw away; they were done again."""
+    """The largest number of steps that a survivor discarded and repeated."""
     shares_lost: int
-    """Shares of batches that no step trained: each step has one for each group."""
+    """The number of per-group batches that were never trained on. A full step has one per group."""
 
 
 def recovery(
     before: Mapping[int, Event], told: Sequence[tuple[float, Event]], groups: int
 ) -> Recovery:
-    """What was told of steps after a kill.
+    """Compute the cost of a recovery from the steps that the groups reported.
 
     Args:
-        before: surviving group -> the last that it told of a step before the kill, when all took part.
-        told: seconds after the kill -> what a group told.
-        groups: how many there are.
+        before: the last step event of each surviving group before the kill, when all groups took part.
+        told: the events after the kill, each with the seconds since the kill.
+        groups: the total number of groups.
     """
     steps = [(at, event) for at, event in told if "step" in event]
     fewer = [index for index, (_, event) in enumerate(steps) if event["groups"] < groups]
@@ -98,7 +101,7 @@ def recovery(
     def left_out(event: Event) -> int:
         return groups * int(event["step"]) - int(event["batches"])
 
-    # All groups hold the same count, the one that returned too, since it came with the state.
+    # The count is part of the state, so all groups agree on it, including the one that rejoined.
     shares = [left_out(event) for _, event in after]
     return Recovery(
         step_s=after[0][0] if after else RECOVERY_TIMEOUT_S,
@@ -111,12 +114,12 @@ def recovery(
 def rows(
     what: str, samples_of_share: int, ours: Sequence[live_job.Recovery], peer: Sequence[Recovery]
 ) -> list[Row]:
-    """Ours beside torchft after the same harm; none where there is nothing of torchft."""
+    """Return rows that compare DistroML with torchft after the same fault, or none without torchft results."""
     if not peer:
         return []
     name = version()
-    late = sum(one.whole_s >= RECOVERY_TIMEOUT_S for one in peer)
-    seen = [one.seen_s for one in ours]
+    late = sum(result.whole_s >= RECOVERY_TIMEOUT_S for result in peer)
+    seen = [result.seen_s for result in ours]
     return [
         compare(
             f"{what} to the survivors' next step, as seen outside",
@@ -124,9 +127,9 @@ def rows(
             "lower",
             ours=seen,
             peer_name=name,
-            peer=[one.step_s for one in peer],
+            peer=[result.step_s for result in peer],
             note=f"ours is a step of all ranks, that of {name} leaves out the killed group's samples; most steps "
-            f"that one of its survivors threw away and did again: {max(one.steps_discarded for one in peer)}",
+            f"that one of its survivors threw away and did again: {max(result.steps_discarded for result in peer)}",
         ),
         compare(
             f"{what} until all are in again, as seen outside",
@@ -134,22 +137,22 @@ def rows(
             "lower",
             ours=seen,
             peer_name=name,
-            peer=[one.whole_s for one in peer],
+            peer=[result.whole_s for result in peer],
             note=f"{late} of {len(peer)} were not back within {RECOVERY_TIMEOUT_S:g} s and count as that long",
         ),
         compare(
             f"{what}: samples that no step trained",
             "1",
             "lower",
-            ours=[one.steps_lost * GLOBAL_BATCH for one in ours],
+            ours=[result.steps_lost * GLOBAL_BATCH for result in ours],
             peer_name=name,
-            peer=[one.shares_lost * samples_of_share for one in peer],
+            peer=[result.shares_lost * samples_of_share for result in peer],
         ),
     ]
 
 
 class Groups:
-    """All replica groups and what they tell."""
+    """All replica groups, with their events merged into one queue."""
 
     def __init__(self, members: Sequence[Torchrun]) -> None:
         self._members = members
@@ -160,21 +163,21 @@ class Groups:
         return len(self._members)
 
     async def event(self) -> Event:
-        """The next event of any group.
+        """Return the next event from any group.
 
         Raises:
             Broken: the torchrun of a group ended.
         """
-        told = await self._told.get()
-        if isinstance(told, Broken):
-            raise told
-        return told
+        event = await self._told.get()
+        if isinstance(event, Broken):
+            raise event
+        return event
 
     async def steady(self) -> tuple[int, dict[int, Event]]:
-        """Wait until all train steadily: the process to kill, and what each other group told of its last step.
+        """Wait until all groups train steadily. Return the pid to kill and each other group's last step event.
 
         Raises:
-            Broken: one of them failed by itself.
+            Broken: a group failed without being killed.
         """
         pids: dict[int, int] = {}
         steps: dict[int, Event] = {}
@@ -182,8 +185,8 @@ class Groups:
             event = await self.event()
             rank = event["rank"]
             if event["attempt"] > 0:
-                said = self._members[rank].said()
-                raise Broken(f"group {rank} of torchft failed before any was killed: {said}")
+                stderr = self._members[rank].said()
+                raise Broken(f"group {rank} of torchft failed before any was killed: {stderr}")
             if "pid" in event:
                 pids[rank] = event["pid"]
             elif event["step"] >= STEPS_BEFORE_KILL and event["groups"] == self.count:
@@ -194,7 +197,7 @@ class Groups:
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[Groups]:
-        """Take what is told while the context lasts."""
+        """Collect the events of all groups for the duration of the context."""
         tasks = [asyncio.create_task(self._listen(member)) for member in self._members]
         try:
             yield self
@@ -212,36 +215,36 @@ class Groups:
 
 
 async def time_to_recover(spec: JobSpec, directory: Path, shards: int = 1) -> Recovery:
-    """SIGKILL one of the groups that train steadily; wait until all are in again, or for ``RECOVERY_TIMEOUT_S``.
+    """SIGKILL a group during steady training and measure the recovery, for at most ``RECOVERY_TIMEOUT_S``.
 
     Raises:
-        Broken: they never trained steadily.
+        Broken: the groups never reached steady training.
     """
     async with running(spec, directory, shards) as peer:
         async with within(STEADY_TIMEOUT_S, "torchft to train steadily"):
             victim, before = await peer.steady()
         killed_at = time.monotonic()
         os.kill(victim, signal.SIGKILL)
-        told: list[tuple[float, Event]] = []
-        found = recovery(before, told, peer.count)
+        events: list[tuple[float, Event]] = []
+        result = recovery(before, events, peer.count)
         with suppress(TimeoutError, Broken):
             async with asyncio.timeout(RECOVERY_TIMEOUT_S):
-                while found.whole_s == RECOVERY_TIMEOUT_S:
+                while result.whole_s == RECOVERY_TIMEOUT_S:
                     event = await peer.event()
-                    told.append((time.monotonic() - killed_at, event))
-                    found = recovery(before, told, peer.count)
-        return found
+                    events.append((time.monotonic() - killed_at, event))
+                    result = recovery(before, events, peer.count)
+        return result
 
 
 @asynccontextmanager
 async def running(spec: JobSpec, directory: Path, shards: int = 1) -> AsyncIterator[Groups]:
-    """A lighthouse and ``spec.resources.workers`` ranks, ``shards`` in each replica group, while the context lasts."""
+    """Run a lighthouse and ``spec.resources.workers`` ranks, with ``shards`` ranks per replica group."""
     count = spec.resources.workers // shards
-    with tempfile.TemporaryDirectory(dir=directory) as place:
-        script = ["bench.torchft_ddp", "--spec", torchrun.write_spec(spec, place)]
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        script = ["bench.torchft_ddp", "--spec", torchrun.write_spec(spec, scratch)]
         script += ["--timeout-ms", str(TIMEOUT_MS), "--heartbeat-ms", str(HEARTBEAT_MS)]
         script += ["--min-groups", str(count // 2)]
-        async with launched(script, count, Path(place), LIGHTHOUSE, shards) as groups:
+        async with launched(script, count, Path(scratch), LIGHTHOUSE, shards) as groups:
             yield groups
 
 
@@ -265,7 +268,7 @@ async def launched(
                 "REPLICA_GROUP_ID": str(number),
                 "NUM_REPLICA_GROUPS": str(count),
             }
-            if shards > 1:  # else its ranks would look for each other where the dead ones were
+            if shards > 1:  # otherwise restarted ranks find the stale addresses of dead ranks
                 options = ["--standalone", "--nproc-per-node", str(shards)]
                 environ |= torchrun.OWN_STORES
             group = torchrun.launched(options, script, place, environ)

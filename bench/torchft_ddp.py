@@ -1,12 +1,13 @@
-"""torchft's side of a training run: what ``bench.torchrun_ddp`` trains, as one replica group.
+"""One torchft replica group that trains the same workload as ``bench.torchrun_ddp``.
 
-Run by ``bench.torchft`` as ``python -m torch.distributed.run ... -m bench.torchft_ddp --spec FILE``, once for each
-group, after torchft's own example: its Manager, its Gloo group, its DistributedDataParallel, a fixed share of the data for
-each group (``DistributedSampler``), and no checkpoints, since the state comes from a group that lives. A group of several ranks
-shards its model with FSDP2, and torchft averages each shard's gradients over the groups: HSDP.
+``bench.torchft`` runs ``python -m torch.distributed.run ... -m bench.torchft_ddp --spec FILE`` once per group. The
+script follows torchft's own example: it uses torchft's Manager, Gloo group and DistributedDataParallel, and gives each
+group a fixed share of the data (like ``DistributedSampler``). It saves no checkpoints, since a live group supplies the
+state. A group of several ranks shards its model with FSDP2, and torchft averages each shard's gradients across groups
+(HSDP).
 
-Lines of JSON on standard output tell of completed steps: by which group, of how many groups, and how many batches
-(one for each group that took part) the weights have seen so far.
+JSON lines on standard output report completed steps: the group, the number of participating groups, and the number of
+batches trained so far (one per participating group and step).
 """
 
 import argparse
@@ -25,10 +26,10 @@ from distroml.spec import JobSpec, parse_spec
 
 
 class Surviving(DistributedDataParallel):  # type: ignore[misc]  # it has no types
-    """torchft's wrapper, whose own hook in 0.2.0 fails an assertion where a Gloo collective did.
+    """torchft's DDP wrapper with a communication hook that survives a failed collective.
 
-    With that hook a kill during a collective ends the survivors too. This one leaves the failure to the manager, which
-    was told of it by ``wait`` and discards the step.
+    The hook of torchft 0.2.0 fails an assertion when a Gloo collective fails, which also crashes the survivors. This
+    hook leaves the failure to the manager, which learns of it through ``wait`` and discards the step.
     """
 
     @staticmethod
@@ -51,7 +52,8 @@ def main() -> None:
     is_sharded = int(os.environ["WORLD_SIZE"]) > 1
     training = _sharded(spec, group, groups) if is_sharded else Training(spec, group, groups)
     model, optimizer = training.model, training.optimizer
-    # Taken once: torchft asks in another thread, where FSDP2's state_dict would disturb a forward pass.
+    # Call state_dict only once. torchft requests the state from another thread, where FSDP2's state_dict would
+    # interfere with a forward pass.
     weights = model.state_dict()
 
     def load_state_dict(state: dict[str, Any]) -> None:
@@ -72,23 +74,23 @@ def main() -> None:
     )
     module = model if is_sharded else Surviving(manager, model)
 
-    told, discarded = 0, 0
+    reported_groups, discarded = 0, 0
     while manager.current_step() < training.total_steps:
-        # torchft's optimizer wrapper does these very calls, but does not tell whether the step counted.
+        # torchft's optimizer wrapper makes the same calls, but does not report whether the step committed.
         manager.start_quorum()
         optimizer.zero_grad(set_to_none=True)
-        # A discarded step is done again with its own samples, which is kinder than going on in the data.
+        # A discarded step is repeated with the same samples, which favors torchft more than skipping them.
         training.loss(module, manager.current_step()).backward()
         if is_sharded:
             _average(manager, model)
         if not manager.should_commit():
             discarded += 1
-            told = 0
+            reported_groups = 0
             continue
         optimizer.step()
         step, taking_part = manager.current_step(), manager.num_participants()
-        if taking_part != told or step % ANNOUNCE_EVERY == 0:
-            told = taking_part
+        if taking_part != reported_groups or step % ANNOUNCE_EVERY == 0:
+            reported_groups = taking_part
             tell(
                 step=step,
                 rank=group,
@@ -100,7 +102,7 @@ def main() -> None:
 
 
 def _sharded(spec: JobSpec, group: int, groups: int) -> Training:
-    # Not at the top: a group of one rank would take longer to come back.
+    # Imported lazily so that it does not slow down the restart of a single-rank group.
     from bench.strategies.torchrun_fsdp import shard
 
     dist.init_process_group("gloo")
@@ -110,7 +112,7 @@ def _sharded(spec: JobSpec, group: int, groups: int) -> Training:
 
 def _average(manager: Manager, model: torch.nn.Module) -> None:
     """Average this rank's shards of the gradients over the groups."""
-    for work in [manager.allreduce(one.grad.to_local()) for one in model.parameters()]:
+    for work in [manager.allreduce(parameter.grad.to_local()) for parameter in model.parameters()]:
         work.wait()
 
 

@@ -1,6 +1,6 @@
-"""torchft's lighthouse as a part of a measurement: it tells replica groups who is in the next step.
+"""The process that runs torchft's lighthouse, which decides which replica groups take part in each step.
 
-Run by ``bench.torchft``; a process of its own, as a user would have it.
+``bench.torchft`` starts it as a separate process, as a user would.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from bench.players import take_orders
 
 
 class Lighthouse:
-    """At most one server, until the process ends."""
+    """A holder that keeps the lighthouse server alive until the process exits."""
 
     def __init__(self) -> None:
         self._server: LighthouseServer | None = None
 
     async def serve(self, **settings: int) -> str:
-        """Listen on a free port of loopback; the address for replica groups."""
+        """Listen on a free loopback port and return the address for the replica groups."""
         self._server = LighthouseServer(bind="127.0.0.1:0", **settings)
         return f"http://127.0.0.1:{self._server.address().rpartition(':')[2]}"
 

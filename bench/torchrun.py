@@ -1,4 +1,4 @@
-"""The peer's side of a training run: ``torchrun --standalone`` around ``bench.torchrun_ddp``."""
+"""The torchrun baseline: ``bench.torchrun_ddp`` under ``torchrun --standalone``."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ DDP_MODULE = "bench.torchrun_ddp"
 FIRST_STEP_TIMEOUT_S = 60.0
 RUN_TIMEOUT_S = 300.0
 RECOVERY_TIMEOUT_S = 60.0
-"""A peer that is not back by then counts as this long."""
+"""The longest wait for the baseline to recover. A slower recovery is recorded as this value."""
 MAX_RESTARTS = 10_000
 MONITOR_INTERVAL_S = 0.02
-"""How often torchrun looks after its ranks; its default is 0.1."""
+"""How often torchrun polls its ranks. Its default is 0.1."""
 KILL_TIMEOUT_S = 10.0
 MAX_LINE_BYTES = 64 * 1024
 
@@ -43,7 +43,7 @@ class Torchrun:
         self._process, self._errors = process, errors
 
     async def event(self) -> Event:
-        """The next event of any rank.
+        """Return the next event from any rank.
 
         Raises:
             Broken: torchrun ended.
@@ -56,10 +56,10 @@ class Torchrun:
         raise Broken(f"torchrun ended: {self.said()}")
 
     async def finish(self) -> None:
-        """Wait for the end.
+        """Wait for torchrun to exit.
 
         Raises:
-            Broken: it did not end well.
+            Broken: the exit status was not 0.
         """
         with contextlib.suppress(Broken):
             while True:
@@ -68,13 +68,13 @@ class Torchrun:
             raise Broken(f"torchrun ended with {self._process.returncode}: {self.said()}")
 
     def said(self) -> str:
-        """The end of what it and its ranks wrote to standard error."""
+        """Return the tail of the standard error of torchrun and its ranks."""
         self._errors.seek(0)
         return tail(self._errors.read().decode(errors="replace"))
 
 
 async def time_to_first_step(spec: JobSpec, directory: Path) -> float:
-    """Seconds from the launch of torchrun until its first completed step was read."""
+    """Return the seconds from launching torchrun until it reports its first completed step."""
     began = time.monotonic()
     async with _launched(spec, directory, "--announce") as peer:
         async with within(FIRST_STEP_TIMEOUT_S, "torchrun's first step"):
@@ -84,9 +84,9 @@ async def time_to_first_step(spec: JobSpec, directory: Path) -> float:
 
 
 async def train(spec: JobSpec, directory: Path) -> TrainedRun:
-    """Train to the end, then read the times that rank 0 noted."""
-    with tempfile.TemporaryDirectory(dir=directory) as place:
-        stamps = Path(place, "stamps.json")
+    """Train to completion and return the step times and loss that rank 0 recorded."""
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        stamps = Path(scratch, "stamps.json")
         async with (
             _launched(spec, directory, "--stamps", str(stamps)) as peer,
             within(RUN_TIMEOUT_S, "torchrun to train to the end"),
@@ -100,9 +100,9 @@ def _read_run(stamps: Path) -> TrainedRun:
 
 
 async def time_to_recover(spec: JobSpec, directory: Path, module: str = DDP_MODULE) -> float:
-    """Seconds from SIGKILL of one rank until a completed step of a later attempt was read.
+    """SIGKILL one rank and return the seconds until a restarted attempt reports a completed step.
 
-    ``RECOVERY_TIMEOUT_S`` where there was none by then, which is a lower bound.
+    After a timeout, return ``RECOVERY_TIMEOUT_S`` as a lower bound.
     """
     async with elastic(spec, directory, module) as peer:
         async with within(FIRST_STEP_TIMEOUT_S, "torchrun to train steadily"):
@@ -122,16 +122,16 @@ async def time_to_recover(spec: JobSpec, directory: Path, module: str = DDP_MODU
 async def elastic(
     spec: JobSpec, directory: Path, module: str = DDP_MODULE
 ) -> AsyncIterator[Torchrun]:
-    """A run that tells of its steps and resumes from its last checkpoint after a failure."""
-    with tempfile.TemporaryDirectory(dir=directory) as place:
+    """Run a torchrun job that reports its steps and resumes from its last checkpoint after a failure."""
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
         async with _launched(
-            spec, directory, "--announce", "--checkpoints", place, module=module
+            spec, directory, "--announce", "--checkpoints", scratch, module=module
         ) as peer:
             yield peer
 
 
 async def _steady(peer: Torchrun) -> int:
-    """Wait until the peer trains steadily; the pid of the rank to kill."""
+    """Wait for steady training and return the pid of the rank to kill."""
     pids: dict[int, int] = {}
     while True:
         event = await peer.event()
@@ -145,11 +145,11 @@ async def _steady(peer: Torchrun) -> int:
 async def _launched(
     spec: JobSpec, directory: Path, *arguments: str, module: str = DDP_MODULE
 ) -> AsyncIterator[Torchrun]:
-    """torchrun with ``spec.resources.workers`` ranks of ``module`` while the context lasts."""
-    with tempfile.TemporaryDirectory(dir=directory) as place:
-        script = (module, "--spec", write_spec(spec, place), *arguments)
+    """Run ``module`` on ``spec.resources.workers`` torchrun ranks for the duration of the context."""
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        script = (module, "--spec", write_spec(spec, scratch), *arguments)
         options = ("--standalone", "--nproc-per-node", str(spec.resources.workers))
-        async with launched(options, script, Path(place), OWN_STORES) as peer:
+        async with launched(options, script, Path(scratch), OWN_STORES) as peer:
             yield peer
 
 
@@ -161,12 +161,12 @@ async def launched(
     environ: Mapping[str, str],
     launcher: str = "torch.distributed.run",
 ) -> AsyncIterator[Torchrun]:
-    """``torchrun OPTIONS -m SCRIPT...`` while the context lasts; its ranks end with it.
+    """Run ``torchrun OPTIONS -m SCRIPT...``, and kill it and its ranks when the context exits.
 
     Args:
-        place: a directory for its temporary files.
-        environ: variables beside those of this process.
-        launcher: the module of torchrun, or of a drop-in for it.
+        place: a directory for temporary files.
+        environ: variables to add to the environment of this process.
+        launcher: the module of torchrun or of a drop-in replacement.
     """
     with tempfile.TemporaryFile(dir=place) as errors:
         process = await asyncio.create_subprocess_exec(
@@ -194,12 +194,12 @@ async def launched(
 
 
 def write_spec(spec: JobSpec, place: str) -> str:
-    """The path of a file in ``place`` that holds the job."""
+    """Write the spec as JSON into the directory ``place`` and return the file's path."""
     path = Path(place, "spec.json")
     path.write_bytes(msgspec.json.encode(spec))
     return str(path)
 
 
-# With a store of its own each attempt finds fresh addresses. By default attempts share the agent's store, find the
-# dead attempt's addresses there and fail again and again.
+# Give each attempt its own rendezvous store. By default attempts share the agent's store, find the stale addresses of
+# the previous attempt there, and fail repeatedly.
 OWN_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}

@@ -1,10 +1,10 @@
-"""The peer: a plain DDP loop for ``torchrun``, on the product's own models, data, order and optimizer.
+"""The baseline DDP loop for ``torchrun``, with DistroML's models, data, sample order and optimizer.
 
-Run by ``bench.torchrun`` as ``python -m torch.distributed.run ... -m bench.torchrun_ddp --spec FILE``. It does what
-a careful user's script does and no more: no metrics, no evaluation, gradients averaged by DDP's own all-reduce.
-With ``--checkpoints`` rank 0 saves by ``torch.save`` and rename, and a restarted attempt resumes from there.
+``bench.torchrun`` runs it as ``python -m torch.distributed.run ... -m bench.torchrun_ddp --spec FILE``. It does only
+what a careful user's script does: there are no metrics or evaluations, and DDP's own all-reduce averages the gradients.
+With ``--checkpoints``, rank 0 saves with ``torch.save`` and a rename, and a restarted attempt resumes from that file.
 
-Lines of JSON on standard output tell what happens: each rank its pid, rank 0 completed steps.
+Each rank prints its pid, and rank 0 prints completed steps, as JSON lines on standard output.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, parse_spec
 
 ANNOUNCE_EVERY = 10
-"""Completed steps between two lines; the first step of an attempt always has one."""
+"""The number of steps between progress lines. The first step of an attempt is always reported."""
 CHECKPOINT = "state.pt"
 
 
 class Training:
-    """What one of ``world`` ranks trains: the product's model, optimizer and share of each batch.
+    """The model, optimizer and batch shares of one of ``world`` ranks, built as DistroML builds them.
 
     Args:
         prepare: changes the model before it gets its optimizer.
@@ -65,7 +65,7 @@ class Training:
         self.optimizer = self._adapter.build_optimizer(spec, self.model)
 
     def loss(self, module: nn.Module, step: int) -> torch.Tensor:
-        """That of this rank's share of the batch of ``step``."""
+        """Return the loss on this rank's share of the batch for ``step``."""
         batch = self._source.at(step, self._place)[0].batch
         return self._adapter.loss(self._adapter.forward(module, batch), batch)
 
@@ -108,7 +108,7 @@ def main() -> None:
 
 
 def parse_arguments() -> argparse.Namespace:
-    """What ``bench.torchrun`` gives its scripts."""
+    """Parse the arguments that ``bench.torchrun`` passes to its scripts."""
     parser = argparse.ArgumentParser(description="plain DDP on a DistroML job specification")
     parser.add_argument("--spec", type=Path, required=True, help="JobSpec as JSON")
     parser.add_argument("--stamps", type=Path, help="where rank 0 writes when each step ended")
@@ -130,7 +130,7 @@ def _save(directory: Path, step: int, model: nn.Module, optimizer: Optimizer) ->
 
 
 def _restore(directory: Path | None, model: nn.Module, optimizer: Optimizer) -> int:
-    """Load the checkpoint where there is one; steps completed."""
+    """Load the checkpoint, if there is one, and return the number of completed steps."""
     if directory is None or not (directory / CHECKPOINT).exists():
         return 0
     state = torch.load(directory / CHECKPOINT, weights_only=True)

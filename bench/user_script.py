@@ -1,7 +1,7 @@
-"""A training script as people write them for torchrun; with ``--elastic`` the same with ``distroml.elastic``.
+"""A typical torchrun training script. With ``--elastic`` it uses ``distroml.elastic`` instead of DDP.
 
-It imports nothing of the benchmark, since it is submitted alone. Each rank notes its first step and every tenth in
-``--stamps``, so all launchers are timed in the same way.
+The file is submitted on its own, so it imports nothing from ``bench``. Each rank records the time of its first and
+every tenth step in ``--stamps``, so all launchers are timed in the same way.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ def main() -> None:
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--snapshot", type=Path, default=Path("snapshot.pt"))
     parser.add_argument("--elastic", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.manual_seed(0)
     hidden = (nn.Linear(FEATURES, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, HIDDEN), nn.ReLU())
     model = nn.Sequential(*hidden, nn.Linear(HIDDEN, CLASSES))
     optimizer = torch.optim.AdamW(model.parameters())
-    steps = _elastic(model, optimizer) if given.elastic else _ddp(model, optimizer, given.snapshot)
+    steps = _elastic(model, optimizer) if args.elastic else _ddp(model, optimizer, args.snapshot)
     for number, (rank, step) in enumerate(steps):
         if number % STAMP_EVERY == 0:
-            with given.stamps.open("a") as file:
+            with args.stamps.open("a") as file:
                 file.write(f"[{rank}, {os.getpid()}, {step}, {time.monotonic()}]\n")
 
 

@@ -1,4 +1,4 @@
-"""The training that both sides do: the same model, data, order, batch, optimizer and threads."""
+"""Workloads that DistroML and the baselines train with identical models, data, order, optimizers and threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Workload(Struct, frozen=True):
     hidden: int
     layers: int
     samples: int
-    """Of one epoch. The first epoch generates the data, so measurements leave it out."""
+    """The number of samples per epoch. Measurements exclude the first epoch, which generates the data."""
 
     @property
     def epoch_steps(self) -> int:
@@ -35,7 +35,7 @@ class Workload(Struct, frozen=True):
         reduction: str = "deterministic",
         checkpoint_every: int | None = None,
     ) -> JobSpec:
-        """The job; without ``checkpoint_every`` (steps) it saves nothing."""
+        """Return the job spec. Checkpointing is off unless ``checkpoint_every`` (in steps) is set."""
         return JobSpec(
             name=f"bench-{self.name}".lower(),
             model="mlp",
@@ -54,16 +54,16 @@ class Workload(Struct, frozen=True):
 
 
 class TrainedRun(Struct, frozen=True):
-    """What a finished run left."""
+    """The step times and final loss of a finished run."""
 
     stamps: list[float]
-    """When each step ended, from the first on; seconds from any origin."""
+    """The completion time of every step, in seconds from an arbitrary origin."""
     loss: float
-    """Mean over the last global batch."""
+    """The mean loss of the last global batch."""
 
 
 SMALL = Workload("26k", hidden=128, layers=2, samples=8192)
-"""26 thousand parameters: what a step costs beside its arithmetic."""
+"""A model of 26 thousand parameters, which exposes the fixed overhead of a step."""
 MILLION = Workload("1M", hidden=960, layers=2, samples=2048)
 """995 thousand parameters: gradients of 4 MB per step."""
 TWENTY_FIVE_MILLION = Workload("25M", hidden=4960, layers=2, samples=512)
@@ -71,15 +71,16 @@ TWENTY_FIVE_MILLION = Workload("25M", hidden=4960, layers=2, samples=512)
 
 
 def steps_per_s(stamps: Sequence[float], epoch_steps: int) -> float:
-    """Steady rate: over each whole epoch but the first, from the end of its first step to that of its last.
+    """Return the steady-state step rate over all complete epochs except the first.
 
-    What happens between epochs (evaluation on our side) is left out.
+    Each epoch is timed from the end of its first step to the end of its last. This excludes work between epochs, such
+    as DistroML's evaluation.
 
     Args:
-        stamps: when each step ended, from the first step of the run, in seconds.
+        stamps: the completion time of every step of the run, in seconds.
 
     Raises:
-        ValueError: there are fewer than two whole epochs, or epochs of one step.
+        ValueError: there are fewer than two complete epochs, or an epoch has only one step.
     """
     steps, seconds = 0, 0.0
     for first in range(epoch_steps, len(stamps) - epoch_steps + 1, epoch_steps):

@@ -1,4 +1,4 @@
-"""Acknowledged writes: POST /api/jobs on three nodes beside what the disk allows, an append and fdatasync."""
+"""Benchmark of acknowledged writes: POST /api/jobs on three nodes, compared with a raw append and fdatasync."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SPEC = JobSpec(name="bench-write")
 
 
 class Round(Struct, frozen=True):
-    """Seconds of each call of one round."""
+    """The duration in seconds of every call in one round."""
 
     appends: list[float]
     health: list[float]
@@ -33,29 +33,31 @@ class Round(Struct, frozen=True):
 
 
 async def measure(rounds: int, writes: int, directory: Path) -> list[Row]:
-    """Rows for one client at the leader, one at a follower, and ``CLIENTS`` at once.
+    """Measure submissions from one client at the leader, one at a follower, and ``CLIENTS`` concurrent clients.
 
     Args:
-        rounds: each on a cluster of its own, since all jobs stay queued and a queue has its cost.
-        writes: of each kind and round; a round's latency is the median over them.
+        rounds: the number of rounds. Each gets a new cluster, since jobs stay queued and a long queue costs time.
+        writes: the number of writes per scenario and round. A round's latency is their median.
     """
-    done = [await _round(directory / f"round-{number}", writes) for number in range(rounds)]
-    limit_ms = _ms([one.appends for one in done])
+    results = [await _round(directory / f"round-{number}", writes) for number in range(rounds)]
+    limit_ms = _ms([result.appends for result in results])
     note = (
-        f"one GET /health of the same node and client takes {median(_ms([r.health for r in done])):.2f} ms; "
+        f"one GET /health of the same node and client takes {median(_ms([r.health for r in results])):.2f} ms; "
         f"in each round the queue grows to {3 * writes} jobs"
     )
     return [
-        _latency("1 client at the leader", [one.leader for one in done], limit_ms, 0.05, note),
-        _latency("1 client at a follower", [one.follower for one in done], limit_ms, 0.04),
-        _latency(f"{CLIENTS} clients", [one.crowd for one in done], limit_ms),
+        _latency(
+            "1 client at the leader", [result.leader for result in results], limit_ms, 0.05, note
+        ),
+        _latency("1 client at a follower", [result.follower for result in results], limit_ms, 0.04),
+        _latency(f"{CLIENTS} clients", [result.crowd for result in results], limit_ms),
         compare(
             f"acknowledged submits, {CLIENTS} clients",
             "1/s",
             "higher",
-            ours=[len(one.crowd) / one.crowd_wall_s for one in done],
+            ours=[len(result.crowd) / result.crowd_wall_s for result in results],
             peer_name=f"{PEER}, one after another",
-            peer=[len(one.appends) / sum(one.appends) for one in done],
+            peer=[len(result.appends) / sum(result.appends) for result in results],
             aim=Aim("ratio", ">=", 0.1),
         ),
     ]
@@ -81,8 +83,8 @@ async def _round(directory: Path, writes: int) -> Round:
             alone = await _timed(writes, submit_near)
             forwarded = await _timed(writes, submit_far)
             began = time.perf_counter()
-            each = max(2, writes // CLIENTS)
-            loops = await asyncio.gather(*(_timed(each, submit_near) for _ in range(CLIENTS)))
+            per_client = max(2, writes // CLIENTS)
+            loops = await asyncio.gather(*(_timed(per_client, submit_near) for _ in range(CLIENTS)))
             wall_s = time.perf_counter() - began
     crowd = [seconds for loop in loops for seconds in loop]
     return Round(appended, health, alone, forwarded, crowd, wall_s)
@@ -112,7 +114,7 @@ def _ms(rounds: list[list[float]]) -> list[float]:
 
 
 def appends(path: Path, count: int) -> list[float]:
-    """Seconds of each of ``count`` appends that reach the disk."""
+    """Append and sync ``count`` records, and return the seconds that each took."""
     record, times = os.urandom(RECORD_BYTES), []
     with path.open("ab", buffering=0) as file:
         for _ in range(count):

@@ -1,6 +1,6 @@
-"""Breaks a real cluster of real processes on purpose, and judges what came of it.
+"""Chaos tests: inject faults into a cluster of real processes and check that its guarantees hold.
 
-``cluster`` and ``network`` hold the nodes under test, ``schedule`` draws the faults from a seed, ``faults`` inflict them,
-``workload`` drives the cluster as clients would, ``observers`` watch it. All of them write ``records`` into one history;
-``checkers`` judge that history, and ``report`` shows it. A history on disk can be judged again without a cluster.
+``cluster`` and ``network`` run the nodes under test. ``schedule`` generates faults from a seed, and ``faults`` injects
+them. ``workload`` acts as the clients, and ``observers`` monitor the cluster. All of them write ``records`` to one
+history, which ``checkers`` verify and ``report`` renders. A saved history can be checked again without a cluster.
 """

@@ -1,6 +1,7 @@
-"""``python -m chaos``: break a real cluster on purpose, and see whether it kept its promises.
+"""The ``python -m chaos`` command line, which injects faults into a real cluster and checks its guarantees.
 
-Exit status: 0 everything held, 1 a promise was broken (or a mutant survived), 2 the run could not be made or says nothing.
+The exit status is 0 if all guarantees held, 1 if one was violated or a mutant survived, and 2 if the run could not be
+carried out or was inconclusive.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ _UNUSABLE = (
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns the exit status."""
-    given = _parser().parse_args(argv)
+    """Run the command line and return the exit status."""
+    args = _parser().parse_args(argv)
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
     try:
-        return int(given.do(given))
+        return int(args.do(args))
     except _UNUSABLE as error:
         print(f"could not run: {error}", file=sys.stderr)
         return NOTHING
@@ -68,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _first(error: BaseException) -> BaseException:
-    """What began it, out of groups within groups."""
+    """Return the first leaf exception of nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -82,21 +83,25 @@ def _parser() -> argparse.ArgumentParser:
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
-    one = commands.add_parser("run", help="one run: faults drawn from a seed, then the judgement")
-    _common(
-        one, scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH), dataset=False
+    single_run = commands.add_parser(
+        "run", help="one run: faults drawn from a seed, then the judgement"
     )
-    one.add_argument("--seed", type=_seeds, default=FRESH, help=f"of schedule and clients; several, such as 7,{FRESH}, are played in turn and share the undisturbed jobs (default: a fresh one, printed)")  # fmt: skip
-    one.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
-    one.set_defaults(do=_run)
+    _common(
+        single_run,
+        scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH),
+        dataset=False,
+    )
+    single_run.add_argument("--seed", type=_seeds, default=FRESH, help=f"of schedule and clients; several, such as 7,{FRESH}, are played in turn and share the undisturbed jobs (default: a fresh one, printed)")  # fmt: skip
+    single_run.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
+    single_run.set_defaults(do=_run)
 
     listing = commands.add_parser("list-faults", help="all kinds of faults, and what they need")
     listing.set_defaults(do=_list_faults)
 
-    again = commands.add_parser("replay", help="the same schedule and seed again")
-    again.add_argument("folder", type=Path, metavar="RUN", help="folder of the run that was kept")
-    _keep(again)
-    again.set_defaults(do=_replay)
+    replay = commands.add_parser("replay", help="the same schedule and seed again")
+    replay.add_argument("folder", type=Path, metavar="RUN", help="folder of the run that was kept")
+    _keep(replay)
+    replay.set_defaults(do=_replay)
 
     verdict = commands.add_parser("judge", help="judge a history on disk again, without a cluster")
     verdict.add_argument("folder", type=Path, metavar="RUN", help="folder of the run")
@@ -109,12 +114,12 @@ def _parser() -> argparse.ArgumentParser:
     soak.add_argument("--duration", type=_duration, default=SOAK_RUN_S, metavar="S", help=f"of each run's faults, s (default: {SOAK_RUN_S:g})")  # fmt: skip
     soak.set_defaults(do=_soak)
 
-    evil = commands.add_parser("mutants", help="known faults brought back: each must be caught")
-    evil.add_argument("names", nargs="*", metavar="NAME", help="mutants (default: all)")
-    evil.add_argument("--list", action="store_true", help="only say what there is")
-    evil.add_argument("--short", action="store_true", help="only the set for every build")
-    _keep(evil)
-    evil.set_defaults(do=_mutants)
+    mutation = commands.add_parser("mutants", help="known faults brought back: each must be caught")
+    mutation.add_argument("names", nargs="*", metavar="NAME", help="mutants (default: all)")
+    mutation.add_argument("--list", action="store_true", help="only say what there is")
+    mutation.add_argument("--short", action="store_true", help="only the set for every build")
+    _keep(mutation)
+    mutation.set_defaults(do=_mutants)
     return parser
 
 
@@ -135,70 +140,73 @@ def _keep(parser: argparse.ArgumentParser) -> None:
 # --- commands ---------------------------------------------------------------------------------------------------
 
 
-def _run(given: argparse.Namespace) -> int:
-    kinds = asyncio.run(_usable(given))
+def _run(args: argparse.Namespace) -> int:
+    kinds = asyncio.run(_usable(args))
     references: list[JobEnded] = []
-    for seed in given.seed:
+    for seed in args.seed:
         name = f"seed-{seed}"
-        keep = given.keep / name if given.keep and len(given.seed) > 1 else given.keep
-        if (status := _play(_plan(given, seed, kinds), keep, name, references)) != HELD:
+        keep = args.keep / name if args.keep and len(args.seed) > 1 else args.keep
+        if (status := _play(_plan(args, seed, kinds), keep, name, references)) != HELD:
             return status
     return HELD
 
 
-def _replay(given: argparse.Namespace) -> int:
-    plan = run.read_plan(given.folder)
-    return _play(plan, given.keep, f"seed-{plan.schedule.seed}-again", [])
+def _replay(args: argparse.Namespace) -> int:
+    plan = run.read_plan(args.folder)
+    return _play(plan, args.keep, f"seed-{plan.schedule.seed}-again", [])
 
 
-def _plan(given: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Plan:
+def _plan(args: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Plan:
     return run.Plan(
-        schedule=schedule.draw(seed, given.duration, given.nodes, kinds),
+        schedule=schedule.draw(seed, args.duration, args.nodes, kinds),
         kinds=tuple(kind.name for kind in kinds),
-        jobs=given.jobs,
-        specs=(*_trained(kinds), DATASET) if given.dataset else _trained(kinds),
-        scripts=given.scripts,
-        namespaces=not given.no_namespaces,
+        jobs=args.jobs,
+        specs=(*_trained(kinds), DATASET) if args.dataset else _trained(kinds),
+        scripts=args.scripts,
+        namespaces=not args.no_namespaces,
     )
 
 
 def _trained(kinds: Sequence[Kind]) -> tuple[str, ...]:
-    """Silent faults need their own jobs, which take the place of the others unless faults of stores need those."""
+    """Return the names of the training specs to run for these fault kinds.
+
+    Silent faults need jobs with health checks. Those replace the default jobs, unless store faults need the defaults.
+    """
     families = {kind.family for kind in kinds}
     if Family.HEALTH not in families:
         return tuple(TRAINED)
     return (*WATCHED, *TRAINED) if Family.STORE in families else tuple(WATCHED)
 
 
-def _judge(given: argparse.Namespace) -> int:
-    violations = run.judge_again(given.folder)
-    _tell(violations, given.folder)
+def _judge(args: argparse.Namespace) -> int:
+    violations = run.judge_again(args.folder)
+    _tell(violations, args.folder)
     if run.serious(violations):
         return BROKEN
     return NOTHING if violations else HELD
 
 
-def _list_faults(given: argparse.Namespace) -> int:
-    found = asyncio.run(machine.look())
+def _list_faults(args: argparse.Namespace) -> int:
+    host = asyncio.run(machine.look())
     for kind in BY_NAME.values():
         needs = ", ".join(need for need in kind.needs)
-        lacking = "" if possible([kind], found.has) else "  (not on this machine)"
+        lacking = "" if possible([kind], host.has) else "  (not on this machine)"
         print(f"{kind.name:18} {kind.family:8} {kind.does}{f'; needs {needs}' if needs else ''}{lacking}")  # fmt: skip
-    for need, why in found.lacks.items():
+    for need, why in host.lacks.items():
         print(f"\nno {need}: {why}")
     return HELD
 
 
-def _soak(given: argparse.Namespace) -> int:
-    kinds = asyncio.run(_usable(given))
-    seed = _fresh_seed() if given.seed is None else given.seed
-    ends_s, tally = time.monotonic() + given.hours * 3600, Tally()
+def _soak(args: argparse.Namespace) -> int:
+    kinds = asyncio.run(_usable(args))
+    seed = _fresh_seed() if args.seed is None else args.seed
+    ends_s, tally = time.monotonic() + args.hours * 3600, Tally()
     references: tuple[JobEnded, ...] = ()
     print(f"from seed {seed} on", flush=True)
     while time.monotonic() < ends_s:
-        folder, began_s = _folder(given.keep, f"seed-{seed}"), time.monotonic()
+        folder, began_s = _folder(args.keep, f"seed-{seed}"), time.monotonic()
         try:
-            result = asyncio.run(run.run(_plan(given, seed, kinds), folder, references))
+            result = asyncio.run(run.run(_plan(args, seed, kinds), folder, references))
         except run.Invalid as error:
             tally.invalid += 1
             print(f"seed {seed}: invalid: {error}; see {folder}", flush=True)
@@ -208,7 +216,7 @@ def _soak(given: argparse.Namespace) -> int:
             took_s = time.monotonic() - began_s
             print(f"seed {seed}: {len(result.inflicted)} faults, {len(result.violations)} violations, {took_s:.0f} s", flush=True)  # fmt: skip
             _tell(result.violations, folder)
-            if not result.violations and given.keep is None:
+            if not result.violations and args.keep is None:
                 shutil.rmtree(folder)
         seed += 1
     print(tally)
@@ -217,26 +225,26 @@ def _soak(given: argparse.Namespace) -> int:
     return HELD if tally.runs else NOTHING
 
 
-def _mutants(given: argparse.Namespace) -> int:
-    if unknown := sorted(set(given.names) - mutants.BY_NAME.keys()):
+def _mutants(args: argparse.Namespace) -> int:
+    if unknown := sorted(set(args.names) - mutants.BY_NAME.keys()):
         raise run.Invalid(f"there is no mutant {', '.join(unknown)}; see 'mutants --list'")
     wanted = [
-        one
-        for one in mutants.MUTANTS
-        if (not given.names or one.name in given.names) and (one.short or not given.short)
+        mutant
+        for mutant in mutants.MUTANTS
+        if (not args.names or mutant.name in args.names) and (mutant.short or not args.short)
     ]
-    if given.list:
-        for one in wanted:
-            print(f"{one.name:24} {one.breaks}")
+    if args.list:
+        for mutant in wanted:
+            print(f"{mutant.name:24} {mutant.breaks}")
         return HELD
     survivors = 0
-    for one in wanted:
-        folder = _folder(given.keep, f"mutant-{one.name}")
-        verdict = asyncio.run(mutants.play(one, folder))
+    for mutant in wanted:
+        folder = _folder(args.keep, f"mutant-{mutant.name}")
+        verdict = asyncio.run(mutants.play(mutant, folder))
         survivors += not verdict.caught
         word = "caught  " if verdict.caught else "SURVIVED"
-        print(f"{word} {one.name:24} {verdict.took_s:5.0f} s  {verdict.why}", flush=True)
-        if given.keep is None and verdict.caught:
+        print(f"{word} {mutant.name:24} {verdict.took_s:5.0f} s  {verdict.why}", flush=True)
+        if args.keep is None and verdict.caught:
             shutil.rmtree(folder)
     print(f"{len(wanted) - survivors} of {len(wanted)} caught")
     return BROKEN if survivors else HELD
@@ -245,29 +253,34 @@ def _mutants(given: argparse.Namespace) -> int:
 # --- what they share --------------------------------------------------------------------------------------------
 
 
-async def _usable(given: argparse.Namespace) -> tuple[Kind, ...]:
-    """What was asked for and can be inflicted here; what cannot is told, and refused where it was named."""
-    kinds = chosen(given.faults)
-    found = await machine.look(namespaces=not given.no_namespaces, scripts=bool(given.scripts))
-    usable = possible(kinds, found.has)
-    named = {word.strip() for word in given.faults.split(",")}
+async def _usable(args: argparse.Namespace) -> tuple[Kind, ...]:
+    """Return the requested fault kinds that this machine supports, and print which are skipped.
+
+    Raises:
+        run.Invalid: an unsupported kind was requested by name, or no kind remains.
+    """
+    kinds = chosen(args.faults)
+    host = await machine.look(namespaces=not args.no_namespaces, scripts=bool(args.scripts))
+    usable = possible(kinds, host.has)
+    named = {word.strip() for word in args.faults.split(",")}
     left_out = [kind for kind in kinds if kind not in usable]
     for kind in left_out:
-        why = "; ".join(found.lacks[need] for need in kind.needs if need in found.lacks)
+        why = "; ".join(host.lacks[need] for need in kind.needs if need in host.lacks)
         if kind.name in named:
             raise run.Invalid(f"{kind.name} cannot be inflicted here: {why}")
         print(f"left out: {kind.name}: {why}", file=sys.stderr)
-    if Need.OBJECTS in found.lacks:
-        print(
-            f"no job keeps its checkpoints in s3://: {found.lacks[Need.OBJECTS]}", file=sys.stderr
-        )
+    if Need.OBJECTS in host.lacks:
+        print(f"no job keeps its checkpoints in s3://: {host.lacks[Need.OBJECTS]}", file=sys.stderr)
     if not usable:
         raise run.Invalid("none of these faults can be inflicted here")
     return usable
 
 
 def _play(plan: run.Plan, keep: Path | None, name: str, references: list[JobEnded]) -> int:
-    """``references`` are taken over, and replaced by those of this run."""
+    """Run a plan, print its results and return the exit status.
+
+    The run reuses the undisturbed results in ``references``, and then replaces the list's contents with its own.
+    """
     print(plan.schedule, flush=True)
     folder = keep or _folder(None, name)
     try:
@@ -290,8 +303,8 @@ def _play(plan: run.Plan, keep: Path | None, name: str, references: list[JobEnde
 
 
 def _tell(violations: Sequence[Violation], folder: Path) -> None:
-    for one in violations[:SHOWN_VIOLATIONS]:
-        print(f"VIOLATION {one.checker}: {one.what}")
+    for violation in violations[:SHOWN_VIOLATIONS]:
+        print(f"VIOLATION {violation.checker}: {violation.what}")
     if violations:
         more = len(violations) - SHOWN_VIOLATIONS
         print(f"{f'and {more} more; ' if more > 0 else ''}all of it is in {folder}", flush=True)
@@ -307,7 +320,7 @@ def _fresh_seed() -> int:
 
 def _seeds(text: str) -> list[int]:
     try:
-        return [_fresh_seed() if one == FRESH else int(one) for one in text.split(",")]
+        return [_fresh_seed() if word == FRESH else int(word) for word in text.split(",")]
     except ValueError:
         raise argparse.ArgumentTypeError(
             f"{text!r} must be whole numbers or '{FRESH}', separated by commas"

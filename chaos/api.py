@@ -1,7 +1,7 @@
-"""One HTTP request to one node, and what is known afterwards.
+"""Single HTTP requests to a node, with each outcome classified as successful, failed or unknown.
 
-The client of the product retries and fails over by itself, which is right for users. Here each try counts on its own:
-whom it asked, when, and whether it surely had an effect, surely had none, or may have had one.
+DistroML's own client retries and fails over. The checkers instead need to see every attempt: which node it went to,
+when, and whether it may have taken effect.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ CONNECT_TIMEOUT_S = 1.0
 MAX_ERROR_CHARACTERS = 200
 
 _UNKNOWN_STATUS = frozenset({500, 502, 504})
-"""Besides these a refusal says that nothing was done (503 too: see ``Services.propose``)."""
+"""Statuses that leave the outcome unknown. Other errors had no effect, including 503 (see ``Services.propose``)."""
 
 
 class Answer(Struct, frozen=True, kw_only=True):
-    """What came of one request."""
+    """The outcome of one request, with the response if there was one."""
 
     outcome: Outcome
     status: int | None = None
     index: int | None = None
-    """Log index of the state that it shows."""
+    """The log index of the state that the response reflects."""
     body: Any = None
     error: str = ""
 
@@ -39,7 +39,7 @@ class Answer(Struct, frozen=True, kw_only=True):
 
 
 class Api:
-    """Asks nodes, one request at a time per call. Use with ``async with``."""
+    """An HTTP client that makes one attempt per call. Use it with ``async with``."""
 
     def __init__(self) -> None:
         self._session: aiohttp.ClientSession | None = None
@@ -56,7 +56,7 @@ class Api:
             await session.close()
 
     async def get(self, url: str, path: str, *, timeout_s: float = 5.0, **params: Any) -> Answer:
-        """A read; parameters that are None are left out."""
+        """Send a GET request, omitting parameters that are None."""
         return await self.ask("GET", url, path, timeout_s=timeout_s, params=params)
 
     async def ask(
@@ -70,7 +70,7 @@ class Api:
         params: dict[str, Any] | None = None,
         timeout_s: float = 5.0,
     ) -> Answer:
-        """One try; never raises for what a node or the network does.
+        """Send a request once. Node and network errors are returned in the result, never raised.
 
         Args:
             key: Idempotency-Key of a write.

@@ -1,7 +1,7 @@
-"""A client of the cluster that keeps a record of each operation: whom it asked, when, and what it knows of the outcome.
+"""A cluster client that records the node, timing and outcome of every operation in the history.
 
-Writes are tried again under the same idempotency key until it is known what came of them, as a careful user would do.
-Each try is a record of its own, since each may have had an effect by itself.
+Writes are retried with the same idempotency key until their outcome is known. Each attempt gets its own record, since
+any of them may have taken effect.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from chaos.target import Target
 READ_TIMEOUT_S = 4.0
 WRITE_TIMEOUT_S = 6.0
 WRITE_TRIES = 12
-"""Then the outcome stays unknown."""
+"""The number of attempts after which the outcome of a write is left unknown."""
 RETRY_S = (0.1, 0.6)
 REPEATED_EVERY = 2
-"""One of so many submitted jobs is submitted again under the same key."""
+"""Every n-th submission is repeated with the same idempotency key."""
 LIST_LIMIT = 15
 
 Result = dict[str, Any]
 
 
 class Recorder:
-    """One client, named in its records, that asks nodes which it draws.
+    """A named client that sends requests to random nodes and records them.
 
     Args:
-        rng: its own, so that what it wants depends on the seed and not on the others.
+        rng: a private generator, so that this client's choices depend on the seed and not on other clients.
     """
 
     def __init__(self, target: Target, api: Api, name: str, rng: random.Random) -> None:
@@ -43,20 +43,20 @@ class Recorder:
         self._keys = self._submitted = 0
 
     def node(self) -> str:
-        """A node, drawn."""
+        """Return the name of a random node."""
         return self.rng.choice(sorted(self._target.nodes))
 
     def new_key(self) -> str:
-        """An idempotency key that nobody else uses in this run."""
+        """Return an idempotency key that is unique within the run."""
         self._keys += 1
         return f"{self.name}-{self._keys}-{self.rng.getrandbits(32):08x}"
 
     # --- writes --------------------------------------------------------------------------------------------------
 
     async def submit(self, name: str, spec: dict[str, Any]) -> str | None:
-        """Id of the new job; None where it stayed unknown whether there is one.
+        """Submit a job and return its id, or None if the submission was never acknowledged.
 
-        Some requests are repeated though they were answered, as by a client that lost the answer: still one job.
+        Some acknowledged requests are repeated, as if the response had been lost. That must not create a second job.
         """
 
         async def once(key: str) -> Answer:
@@ -65,11 +65,11 @@ class Recorder:
             )
 
         key = self.new_key()
-        answer = await self._insist(once, key)
+        response = await self._insist(once, key)
         self._submitted += 1
-        if answer is not None and answer.ok and self._submitted % REPEATED_EVERY == 0:
+        if response is not None and response.ok and self._submitted % REPEATED_EVERY == 0:
             await once(key)
-        return str(answer.body["job_id"]) if answer is not None and answer.ok else None
+        return str(response.body["job_id"]) if response is not None and response.ok else None
 
     async def cancel(self, job_id: str) -> Answer | None:
         """Cancel a job that does not end by itself."""
@@ -78,11 +78,11 @@ class Recorder:
         )
 
     async def stop(self, job_id: str) -> Answer | None:
-        """End a job after a final checkpoint."""
+        """Stop a job after a final checkpoint."""
         return await self._insist(lambda key: self._on_job("stop", "POST", "/stop", job_id, key))
 
     async def checkpoint_now(self, job_id: str) -> Answer | None:
-        """Ask for a checkpoint; the answer has the number of the request."""
+        """Request a checkpoint. The response contains the request's number."""
         return await self._insist(
             lambda key: self._on_job("checkpoint_now", "POST", "/checkpoint", job_id, key)
         )
@@ -100,20 +100,19 @@ class Recorder:
     async def _insist(
         self, once: Callable[[str], Awaitable[Answer]], key: str = ""
     ) -> Answer | None:
-        """The first answer that settles the matter; None where it stayed open."""
+        """Retry a write with one idempotency key. Return the first definitive response, or None if none arrives."""
         key = key or self.new_key()
         for _ in range(WRITE_TRIES):
-            answer = await once(key)
-            refused = answer.status is not None and 400 <= answer.status < 500
-            if answer.ok or (refused and answer.status not in (408, 429)):
-                return answer
+            response = await once(key)
+            refused = response.status is not None and 400 <= response.status < 500
+            if response.ok or (refused and response.status not in (408, 429)):
+                return response
             await asyncio.sleep(self.rng.uniform(*RETRY_S))
         return None
 
     # --- reads ---------------------------------------------------------------------------------------------------
 
     async def read_job(self, job_id: str, *, linearizable: bool, node: str | None = None) -> Answer:
-        """One job."""
         return await self._do(
             "read_job",
             "GET",
@@ -127,7 +126,7 @@ class Recorder:
     async def read_jobs(
         self, *, linearizable: bool, node: str | None = None, limit: int = LIST_LIMIT
     ) -> Answer:
-        """The newest jobs."""
+        """List the newest jobs."""
         return await self._do(
             "read_jobs",
             "GET",
@@ -141,7 +140,7 @@ class Recorder:
     async def read_checkpoints(
         self, job_id: str, *, linearizable: bool, node: str | None = None
     ) -> Answer:
-        """The committed checkpoints of a job."""
+        """List the committed checkpoints of a job."""
         return await self._do(
             "read_checkpoints",
             "GET",
@@ -153,7 +152,7 @@ class Recorder:
         )
 
     async def read_files(self, job_id: str) -> Answer:
-        """What the cluster keeps of a script's folder."""
+        """List the files that the cluster has stored from a script's working directory."""
         path = f"/api/jobs/{job_id}/files"
         return await self._do("read_files", "GET", path, shown=_shown_files, job_id=job_id)
 
@@ -172,9 +171,10 @@ class Recorder:
         node: str | None = None,
         limit: int | None = None,
     ) -> Answer:
+        """Send one request and record it. ``shown`` extracts the part of the response body to record."""
         node = self.node() if node is None else node
         invoked_s = self._target.clock()
-        answer = await self._api.ask(
+        response = await self._api.ask(
             method,
             self._target.nodes[node].url,
             path,
@@ -183,11 +183,11 @@ class Recorder:
             params={"consistency": "linearizable" if linearizable else None, "limit": limit},
             timeout_s=READ_TIMEOUT_S if method == "GET" else WRITE_TIMEOUT_S,
         )
-        result = shown(answer.body) if answer.ok and answer.body is not None else {}
+        result = shown(response.body) if response.ok and response.body is not None else {}
         if name is not None:
             result["name"] = name
-        if job_id is None and kind == "submit" and answer.ok:
-            job_id = answer.body["job_id"]
+        if job_id is None and kind == "submit" and response.ok:
+            job_id = response.body["job_id"]
         self._target.history.write(
             Operation(
                 invoked_s=invoked_s,
@@ -196,20 +196,20 @@ class Recorder:
                 node=node,
                 kind=kind,
                 linearizable=linearizable,
-                outcome=answer.outcome,
+                outcome=response.outcome,
                 job_id=job_id,
                 key=key,
-                log_index=answer.index,
-                status=answer.status,
+                log_index=response.index,
+                status=response.status,
                 result=result,
-                error=answer.error,
+                error=response.error,
             )
         )
-        return answer
+        return response
 
 
 def _shown_job(view: Any) -> Result:
-    """What the log alone decides of a job's view; the step is observed, not agreed on."""
+    """Extract the fields to record from a job view. The log determines all of them except ``step``."""
     return {
         "name": view["name"],
         "state": view["status"],
@@ -239,7 +239,7 @@ def _shown_checkpoints(page: Any) -> Result:
 
 
 def _shown_files(page: Any) -> Result:
-    steps = [step_of(one["path"]) for one in page["files"] if one["type"] == "file"]
+    steps = [step_of(entry["path"]) for entry in page["files"] if entry["type"] == "file"]
     return {"save_step": max(steps, default=0)}
 
 

@@ -1,8 +1,8 @@
-"""The cluster under test: real nodes, each with a network namespace and a small disk of its own where root allows it.
+"""The cluster under test: real nodes, each with its own network namespace and small disk when run as root.
 
-Nodes are ``distroml-node`` processes with failpoints (``chaos.under_test``). One that ends by itself is started again, as
-an init system would do it; one that a fault holds down stays down until the fault lets go. Whatever happens to the harness,
-the end of the context, or else the start of the next run, removes all processes, namespaces, mounts and directories.
+Nodes are ``distroml-node`` processes with failpoints (``chaos.under_test``). A node that exits is restarted, as by an
+init system, unless a fault holds it down. All processes, namespaces, mounts and directories are removed when the
+context exits or, if the harness was killed, at the start of the next run.
 """
 
 from __future__ import annotations
@@ -49,18 +49,18 @@ STOP_TIMEOUT_S = 45.0
 POLL_S = 0.05
 KEEP_POLL_S = 0.1
 RESTART_PAUSE_S = 1.0
-"""Between the end of a node and its next start, as an init system waits."""
+"""The delay before a node that exited is restarted."""
 ASK_TIMEOUT_S = 1.5
 
 _log = logging.getLogger(__name__)
 
 
 class CannotStart(Exception):
-    """The cluster under test did not come up; with what its nodes said."""
+    """The cluster under test failed to start. The message includes the node's log or reason."""
 
 
 class ChaosNode:
-    """One node: its addresses, its files, its process."""
+    """A node under test, with its address, files and agent process."""
 
     def __init__(self, name: str, disk: Disk, url: str, command: list[str], log_path: Path) -> None:
         self.name = name
@@ -68,12 +68,12 @@ class ChaosNode:
         self.disk = disk
         self.data_dir = disk.path / "data"
         self.store_dir = self.data_dir / "store"
-        """Its own part of the store ``local``."""
+        """This node's part of the ``local`` store."""
         self.failpoints_path = log_path.with_suffix(".failpoints.json")
         self.log_path = log_path
         self.starts = 0
         self.is_to_forget = False
-        """Whether a fault is about to take its Raft log."""
+        """Whether a fault is about to delete or roll back the node's Raft log."""
         self.environ: dict[str, str] = {}
         self._command = command
         self._process: subprocess.Popen[bytes] | None = None
@@ -83,12 +83,12 @@ class ChaosNode:
 
     @property
     def running(self) -> bool:
-        """Whether the agent's process lives."""
+        """Whether the agent process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def pid(self) -> int | None:
-        """Of the agent, while it runs."""
+        """The agent's pid, or None if it is not running."""
         return self._process.pid if self._process is not None and self.running else None
 
     @property
@@ -97,40 +97,40 @@ class ChaosNode:
         return bool(self._holders)
 
     def hold(self, fault: int) -> None:
-        """It is not started again until this fault lets go."""
+        """Prevent automatic restarts of the node until this fault calls ``let_go``."""
         self._holders.add(fault)
 
     def let_go(self, fault: int) -> None:
-        """This fault keeps the node down no longer."""
+        """Release this fault's hold on the node."""
         self._holders.discard(fault)
 
     def fail(self, fault: int, wanted: failpoints.Failpoints) -> None:
-        """Have this node's processes fail in this way, besides what other faults want."""
+        """Enable a fault's failpoints on this node, in addition to those of other faults."""
         self._failures[fault] = wanted
         self._write_failpoints()
 
     def heal(self, fault: int) -> None:
-        """This fault wants no failures any longer."""
+        """Disable a fault's failpoints on this node."""
         if self._failures.pop(fault, None) is not None:
             self._write_failpoints()
 
     @property
     def errs(self) -> bool:
-        """Whether a fault has it miscalculate again and again."""
-        harms = (harm for one in self._failures.values() for harm in one.harms)
-        return any(not one.once and one.hurts is not failpoints.Hurts.SPEED for one in harms)
+        """Whether an active fault makes the node miscalculate persistently."""
+        harms = (harm for failure in self._failures.values() for harm in failure.harms)
+        return any(not harm.once and harm.hurts is not failpoints.Hurts.SPEED for harm in harms)
 
     def _write_failpoints(self) -> None:
-        every = self._failures.values()
-        together = failpoints.Failpoints(
-            syncs=tuple(sync for one in every for sync in one.syncs),
-            wall_offset_s=sum(one.wall_offset_s for one in every),
-            harms=tuple(harm for one in every for harm in one.harms),
+        failures = self._failures.values()
+        merged = failpoints.Failpoints(
+            syncs=tuple(sync for failure in failures for sync in failure.syncs),
+            wall_offset_s=sum(failure.wall_offset_s for failure in failures),
+            harms=tuple(harm for failure in failures for harm in failure.harms),
         )
-        failpoints.write(self.failpoints_path, together)
+        failpoints.write(self.failpoints_path, merged)
 
     def start(self) -> None:
-        """Start the agent; nothing to do where it runs."""
+        """Start the agent unless it is already running."""
         if self.running:
             return
         with self.log_path.open("ab") as log:
@@ -147,7 +147,7 @@ class ChaosNode:
         self._ended_s = None
 
     def look_after(self, now_s: float) -> None:
-        """Start it again where it ended by itself a moment ago."""
+        """Restart the agent if it has been down for ``RESTART_PAUSE_S`` and no fault holds it."""
         if self.running or self.held:
             self._ended_s = None
         elif self._ended_s is None:
@@ -161,12 +161,12 @@ class ChaosNode:
         return self._process.poll() if self._process else None
 
     def processes(self, *roles: Role) -> list[Process]:
-        """What runs of this node now, in these roles (none: any)."""
+        """Return the node's running processes with these roles, or all of them if no role is given."""
         mark = self.environ[MARK]
         return [p for p in marked(mark) if p.node == self.name and (not roles or p.role in roles)]
 
     def agent(self) -> Process | None:
-        """The agent's process."""
+        """Return the agent process, or None if it is not running."""
         pid = self.pid
         started = start_time(pid) if pid is not None else None
         if pid is None or started is None:
@@ -174,7 +174,7 @@ class ChaosNode:
         return Process(pid, started, self.environ[MARK], self.name, Role.AGENT)
 
     def power_off(self) -> list[Process]:
-        """SIGKILL to everything of this node, as when a host dies; what was killed."""
+        """SIGKILL all processes of the node to simulate a power failure, and return them."""
         victims = self.processes()
         for victim in sorted(victims, key=lambda p: list(Role).index(p.role)):
             victim.kill()
@@ -183,37 +183,37 @@ class ChaosNode:
         return victims
 
     async def stop(self) -> None:
-        """SIGTERM, and SIGKILL for what is left."""
+        """Resume any stopped processes, send the agent SIGTERM, and wait up to ``STOP_TIMEOUT_S`` for it to exit."""
         if self.running and self._process is not None:
             for process in self.processes():
                 process.signal(signal.SIGCONT)
             self._process.send_signal(signal.SIGTERM)
             deadline_s = time.monotonic() + STOP_TIMEOUT_S
-            while self.running and time.monotonic() < deadline_s:  # noqa: ASYNC110 - a process tells nobody
+            while self.running and time.monotonic() < deadline_s:  # noqa: ASYNC110 - no exit event to await
                 await asyncio.sleep(POLL_S)
 
     def log_tail(self, lines: int = 20) -> str:
-        """The end of what it said."""
+        """Return the last lines of the node's log."""
         with contextlib.suppress(FileNotFoundError):
             return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-lines:])
         return "(no log)"
 
 
 class Cluster:
-    """``async with Cluster(folder, nodes=3) as cluster: ...``
+    """An async context manager that starts a cluster under test and removes it afterwards.
 
     Args:
-        folder: of the run; gets ``history.jsonl``, ``nodes/NAME.log`` and, while it lasts, the disks.
-        slots: workers that may run on each node.
-        mutant: edits of the product, for mutants.
-        namespaces: where possible; False: loopback addresses.
-        objects: whether there is an object store, where possible.
-        pool: whether the voters have a provider of hosts.
+        folder: the run directory, for ``history.jsonl``, ``nodes/NAME.log`` and, during the run, the disks.
+        slots: the number of workers that each node may run.
+        mutant: source edits to apply to DistroML.
+        namespaces: whether to use network namespaces if possible, instead of loopback addresses.
+        objects: whether to start an object store if possible.
+        pool: whether the voters get a provider of hosts.
 
     Raises (on entering):
-        CannotStart: with the logs of the nodes.
-        NetworkUnusable: the machine refuses namespaces, though it has all they need.
-        NoObjects: the object store did not come up, though all that it needs is installed.
+        CannotStart: a node did not become ready.
+        NetworkUnusable: namespaces could not be created, although their prerequisites are met.
+        NoObjects: the object store failed to start, although its packages are installed.
     """
 
     def __init__(
@@ -234,25 +234,25 @@ class Cluster:
         self.history = HistoryWriter(folder)
         self.nodes: dict[str, ChaosNode] = {}
         self.without = missing_for_namespaces() if namespaces else "they were switched off"
-        """Why there are no namespaces; empty where there are."""
+        """The reason why namespaces are unavailable, or an empty string."""
         self.without_objects = missing_for_objects() if objects else "no job of this run has one"
-        """Why there is no object store; empty where there is."""
+        """The reason why there is no object store, or an empty string."""
         self.objects: ObjectStore | None = None
         self.cloud: Cloud | None = None
         self._has_pool = pool
         self.lost_directories: set[str] = set()
         """Nodes that lost files of their data directory in this run; never more than a minority."""
         self.unproven_voters: set[str] = set()
-        """Voters that lost their Raft log, all or the newest, and were not seen to count again."""
+        """Voters that lost all or part of their Raft log and have not yet been seen to regain their vote."""
         self.removed_voters: set[str] = set()
-        """Nodes that may be learners now. Together with the unproven ones never more than a minority."""
+        """Nodes that may currently be learners. Together with the unproven voters they are at most a minority."""
         self._mark = own_mark()
         self._names = [chr(ord("a") + number) for number in range(nodes)]
         self._slots = slots
         self._mutant = tuple(mutant)
         self._flags = list(flags)
         self._racks = racks
-        """Each node is in a rack of its own, so that jobs can ask to be spread."""
+        """Whether each node gets its own rack label, so that jobs can be spread across nodes."""
         self._began_s = time.monotonic()
         self._keeper: asyncio.Task[None] | None = None
         self.network = Network(self._mark, self._names) if not self.without else None
@@ -261,30 +261,30 @@ class Cluster:
 
     @property
     def stores(self) -> dict[str, str]:
-        """URLs of the stores that all nodes see."""
+        """The URLs of the shared stores, by type."""
         objects = {} if self.objects is None else {OBJECTS: self.objects.url}
         return {FILE: self.store_dir.as_uri(), **objects}
 
     @property
     def store_dirs(self) -> list[Path]:
-        """All directories that checkpoints are in: the one that all nodes see, and each node's own part of ``local``."""
+        """All checkpoint directories: the shared one, and each node's part of the ``local`` store."""
         return [self.store_dir, *(node.store_dir for node in self.nodes.values())]
 
     def clock(self) -> float:
-        """Seconds since the run began; ``at_s`` of all records."""
+        """Return the seconds since the run started. All records use this clock for ``at_s``."""
         return time.monotonic() - self._began_s
 
     def client(self, node: str | None = None, *, timeout_s: float = 15.0) -> AsyncClient:
-        """A client of one node, or of all where none is named; the caller closes it."""
-        urls = [self.nodes[node].url] if node else [one.url for one in self.nodes.values()]
+        """Create a client for one node, or by default for all nodes. The caller must close it."""
+        urls = [self.nodes[node].url] if node else [member.url for member in self.nodes.values()]
         return AsyncClient(urls, timeout_s=timeout_s)
 
     @property
     def majority(self) -> int:
-        """Number of voters that make one."""
+        """The number of voters in a quorum."""
         return len(self.nodes) // 2 + 1
 
-    # --- life ---
+    # --- startup and shutdown ---
 
     async def __aenter__(self) -> Cluster:
         try:
@@ -357,7 +357,7 @@ class Cluster:
 
     @property
     def _loopback(self) -> str:
-        """Three parts of the addresses of this harness, where it has no namespaces."""
+        """The first three octets of the addresses that this harness uses without namespaces."""
         return f"127.0.{int(self._mark.partition('-')[0]) % 250 + 1}"
 
     def _hosts(self) -> dict[str, str]:
@@ -385,10 +385,10 @@ class Cluster:
             await asyncio.sleep(KEEP_POLL_S)
 
     async def stop_nodes(self) -> None:
-        """End all nodes as their operator would, and the object store; what they leave behind can then be looked for.
+        """Shut down all nodes and the object store gracefully, so that the caller can check for leaks.
 
         Raises:
-            NoObjects: the object store had ended by itself.
+            NoObjects: the object store had crashed.
         """
         if self._keeper is not None:
             self._keeper.cancel()
@@ -411,17 +411,21 @@ class Cluster:
             (self.folder / "nodes/cluster.key").unlink(missing_ok=True)
             self.history.close()
 
-    # --- what there is ---
+    # --- inspection ---
 
     def processes(self, role: Role) -> list[Process]:
-        """What runs in this role now, on all nodes but a pool's."""
-        return [one for one in marked(self._mark) if one.role is role and one.node in self.nodes]
+        """Return the running processes with this role on all nodes except pool hosts."""
+        return [
+            process
+            for process in marked(self._mark)
+            if process.role is role and process.node in self.nodes
+        ]
 
     async def wait_warm(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Until every node that is not held serves and can fork workers.
+        """Wait until every node that is not held down is ready and can fork workers.
 
         Raises:
-            CannotStart: not within the time.
+            CannotStart: the wait timed out.
         """
         deadline_s = time.monotonic() + timeout_s
         for node in self.nodes.values():
@@ -433,11 +437,11 @@ class Cluster:
                 await asyncio.sleep(POLL_S)
 
     async def _is_warm(self, name: str) -> bool:
-        found = await self.health(name)
-        return found is not None and bool(found["ready"] and found["details"]["warm"])
+        health = await self.health(name)
+        return health is not None and bool(health["ready"] and health["details"]["warm"])
 
     async def health(self, name: str) -> types.HealthView | None:
-        """What a node says of itself; None where it says nothing soon."""
+        """Return a node's health report, or None if the node is down or does not respond in time."""
         if not self.nodes[name].running:
             return None
         async with self.client(name, timeout_s=ASK_TIMEOUT_S) as client:
@@ -446,7 +450,7 @@ class Cluster:
         return None
 
     async def leader(self) -> str | None:
-        """Who leads in the newest term that anybody knows; None while nobody does."""
-        asked = await asyncio.gather(*(self.health(name) for name in self.nodes))
-        leading = [(found["term"], found["node"]) for found in asked if found and found["role"] == "leader"]  # fmt: skip
+        """Return the node that claims leadership with the highest term, or None."""
+        responses = await asyncio.gather(*(self.health(name) for name in self.nodes))
+        leading = [(health["term"], health["node"]) for health in responses if health and health["role"] == "leader"]  # fmt: skip
         return max(leading)[1] if leading else None

@@ -1,4 +1,4 @@
-"""The registered dataset of a run: files in its object store, and caches that do not keep them for long."""
+"""The run's registered dataset, which lives in the object store and is repeatedly evicted from the nodes' caches."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from distroml.client import AsyncClient
 
 FILES, LINES_PER_FILE, WORDS_PER_LINE = 8, 256, 12
 CHUNK_BYTES = 2048
-"""Some 90 chunks, so that a job fetches throughout its epochs."""
+"""A chunk size that yields about 90 chunks, so that a job fetches throughout each epoch."""
 REGISTER_TIMEOUT_S = 120.0
 FORGET_EVERY_S = 3.0
 CACHE = "chunks"
-"""In a node's data directory."""
+"""The name of the chunk cache in a node's data directory."""
 _WORDS = ("a", "node", "fails", "and", "the", "job", "goes", "on", "with", "its", "next", "sample")
 
 
 def lines_of(file: int) -> bytes:
-    """One file of JSON Lines. It is the same in each run, so the undisturbed job of one is the reference of others."""
+    """Generate one JSON Lines file. It is identical in every run, so runs can share reference jobs."""
     rng = random.Random(file)
     texts = (" ".join(rng.choices(_WORDS, k=WORDS_PER_LINE)) for _ in range(LINES_PER_FILE))
     return "".join(f"{json.dumps({'text': text})}\n" for text in texts).encode()
 
 
 async def register(client: AsyncClient, endpoint: str) -> None:
-    """Put the files into the bucket, and make them a dataset.
+    """Upload the files to the bucket and register them as a dataset.
 
     Raises:
-        CannotStart: the cluster did not take them, though nothing disturbed it.
+        CannotStart: the registration failed or timed out.
     """
     async with aiohttp.ClientSession(endpoint, raise_for_status=True) as session:
         for file in range(FILES):
@@ -51,14 +51,14 @@ async def register(client: AsyncClient, endpoint: str) -> None:
         raise CannotStart(f"the dataset was not registered: {error}") from None
     if task["status"] != "done":
         raise CannotStart(f"the dataset was not registered: {task['reason']}")
-    await client.remove(job_id)  # the history knows only the jobs of its clients
+    await client.remove(job_id)  # the checkers expect only jobs that the clients submitted
 
 
 async def prepare(cluster: Cluster) -> None:
-    """``register`` it in this cluster and its object store.
+    """Register the dataset with the cluster, using its object store.
 
     Raises:
-        NoObjects: there is none.
+        NoObjects: the cluster has no object store.
     """
     if cluster.objects is None:
         raise NoObjects(f"a dataset needs the object store: {cluster.without_objects}")
@@ -67,7 +67,7 @@ async def prepare(cluster: Cluster) -> None:
 
 
 async def forget_until(cluster: Cluster, stop: asyncio.Event) -> None:
-    """Empty the nodes' caches again and again. With full ones, no read would meet a fault of the store or of the network."""
+    """Clear the nodes' chunk caches periodically, so that reads are exposed to store and network faults."""
     while not stop.is_set():
         for node in cluster.nodes.values():
             shutil.rmtree(node.data_dir / CACHE, ignore_errors=True)

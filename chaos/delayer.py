@@ -1,8 +1,8 @@
-"""Delays what a network namespace sends, in user space: for kernels that have no netem.
+"""A user-space packet delayer for kernels without netem.
 
-``python -m chaos.delayer DEVICE DELAY_MS JITTER_MS`` runs inside the namespace. Packets that leave by the device are
-redirected to a tap, wait here, and go out by the device again with a mark that tells the filter to let them pass. They stay
-in order. Prints a line once it works; the delay ends with the process, which takes the filter with it.
+Run ``python -m chaos.delayer DEVICE DELAY_MS JITTER_MS`` inside a network namespace. Outgoing packets are redirected to
+a tap device, queued here, and sent again in order with a mark that lets them pass the filter. The process prints a line
+when it is ready, and removes the filter when it exits.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from collections.abc import Iterator
 TAP = "slow0"
 MARK = 0xC4A05
 MAX_PACKETS = 20_000
-"""What waits; more are lost, as in a queue of any router."""
+"""The queue's capacity. Additional packets are dropped, as in a router."""
 FRAME_BYTES = 65_536
 BATCH = 64
-"""Frames that are read before those that are due are sent."""
+"""The maximum number of frames to read before sending those that are due."""
 SO_MARK = 36
 _TUNSETIFF = 0x400454CA
 _IFF_TAP_NO_PI = 0x1002
 _LOAD_MARK = 0xFFFFF000 + 20
 _ALL = 0xFFFFFFFF
 _PASS_MARKED = f"4,32 0 0 {_LOAD_MARK},21 0 1 {MARK},6 0 0 0,6 0 0 {_ALL}"
-"""Classic BPF: load the mark, and match only where it is not ours."""
+"""A classic BPF program that matches only packets without ``MARK``."""
 
 
 def main() -> None:
-    """The process."""
+    """Delay the device's outgoing packets until SIGTERM."""
     device, delay_ms, jitter_ms = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -63,13 +63,13 @@ def _forward(tap: int, wire: socket.socket, delay_s: float, jitter_s: float) -> 
                     if len(waiting) < MAX_PACKETS:
                         waiting.append((max(due_s, waiting[-1][0] if waiting else 0.0), frame))
         while waiting and waiting[0][0] <= now_s:
-            with contextlib.suppress(OSError):  # no room in the device: lost, as on any link
+            with contextlib.suppress(OSError):  # drop the frame if the device's queue is full
                 wire.send(waiting.popleft()[1])
 
 
 @contextlib.contextmanager
 def _wire(device: str) -> Iterator[socket.socket]:
-    """Sends whole frames by the device, marked."""
+    """Open a raw socket that sends marked frames through the device."""
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0) as wire:
         wire.setsockopt(socket.SOL_SOCKET, SO_MARK, MARK)
         wire.bind((device, 0))
@@ -78,7 +78,7 @@ def _wire(device: str) -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def _redirected(device: str) -> Iterator[None]:
-    """Everything that leaves by the device goes to the tap, but for what is marked."""
+    """Redirect the device's unmarked outgoing packets to the tap for the duration of the context."""
     _run("tc", "qdisc", "add", "dev", device, "clsact")
     try:
         _run(

@@ -1,4 +1,4 @@
-"""All that remains of a job once it is over, read through the API: its result, losses, checkpoints and incidents."""
+"""Reads the outcome of a finished job through the API: its result, losses, checkpoints and incidents."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.model.jobs.incidents import ANOMALIES, FailureKind, Remedy
 
 END_TIMEOUT_S = 120.0
 READ_TIMEOUT_S = 30.0
-"""In which a cluster that is whole again must answer a read, tries included."""
+"""The time in which a recovered cluster must serve a read, including retries."""
 VERIFY_TIMEOUT_S = 20.0
 POLL_S = 0.25
 MAX_POINTS = 10_000
@@ -27,14 +27,14 @@ MAX_POINTS = 10_000
 async def until_ended(
     target: Target, api: Api, job_ids: Iterable[str], timeout_s: float
 ) -> dict[str, str]:
-    """The state of each job once all have ended, or as they are after ``timeout_s``."""
+    """Wait up to ``timeout_s`` for the jobs to finish, and return the state of each."""
     deadline = target.clock() + timeout_s
     states = dict.fromkeys(job_ids, "")
     while waiting := [job_id for job_id, state in states.items() if state not in TERMINAL]:
         for job_id in waiting:
-            answer = await somewhere(target, api, f"/api/jobs/{job_id}")
-            if answer.ok:
-                states[job_id] = str(answer.body["status"])
+            response = await somewhere(target, api, f"/api/jobs/{job_id}")
+            if response.ok:
+                states[job_id] = str(response.body["status"])
         if target.clock() >= deadline:
             break
         await asyncio.sleep(POLL_S)
@@ -44,9 +44,9 @@ async def until_ended(
 async def read_ended(
     target: Target, api: Api, job_id: str, *, undisturbed: bool = False
 ) -> JobEnded:
-    """What remains of a job; what could not be read is told in ``error``."""
-    ask = _Patient(target, api)
-    job = await ask(f"/api/jobs/{job_id}", consistency="linearizable")
+    """Read the outcome of a job. A failed read is reported in the record's ``error``."""
+    read = _Patient(target, api)
+    job = await read(f"/api/jobs/{job_id}", consistency="linearizable")
     if job is None:
         return JobEnded(
             at_s=target.clock(),
@@ -57,17 +57,17 @@ async def read_ended(
             losses={},
             samples={},
             model_sha256=None,
-            error=ask.error,
+            error=read.error,
         )
     view, index = job
     result = view["result"] or {}
     completed = view["status"] == "COMPLETED"
-    page = await ask(f"/api/jobs/{job_id}/checkpoints", consistency="linearizable")
+    page = await read(f"/api/jobs/{job_id}/checkpoints", consistency="linearizable")
     rows = page[0]["checkpoints"] if page else []
-    verified, samples = await _examined(ask, job_id, rows)
+    verified, samples = await _examined(read, job_id, rows)
     digest = None
     if completed and view["name"] in SCRIPTS:
-        written = await ask(f"/api/jobs/{job_id}/files/{RESULT}", consistency="linearizable")
+        written = await read(f"/api/jobs/{job_id}/files/{RESULT}", consistency="linearizable")
         digest = str(written[0]) if written else None
     elif completed:
         digest = str(result["state_digest"])
@@ -78,11 +78,11 @@ async def read_ended(
         spec_name=view["name"],
         undisturbed=undisturbed,
         state=view["status"],
-        losses=await _losses(ask, job_id),
+        losses=await _losses(read, job_id),
         samples=samples,
         model_sha256=digest,
         checkpoints=verified,
-        error=ask.error,
+        error=read.error,
         total_steps=view["total_steps"],
         checkpoint_generations={row["step"]: row["generation"] for row in rows},
         corrupt={row["step"]: row["reason"] for row in rows if row["status"] != "COMMITTED"},
@@ -93,23 +93,24 @@ async def read_ended(
 
 
 async def read_incidents(target: Target, api: Api, job_id: str) -> list[Incident]:
-    """The recoveries of a job, placed on the clock of the run."""
-    ask = _Patient(target, api)
-    page = await ask(f"/api/jobs/{job_id}/incidents")
+    """Read a job's incidents, with their times converted to the run's clock."""
+    read = _Patient(target, api)
+    page = await read(f"/api/jobs/{job_id}/incidents")
     now_s = target.clock()
     return [
-        incident_of(job_id, one, now_s, now_s - time.time())
-        for one in (page[0]["incidents"] if page else [])
+        incident_of(job_id, view, now_s, now_s - time.time())
+        for view in (page[0]["incidents"] if page else [])
     ]
 
 
 def incident_of(job_id: str, view: dict[str, Any], now_s: float, offset_s: float) -> Incident:
-    """An incident of the API as a record.
+    """Convert an incident from the API into a history record.
 
-    Its marks are of the nodes' clocks. Where one of these had jumped out of the run, how long it took cannot be told.
+    The timestamps come from the nodes' clocks. Durations are omitted if a clock jump has made them implausible.
 
     Args:
-        now_s: on the clock of the run; ``offset_s``: that clock less Unix time.
+        now_s: the current time on the run's clock.
+        offset_s: the run's clock minus Unix time.
     """
     at_s = _unix(view["observed_at"]) + offset_s
     total_ms = view["phases_ms"].get("total")
@@ -140,37 +141,37 @@ def _culprit(cause: dict[str, Any]) -> str:
     node, pid = cause["node"], cause["pid"]
     if node is None or pid is None:
         return ""
-    # A process that reports lost state runs on, and may fail a later generation in another way.
+    # A process that reports lost state keeps running, and may fail a later generation in another way.
     report = f" ({cause['error']})" if cause["kind"] == FailureKind.STATE_GONE else ""
     return f"process {pid} of node {node}{report}"
 
 
 async def _examined(
-    ask: _Patient, job_id: str, rows: list[dict[str, Any]]
+    read: _Patient, job_id: str, rows: list[dict[str, Any]]
 ) -> tuple[dict[int, str], dict[int, str]]:
-    """What is wrong with each checkpoint ("": nothing), and which samples each stands for."""
+    """Verify the checkpoints. Return their errors ("" if valid) and their sample digests, both by step."""
     verified: dict[int, str] = {}
     samples: dict[int, str] = {}
     for row in rows:
         step, path = int(row["step"]), f"/api/jobs/{job_id}/checkpoints/{row['step']}"
-        verified[step] = await ask.verdict(f"{path}/verify")
-        if not verified[step] and (detail := await ask(path)) is not None:
+        verified[step] = await read.verdict(f"{path}/verify")
+        if not verified[step] and (detail := await read(path)) is not None:
             samples[step] = str(detail[0]["sample_digest"])
     return verified, samples
 
 
-async def _losses(ask: _Patient, job_id: str) -> dict[int, str]:
-    page = await ask(f"/api/jobs/{job_id}/metrics", name="loss", max_points=MAX_POINTS)
+async def _losses(read: _Patient, job_id: str) -> dict[int, str]:
+    page = await read(f"/api/jobs/{job_id}/metrics", name="loss", max_points=MAX_POINTS)
     series = page[0]["series"] if page else []
     return {
         int(step): "nan" if value is None else float(value).hex()
-        for one in series
-        for step, value in zip(one["steps"], one["values"], strict=True)
+        for curve in series
+        for step, value in zip(curve["steps"], curve["values"], strict=True)
     }
 
 
 class _Patient:
-    """Reads that go on, from node to node, until one answers; remembers what could not be had."""
+    """A reader that retries across nodes until one responds, and stores the last failure in ``error``."""
 
     def __init__(self, target: Target, api: Api) -> None:
         self._target = target
@@ -178,45 +179,47 @@ class _Patient:
         self.error = ""
 
     async def __call__(self, path: str, **params: Any) -> tuple[Any, int | None] | None:
-        """Body and log index of the answer."""
-        answer = await self._until(lambda url: self._api.get(url, path, **params))
-        if not answer.ok:
-            self.error = f"{path}: {answer.error}"
+        """GET a path and return the body and log index, or None on failure."""
+        response = await self._until(lambda url: self._api.get(url, path, **params))
+        if not response.ok:
+            self.error = f"{path}: {response.error}"
             return None
-        return answer.body, answer.index
+        return response.body, response.index
 
     async def verdict(self, path: str) -> str:
-        """What a verification found; "" where every byte is right."""
-        answer = await self._until(
+        """Verify a checkpoint and describe its problems. Return an empty string if it is intact."""
+        response = await self._until(
             lambda url: self._api.ask("POST", url, path, timeout_s=VERIFY_TIMEOUT_S)
         )
-        if not answer.ok:
-            return answer.error or "it could not be verified"
-        wrong = [
-            f"{one['path']}: {one['problem']}" for one in answer.body["files"] if one["problem"]
+        if not response.ok:
+            return response.error or "it could not be verified"
+        problems = [
+            f"{file['path']}: {file['problem']}"
+            for file in response.body["files"]
+            if file["problem"]
         ]
-        return "" if answer.body["ok"] else "; ".join(wrong) or "it does not verify"
+        return "" if response.body["ok"] else "; ".join(problems) or "it does not verify"
 
     async def _until(self, once: Callable[[str], Awaitable[Answer]]) -> Answer:
         deadline = self._target.clock() + READ_TIMEOUT_S
         while True:
             for name in sorted(self._target.nodes):
-                answer = await once(self._target.nodes[name].url)
-                settled = answer.status is not None and answer.status < 500
-                if settled and answer.status not in (404, 429):
-                    return answer
+                response = await once(self._target.nodes[name].url)
+                settled = response.status is not None and response.status < 500
+                if settled and response.status not in (404, 429):
+                    return response
             if self._target.clock() >= deadline:
-                return answer
+                return response
             await asyncio.sleep(POLL_S)
 
 
 async def somewhere(target: Target, api: Api, path: str, **params: Any) -> Answer:
-    """The answer of the first node that has one; else the last node's."""
+    """GET a path from each node in turn. Return the first successful response, or else the last failure."""
     for name in sorted(target.nodes):
-        answer = await api.get(target.nodes[name].url, path, timeout_s=2.0, **params)
-        if answer.ok:
+        response = await api.get(target.nodes[name].url, path, timeout_s=2.0, **params)
+        if response.ok:
             break
-    return answer
+    return response
 
 
 def _unix(timestamp: str) -> float:

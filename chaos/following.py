@@ -1,4 +1,4 @@
-"""Clients that follow a job's streams over several nodes, resuming where they broke off."""
+"""Clients that follow a job's streams and resume them from a cursor on different nodes."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ TYPES: dict[str, tuple[str, ...]] = {
     "events": ("state", "checkpoint"),
 }
 CONNECTION_S = (1.0, 8.0)
-"""How long a follower stays at one node before it goes on at another, drawn anew each time."""
+"""The range of the random time that a follower stays connected before it picks a node again."""
 ATTEMPT_S = 3.0
-"""A node that cannot be reached for so long is left."""
+"""The timeout after which a follower gives up on an unreachable node."""
 PAUSE_S = 0.2
 ERROR_CHARACTERS = 200
 
 
 class Follower:
-    """Follows one stream of one job to its end.
+    """A client that follows one stream of one job to its end.
 
     Args:
-        stream: metrics, logs or events.
-        restless: leave a node now and then although it answers.
+        stream: "metrics", "logs" or "events".
+        restless: whether to switch nodes periodically, even without a failure.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Follower:
         self._error = ""
 
     async def run(self, *, reference_node: str | None = None) -> None:
-        """Until the end event or until cancelled; either way what was delivered is recorded."""
+        """Follow the stream until it ends or the task is cancelled, then record the items received."""
         try:
             while not self._ended and not self._error:
                 node = reference_node or self._rng.choice(sorted(self._target.nodes))
@@ -94,10 +94,10 @@ class Follower:
                     self._take(dict(event), node)
         except TimeoutError:
             pass
-        except InvalidRequest as error:  # a cursor that a node gave out is refused by another
+        except InvalidRequest as error:  # a node rejected a cursor that another node issued
             self._error = str(error)[:ERROR_CHARACTERS]
         except DistroMLError:
-            pass  # this node cannot now (it is down, or does not know the job yet): try elsewhere
+            pass  # the node is down or does not know the job yet, so try another
 
     def _take(self, event: dict[str, Any], node: str) -> None:
         self._cursor = event.get("cursor", self._cursor)
@@ -110,7 +110,7 @@ class Follower:
 
     def _tell(self, event: dict[str, Any], node: str) -> None:
         name = event["type"] if event["type"] == "state" else f"checkpoint_{event['event']}"
-        kept = ("status", "generation", "step", "reason")
+        fields = ("status", "generation", "step", "reason")
         self._target.history.write(
             EventSeen(
                 at_s=self._target.clock(),
@@ -118,19 +118,19 @@ class Follower:
                 log_index=event["index"],
                 job_id=self._job_id,
                 name=name,
-                data={field: event[field] for field in kept if field in event},
+                data={field: event[field] for field in fields if field in event},
             )
         )
 
 
 def item_of(event: dict[str, Any]) -> str:
-    """What names an event of a stream, and what it says; equal where it is the same one."""
+    """Encode the identity and content of a stream event as a string for comparison."""
     kind = event["type"]
     if kind == "metric":
-        place = f"{event['generation']}.{event['rank']}.{event['step']}"
+        position = f"{event['generation']}.{event['rank']}.{event['step']}"
         loss = event.get("loss")
-        told = "" if loss is None else float(loss).hex()
-        return f"{place}={told}" if "eval_loss" not in event else f"{place}~{told}"
+        loss_hex = "" if loss is None else float(loss).hex()
+        return f"{position}={loss_hex}" if "eval_loss" not in event else f"{position}~{loss_hex}"
     if kind == "log":
         line = hashlib.sha256(event["line"].encode()).hexdigest()[:12]
         return f"{event['generation']}.{event['rank']}:{event['at']} {line}"

@@ -1,6 +1,6 @@
-"""All kinds of faults, as data: what each does, what it needs of the machine, how long it lasts, what may be chosen.
+"""The catalog of fault kinds, with the description, requirements, duration and parameters of each.
 
-``schedule`` draws from this table, ``faults`` knows how to inflict each of them, ``python -m chaos list-faults`` shows it.
+``schedule`` samples from the catalog, ``faults`` implements it, and ``python -m chaos list-faults`` prints it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import Struct
 
 
 class Family(StrEnum):
-    """What is broken."""
+    """The part of the system that a fault targets."""
 
     PROCESS = "process"
     SCRIPT = "script"
@@ -28,16 +28,16 @@ class Family(StrEnum):
 
 
 class Need(StrEnum):
-    """What a fault needs of the machine, or of the run."""
+    """A capability of the machine or the run that a fault requires."""
 
     NAMESPACES = "namespaces"
-    """A network namespace per node: root, iproute2 and nftables."""
+    """A network namespace per node, which requires root, iproute2 and nftables."""
     DISKS = "disks"
-    """A small tmpfs per node and for the store: root."""
+    """A small tmpfs per node and for the store, which requires root."""
     DELAYS = "delays"
     """A kernel with the queueing discipline netem, or with taps and traffic control for ``chaos.delayer``."""
     OBJECTS = "objects"
-    """An object store like S3: the packages moto and aiobotocore."""
+    """An S3-compatible object store, which requires moto and aiobotocore."""
     SCRIPTS = "scripts"
     """Script jobs among the workloads."""
 
@@ -50,9 +50,9 @@ class Kind(Struct, frozen=True, kw_only=True):
     does: str
     needs: tuple[Need, ...] = ()
     lasts_s: tuple[float, float] = (0.0, 0.0)
-    """Shortest and longest; drawn evenly on a logarithmic scale. 0: it needs no taking back."""
+    """The range of durations, sampled log-uniformly. Zero means that the fault needs no healing."""
     choices: dict[str, tuple[Any, ...]] = {}
-    """What is drawn with it; resolved when it strikes ("leader" is whoever leads then)."""
+    """The possible values of each parameter. Values such as "leader" are resolved at injection time."""
 
 
 _NODE = ("leader", "follower", "any")
@@ -428,11 +428,11 @@ ON_REQUEST: tuple[Kind, ...] = (
         lasts_s=(0.1, 10.0),
     ),
 )
-"""Neither ``all`` nor a family means these, so that known seeds keep their schedules."""
+"""Kinds that must be requested by name. ``all`` and families exclude them, so known seeds keep their schedules."""
 _BITS = (12, 22, 30)
-"""Of a float32: a small change, half of the value, and one that overflows."""
+"""The float32 bits to flip, for a small change, a change of up to half the value, and an overflow."""
 _UNTIL_TAKEN_BACK = (1.0, 5.0)
-"""Of a fault that strikes once: then its host may have ranks again, if it was set aside."""
+"""The duration range of one-shot faults. Afterwards a host that was set aside may get ranks again."""
 SILENT: tuple[Kind, ...] = (
     Kind(
         name="state-flipped",
@@ -470,7 +470,7 @@ SILENT: tuple[Kind, ...] = (
         choices={"hurts": ("speed",)},
     ),
 )
-"""Not part of ``all`` either: they need jobs of their own."""
+"""Silent faults. ``all`` excludes them because they need their own jobs."""
 OF_POOLS: tuple[Kind, ...] = (
     Kind(
         name="pool-shrinks",
@@ -492,19 +492,19 @@ OF_POOLS: tuple[Kind, ...] = (
         lasts_s=(3.0, 15.0),
     ),
 )
-"""Nor are these: a run has a pool only if one of them can be drawn."""
+"""Pool faults. ``all`` excludes them, and a run has a pool only if one of them is enabled."""
 BY_NAME = {kind.name: kind for kind in (*KINDS, *ON_REQUEST, *SILENT, *OF_POOLS)}
 
 
 class UnknownFault(Exception):
-    """What was asked for is neither a family nor a kind."""
+    """A requested name is neither a fault family nor a fault kind."""
 
 
 def chosen(words: str) -> tuple[Kind, ...]:
-    """The kinds that a comma-separated list of families and kinds means; ``all`` means ``KINDS``.
+    """Expand a comma-separated list of families and kinds into fault kinds. ``all`` stands for ``KINDS``.
 
     Raises:
-        UnknownFault: a word is neither.
+        UnknownFault: the list is empty or contains an unknown name.
     """
     wanted = [word.strip() for word in words.split(",") if word.strip()]
     known = {"all", *(family.value for family in Family), *BY_NAME}
@@ -519,5 +519,5 @@ def chosen(words: str) -> tuple[Kind, ...]:
 
 
 def possible(kinds: Iterable[Kind], has: Collection[Need]) -> tuple[Kind, ...]:
-    """Those for which the machine has what they need."""
+    """Return the kinds whose requirements are all in ``has``."""
     return tuple(kind for kind in kinds if all(need in has for need in kind.needs))

@@ -1,7 +1,7 @@
-"""What outlives a run and should not: removed whatever happens, and looked for to be told.
+"""Detection and cleanup of the resources that a run leaks.
 
-Everything that a harness makes carries its mark (pid and start time): processes in their environment, namespaces and
-mounts in their names. So the next start finds what one that was killed has left, and never touches one that lives.
+Everything that a harness creates carries its mark (pid and start time): processes in their environment, namespaces and
+mounts in their names. The next run can therefore clean up after a killed harness without touching a live one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _MOMENTARY = (".tmp", ".partial")
 
 
 async def remove_of_dead_harnesses() -> list[str]:
-    """Remove what harnesses that are gone have left; the marks of those that had left something."""
+    """Remove the resources of harnesses that no longer run, and return the marks of those harnesses."""
     marks = network.marks_of_namespaces() | storage.marks_of_mounts()
     marks |= {process.mark for process in marked()}
     dead = sorted(mark for mark in marks if not owner_lives(mark))
@@ -53,40 +53,40 @@ async def remove_of(mark: str) -> None:
 
 
 class Before(frozenset[Path]):
-    """The files that others had in shared memory when the run began."""
+    """The shared memory files that existed before the run."""
 
 
 def before() -> Before:
-    """Look at shared memory before the nodes start."""
+    """List the shared memory files. Call this before the nodes start."""
     return Before(_shared_memory())
 
 
 def look(
     mark: str, at_s: float, known: Before, data_dirs: Sequence[Path], listening: Iterable[str]
 ) -> list[Leftover]:
-    """What is left once all nodes have been stopped.
+    """Find the resources that remain after all nodes have stopped.
 
     Args:
-        data_dirs: of the nodes; what they hold may stay, but for what was to be there for a moment.
-        listening: addresses (host:port) at which nobody may listen any more.
+        data_dirs: the nodes' data directories, in which only temporary files and sockets count as leaks.
+        listening: the addresses (host:port) that must no longer have a listener.
     """
-    found = [("process", f"{p.role} of node {p.node or '?'}, pid {p.pid}") for p in marked(mark)]
-    found += [("shared_memory", str(path)) for path in sorted(_ours(_shared_memory() - known))]
-    found += [("file", str(path)) for place in data_dirs for path in _momentary(place)]
-    found += [("port", address) for address in sorted(set(listening) & _listening())]
-    return [Leftover(at_s=at_s, kind=kind, what=what) for kind, what in found]
+    leaks = [("process", f"{p.role} of node {p.node or '?'}, pid {p.pid}") for p in marked(mark)]
+    leaks += [("shared_memory", str(path)) for path in sorted(_ours(_shared_memory() - known))]
+    leaks += [("file", str(path)) for data_dir in data_dirs for path in _momentary(data_dir)]
+    leaks += [("port", address) for address in sorted(set(listening) & _listening())]
+    return [Leftover(at_s=at_s, kind=kind, what=what) for kind, what in leaks]
 
 
 def _momentary(data_dir: Path) -> list[Path]:
-    """Halves of files, and sockets; those of a long path are not in the directory."""
+    """List a node's temporary files and sockets. The sockets lie elsewhere if the directory's path is long."""
     agent = socket_path(data_dir)
     sockets = {agent, data_path(agent), socket_path(data_dir, forkserver_name())}
-    found = {path for path in data_dir.rglob("*") if path.suffix in _MOMENTARY}
-    return sorted(found | {path for path in sockets if path.exists()})
+    paths = {path for path in data_dir.rglob("*") if path.suffix in _MOMENTARY}
+    return sorted(paths | {path for path in sockets if path.exists()})
 
 
 def _shared_memory() -> set[Path]:
-    """Without the directories of nodes that isolate projects, which those of a run never do."""
+    """List shared memory entries, except the directories for project isolation, which chaos nodes never use."""
     of_others = {
         path for path in _SHARED_MEMORY.glob("distroml-" + "[0-9a-f]" * 16) if path.is_dir()
     }
@@ -94,7 +94,7 @@ def _shared_memory() -> set[Path]:
 
 
 def _ours(paths: set[Path]) -> set[Path]:
-    """Without those that some process has mapped: the nodes are gone, so they are another's."""
+    """Filter out files that a process has mapped. All nodes have stopped, so those belong to another program."""
     if not paths:
         return paths
     mapped = ""
@@ -106,7 +106,7 @@ def _ours(paths: set[Path]) -> set[Path]:
 
 
 def _listening() -> set[str]:
-    """host:port of the IPv4 TCP sockets that listen in this process's namespace."""
+    """Return host:port for each listening IPv4 TCP socket in this process's namespace."""
     rows = [row.split() for row in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return {_address(row[1]) for row in rows if row[3] == "0A"}
 

@@ -1,4 +1,4 @@
-"""What this machine allows: tried out, never guessed, so that faults it cannot inflict are left out and named."""
+"""Probes this machine's capabilities, so that unsupported faults can be skipped and reported."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from chaos.processes import own_mark
 
 
 class Machine(Struct, frozen=True):
-    """What faults may need, and why the rest is missing."""
+    """The capabilities that this machine has, and the reason for each missing one."""
 
     has: frozenset[Need]
     lacks: dict[Need, str]
 
 
 async def look(*, namespaces: bool = True, scripts: bool = True) -> Machine:
-    """Try namespaces, delays and small file systems, and look for what makes an object store.
+    """Probe for namespaces, packet delays, tmpfs mounts and the object store's packages.
 
     Args:
-        namespaces, scripts: False: they are not wanted.
+        namespaces, scripts: pass False to report the capability as switched off.
     """
     await leftovers.remove_of_dead_harnesses()
     lacks: dict[Need, str] = {}
@@ -49,8 +49,8 @@ async def look(*, namespaces: bool = True, scripts: bool = True) -> Machine:
 
 
 def _can_mount() -> bool:
-    with tempfile.TemporaryDirectory(prefix="chaos-") as place:
-        disk = storage.Disk(f"chaos-{own_mark()}-probe", Path(place, "probe"), 1)
+    with tempfile.TemporaryDirectory(prefix="chaos-") as scratch:
+        disk = storage.Disk(f"chaos-{own_mark()}-probe", Path(scratch, "probe"), 1)
         disk.make()
         if disk.own:
             storage.unmount(own_mark())

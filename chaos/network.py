@@ -1,4 +1,4 @@
-"""The network between the nodes under test: a namespace per node, joined by a bridge in a namespace of its own.
+"""The network between the nodes under test: a namespace per node, joined by a bridge in its own namespace.
 
 ::
 
@@ -6,10 +6,10 @@
     chaos-PID-START-b ── eth0 ⇄ b ──┼─ bridge in chaos-PID-START-hub ── h ⇄ chPID (the harness)
     chaos-PID-START-c ── eth0 ⇄ c ──┘
 
-Everything hangs on the namespaces: deleting them deletes all links, also the harness's end. The faults are a set of
-``Impairment``; a change of the set rewrites what each node has, as a whole, so that faults may overlap and end in any order.
-Packets are dropped and connections reset by one nftables table per node; rates are bounded by ``tc``, and where the kernel
-has netem delay, jitter and loss are its work as well.
+Deleting the namespaces deletes all links, including the harness's end. The active faults form a set of ``Impairment``
+objects. Each change rebuilds a node's whole configuration, so faults may overlap and heal in any order. One nftables
+table per node drops packets and resets connections. ``tc`` limits rates and, if the kernel has netem, adds delay,
+jitter and loss.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from chaos.processes import environ_of
 
 TABLE = "inet chaos"
 HARNESS = 254
-"""Last part of the harness's address."""
+"""The last octet of the harness's address."""
 COMMAND_TIMEOUT_S = 10.0
 _UNKNOWN = ""
 _NAMESPACES = Path("/var/run/netns")
@@ -37,35 +37,35 @@ BURST_BYTES = 32 * 1024
 
 
 class NetworkUnusable(Exception):
-    """What the machine does not allow, and what would help."""
+    """The machine does not support a network operation that the harness needs."""
 
 
 class Impairment(Struct, frozen=True, kw_only=True):
-    """One fault of the network, as seen by one node.
+    """A network fault applied to one node.
 
-    ``peers`` empty: all others, and the harness where ``harness`` says so.
+    Empty ``peers`` means all other nodes.
     """
 
     node: str
     peers: tuple[str, ...] = ()
     inbound: bool = False
-    """Packets of the peers to the node are dropped."""
+    """Whether to drop packets from the peers to the node."""
     outbound: bool = False
-    """Packets of the node to the peers are dropped."""
+    """Whether to drop packets from the node to the peers."""
     reset: bool = False
-    """Connections between node and peers are reset with their next packet."""
+    """Whether to reset connections between the node and the peers on their next packet."""
     harness: bool = False
-    """The harness (clients) counts as one of the peers."""
+    """Whether the harness, which runs the clients, counts as a peer."""
     loss: float = 0.0
-    """Part of what the node sends that is lost."""
+    """The fraction of outgoing packets to drop."""
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
     rate_kbit: int = 0
-    """Most that the node sends; 0: unbounded."""
+    """The limit on outgoing bandwidth, or 0 for none."""
 
 
 class Shape(Struct, frozen=True):
-    """What ``tc`` does with what a node sends: all its impairments together."""
+    """The combined traffic shaping for a node's outgoing packets."""
 
     loss: float = 0.0
     delay_ms: float = 0.0
@@ -74,37 +74,39 @@ class Shape(Struct, frozen=True):
 
 
 def shape_of(impairments: Iterable[Impairment]) -> Shape:
-    """Delays add up, the slowest rate counts, and a packet passes only where no loss takes it."""
+    """Combine impairments: delays add up, losses are independent, and the lowest rate applies."""
     passes, delay_ms, jitter_ms, rates = 1.0, 0.0, 0.0, []
-    for one in impairments:
-        passes *= 1 - one.loss
-        delay_ms += one.delay_ms
-        jitter_ms += one.jitter_ms
-        rates += [one.rate_kbit] if one.rate_kbit else []
+    for impairment in impairments:
+        passes *= 1 - impairment.loss
+        delay_ms += impairment.delay_ms
+        jitter_ms += impairment.jitter_ms
+        rates += [impairment.rate_kbit] if impairment.rate_kbit else []
     return Shape(1 - passes, delay_ms, jitter_ms, min(rates, default=0))
 
 
 def ruleset(
     impairments: Sequence[Impairment], addresses: dict[str, str], harness: str, *, netem: bool
 ) -> str:
-    """The nftables program of one node, which takes the place of the one before.
+    """Return an nftables script that replaces a node's rules.
 
     Args:
-        addresses: of the other nodes, by name.
-        netem: loss is netem's work and needs no rule.
+        addresses: the addresses of the other nodes, by name.
+        netem: whether netem handles packet loss, which then needs no rule.
     """
     inbound, outbound = [], []
-    for one in impairments:
-        peers = [addresses[name] for name in one.peers or addresses] + [harness] * one.harness
-        whom = "{ " + ", ".join(sorted(set(peers))) + " }"
-        if one.reset:
+    for impairment in impairments:
+        peers = [addresses[name] for name in impairment.peers or addresses] + [
+            harness
+        ] * impairment.harness
+        peer_set = "{ " + ", ".join(sorted(set(peers))) + " }"
+        if impairment.reset:
             established = "tcp flags & (syn | rst) == 0 reject with tcp reset"
-            inbound.append(f"ip saddr {whom} {established}")
-            outbound.append(f"ip daddr {whom} {established}")
-        if one.inbound:
-            inbound.append(f"ip saddr {whom} drop")
-        if one.outbound:
-            outbound.append(f"ip daddr {whom} drop")
+            inbound.append(f"ip saddr {peer_set} {established}")
+            outbound.append(f"ip daddr {peer_set} {established}")
+        if impairment.inbound:
+            inbound.append(f"ip saddr {peer_set} drop")
+        if impairment.outbound:
+            outbound.append(f"ip daddr {peer_set} drop")
     if not netem and (loss := shape_of(impairments).loss):
         outbound.append(f"oifname eth0 numgen random mod 10000 < {round(loss * 10000)} drop")
     lines = [f"table {TABLE}", f"delete table {TABLE}"]
@@ -119,10 +121,10 @@ def ruleset(
 
 
 class Network:
-    """The namespaces of one run.
+    """The network namespaces of one run, and the impairments applied to them.
 
     Args:
-        mark: of the harness, ``processes.own_mark``; the names carry it.
+        mark: the harness's mark (``processes.own_mark``), which becomes part of every name.
     """
 
     def __init__(self, mark: str, names: Sequence[str]) -> None:
@@ -135,25 +137,25 @@ class Network:
         self._shapes: dict[str, Shape | None] = {}
         self._changing = asyncio.Lock()
         self._delayers: dict[str, asyncio.subprocess.Process] = {}
-        """Where there is no netem: what delays the packets of a node."""
+        """The delayer process of each node, used when the kernel has no netem."""
         self.addresses: dict[str, str] = {}
         self.harness = ""
         self.netem = False
-        """Whether this kernel delays packets; else ``chaos.delayer`` does."""
+        """Whether the kernel can delay packets. Otherwise ``chaos.delayer`` does it."""
 
     def namespace(self, name: str) -> str:
-        """Of one node."""
+        """Return the name of a node's namespace."""
         return f"chaos-{self.mark}-{name}"
 
     def inside(self, name: str) -> list[str]:
-        """What goes before a command that is to run as if on this node."""
+        """Return the prefix that runs a command in a node's namespace."""
         return ["nsenter", f"--net={_NAMESPACES / self.namespace(name)}"]
 
     async def set_up(self) -> None:
-        """Make all namespaces and links.
+        """Create all namespaces and links.
 
         Raises:
-            NetworkUnusable: the machine refuses; what was made is left to ``tear_down``.
+            NetworkUnusable: a command failed. ``tear_down`` removes what was already created.
         """
         subnet = await _free_subnet(self.mark)
         self.harness = f"{subnet}.{HARNESS}"
@@ -177,33 +179,38 @@ class Network:
         self.netem = await has_netem(self._hub)
 
     async def tear_down(self) -> None:
-        """Delete all of it; nothing to do where there is nothing."""
+        """Stop the delayers and delete the namespaces. This is idempotent."""
         while self._delayers:
             await _end(self._delayers.popitem()[1])
         await remove_namespaces(self.mark)
 
     async def impair(self, fault: int, impairments: Iterable[Impairment]) -> None:
-        """Inflict these on behalf of a fault; they take the place of its earlier ones."""
+        """Apply a fault's impairments, replacing its earlier ones."""
         async with self._changing:
             self._impairments[fault] = tuple(impairments)
             await self._apply()
 
     async def repair(self, fault: int) -> None:
-        """Take back what a fault inflicted; also what an earlier repair that was broken off has left."""
+        """Remove a fault's impairments, and anything that an interrupted repair left behind."""
         async with self._changing:
             self._impairments.pop(fault, None)
             await self._apply()
 
     async def _apply(self) -> None:
         for name in self._names:
-            mine = [one for ones in self._impairments.values() for one in ones if one.node == name]
+            impairments = [
+                impairment
+                for of_fault in self._impairments.values()
+                for impairment in of_fault
+                if impairment.node == name
+            ]
             others = {other: at for other, at in self.addresses.items() if other != name}
-            program = ruleset(mine, others, self.harness, netem=self.netem)
+            program = ruleset(impairments, others, self.harness, netem=self.netem)
             if program != self._programs.get(name, ruleset((), {}, "", netem=True)):
-                self._programs[name] = _UNKNOWN  # should this be cancelled in the middle
+                self._programs[name] = _UNKNOWN  # in case the update is cancelled halfway
                 await _run(*self.inside(name), "nft", "-f", "-", text=program)
                 self._programs[name] = program
-            if (shape := shape_of(mine)) != self._shapes.get(name, Shape()):
+            if (shape := shape_of(impairments)) != self._shapes.get(name, Shape()):
                 self._shapes[name] = None
                 await self._shape(name, shape)
                 self._shapes[name] = shape
@@ -218,7 +225,7 @@ class Network:
             await self._delay(name, shape)
 
     async def _delay(self, name: str, shape: Shape) -> None:
-        """Have a process of its own delay what a node sends, for as long as the shape says so."""
+        """Stop the node's delayer process, and start a new one if the shape has a delay."""
         if (former := self._delayers.pop(name, None)) is not None:
             await _end(former)
         if shape.delay_ms:
@@ -228,7 +235,7 @@ class Network:
 
 
 def qdisc_of(shape: Shape, *, netem: bool) -> list[str]:
-    """The arguments of ``tc qdisc`` for a shape; empty where it needs none."""
+    """Return the ``tc qdisc`` arguments for a shape, or an empty list if it needs no qdisc."""
     if netem and (shape.loss or shape.delay_ms):
         words = ["netem"]
         if shape.delay_ms:
@@ -243,7 +250,7 @@ def qdisc_of(shape: Shape, *, netem: bool) -> list[str]:
 
 
 def missing_for_namespaces() -> str:
-    """Why this machine and user can have no namespaces, with what helps; empty where they can be tried."""
+    """Describe the missing prerequisites for network namespaces, or return an empty string."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     needed = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
@@ -255,32 +262,32 @@ def missing_for_namespaces() -> str:
 
 
 async def remove_namespaces(mark: str) -> list[str]:
-    """Delete the namespaces that carry a mark; returns their names."""
-    found = [name for name in _namespaces() if name.startswith(f"chaos-{mark}-")]
-    if found:  # the kernel takes its time to delete what hangs on a namespace
+    """Delete the namespaces with this mark and return their names."""
+    names = [name for name in _namespaces() if name.startswith(f"chaos-{mark}-")]
+    if names:  # the kernel is slow to delete the links of a deleted namespace
         await _run("ip", "link", "del", "dev", _link_of(mark), check=False)
-    for name in found:
+    for name in names:
         await _run("ip", "netns", "del", name, check=False)
-    return found
+    return names
 
 
 def _link_of(mark: str) -> str:
-    """The harness's end of its link to the hub."""
+    """Return the name of the harness's end of its link to the hub."""
     return f"ch{mark.partition('-')[0]}"
 
 
 def marks_of_namespaces() -> set[str]:
-    """The marks of all harnesses that have namespaces now, whether or not they live."""
+    """Return the marks of all harnesses that own namespaces, including dead ones."""
     return {name.removeprefix("chaos-").rpartition("-")[0] for name in _namespaces()}
 
 
 def _namespaces() -> list[str]:
-    found = _NAMESPACES.glob("chaos-*") if _NAMESPACES.is_dir() else ()
-    return sorted(path.name for path in found)
+    paths = _NAMESPACES.glob("chaos-*") if _NAMESPACES.is_dir() else ()
+    return sorted(path.name for path in paths)
 
 
 async def _free_subnet(mark: str) -> str:
-    """Three parts of a /24 that no address of this machine is in."""
+    """Return the first three octets of a /24 subnet that this machine does not use."""
     taken = await _run("ip", "-4", "-o", "addr")
     first = int(mark.partition("-")[0])
     for offset in range(250):
@@ -311,15 +318,15 @@ async def start_delayer(
         async with asyncio.timeout(COMMAND_TIMEOUT_S):
             if await process.stdout.readline():
                 return process
-            told = (await process.stderr.read()).decode(errors="replace").splitlines()
-        raise NetworkUnusable(f"packets cannot be delayed: {told[-1] if told else 'no reason'}")
+            lines = (await process.stderr.read()).decode(errors="replace").splitlines()
+        raise NetworkUnusable(f"packets cannot be delayed: {lines[-1] if lines else 'no reason'}")
     except BaseException:
         await _end(process)
         raise
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """SIGTERM, which has it take its filter away; SIGKILL where that takes too long."""
+    """Send a delayer SIGTERM so that it removes its filter, and SIGKILL it after a timeout."""
     with contextlib.suppress(ProcessLookupError):
         process.terminate()
     try:
@@ -331,7 +338,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 async def probe(mark: str) -> str:
-    """Why packets cannot be delayed here, tried in a namespace of its own; empty where they can.
+    """Test packet delays in a temporary namespace. Return the error, or an empty string if they work.
 
     Raises:
         NetworkUnusable: no namespace can be made.
@@ -350,18 +357,18 @@ async def probe(mark: str) -> str:
 
 
 async def has_netem(namespace: str) -> bool:
-    """Whether packets can be delayed there."""
-    tried = ["ip", "netns", "exec", namespace, "tc", "qdisc", "add", "dev", "lo", "root", "netem"]
+    """Return whether netem works in the namespace."""
+    command = ["ip", "netns", "exec", namespace, "tc", "qdisc", "add", "dev", "lo", "root", "netem"]
     try:
-        await _run(*tried, "delay", "1ms")
+        await _run(*command, "delay", "1ms")
     except NetworkUnusable:
         return False
-    await _run(*tried[:6], "del", "dev", "lo", "root")
+    await _run(*command[:6], "del", "dev", "lo", "root")
     return True
 
 
 async def _run(*command: str, text: str = "", check: bool = True) -> str:
-    """Raises NetworkUnusable where the command fails and that matters."""
+    """Run a command with ``text`` as input and return its output. With ``check``, raise ``NetworkUnusable`` on failure."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE,
@@ -376,6 +383,8 @@ async def _run(*command: str, text: str = "", check: bool = True) -> str:
             process.kill()
             await process.wait()
     if check and process.returncode:
-        told = next(iter(err.decode(errors="replace").splitlines()), f"status {process.returncode}")
-        raise NetworkUnusable(f"{' '.join(command)}: {told}")
+        reason = next(
+            iter(err.decode(errors="replace").splitlines()), f"status {process.returncode}"
+        )
+        raise NetworkUnusable(f"{' '.join(command)}: {reason}")
     return out.decode(errors="replace")

@@ -1,7 +1,7 @@
-"""A proxy before an S3 server, which fails as networks and servers do.
+"""A proxy for an S3 server that injects network and server failures.
 
-What becomes of a request is up to a subclass (``harm_of``): ``chaos.object_server`` draws it by the faults of a run, tests say
-it of single requests. Without harm a request is forwarded, and its answer is the server's.
+Subclasses choose each request's failure in ``harm_of``. ``chaos.object_server`` chooses at random according to the
+active faults, and tests target single requests. All other requests are forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -34,45 +34,48 @@ class Asked:
 
     @property
     def is_part(self) -> bool:
-        """Whether it uploads a part of a large object."""
+        """Whether the request uploads one part of a multipart upload."""
         return self.method == "PUT" and "partNumber=" in self.target
 
     def named(self, text: str) -> bool:
-        """Whether its path or query has this text."""
+        """Return whether the path or query contains ``text``."""
         return text in self.target
 
 
 @dataclass(kw_only=True)
 class Harm:
-    """What becomes of a request."""
+    """The failure to inject into one request."""
 
     answer: tuple[int, str] | None = None
-    """Status and code of an S3 error, instead of the server's answer."""
+    """The HTTP status and S3 error code to return instead of forwarding the request."""
     message: str = ""
-    """Of that error."""
+    """The message of the S3 error."""
     headers: dict[str, str] = field(default_factory=dict)
     reset: str = ""
-    """``request``: in the middle of the request's body; ``answer``: after the server has done it."""
+    """When to reset the connection: ``request`` (in the middle of the body) or ``answer`` (after it took effect)."""
     change: Callable[[bytes], bytes] = bytes
-    """Of the body of the answer."""
+    """A function that modifies the response body."""
     cut: int | None = None
-    """Bytes of the answer's body that arrive before the connection closes."""
+    """The number of response body bytes to send before closing the connection."""
     delay_s: float = 0.0
     spaces: int = 0
-    """Of white space that come first, after a status of 200: so AWS ends an upload in parts, however it went."""
+    """The number of spaces to send between status 200 and the body.
+
+    AWS responds this way to the completion of a multipart upload, whether or not it succeeds.
+    """
 
 
 class ObjectProxy:
-    """Forwards to ``upstream`` what no harm takes; accepts connections from the start.
+    """An HTTP proxy for ``upstream`` that can inject failures. It listens as soon as it is created.
 
     Raises:
-        OSError: it cannot listen there.
+        OSError: the address cannot be bound.
     """
 
     def __init__(self, upstream: str, host: str = LOOPBACK, port: int = 0) -> None:
         self.upstream = urlsplit(upstream).netloc
         self.one_write = threading.Lock()
-        """moto looks whether a name is taken and then takes it; so two writers take turns."""
+        """A lock that serializes writes, because moto's check for an existing key is not atomic."""
         self._handler = type("Handler", (_Handler,), {"proxy": self})
         self._server: _Server | None = None
         self._address = (host, port)
@@ -80,18 +83,18 @@ class ObjectProxy:
         self.url = "http://{}:{}".format(*self._address)
 
     def harm_of(self, asked: Asked) -> Harm | None:
-        """What becomes of a request; None: it is forwarded. In any thread."""
+        """Return the failure to inject, or None to forward the request. This is called from any thread."""
         return None
 
     def delay(self, delay_s: float) -> None:
-        """Hold one request back."""
+        """Block the current request for ``delay_s`` seconds."""
         time.sleep(delay_s)
 
     def holds(self, size_bytes: int) -> None:
-        """The sender of a request keeps so many bytes more (or fewer) until it has the answer."""
+        """Receive a change in the number of request bytes that await a response. Subclasses may override this."""
 
     def accept(self) -> None:
-        """Listen, at the same address as before; nothing to do where it does."""
+        """Start listening, at the same address as before. This is idempotent."""
         if self._server is None:
             self._server = _Server(self._address, self._handler)
             host, port = self._server.server_address[:2]
@@ -100,7 +103,7 @@ class ObjectProxy:
             serve.start()
 
     def refuse(self) -> None:
-        """Refuse connections; those that there are stay. Nothing to do where it does."""
+        """Stop listening, but leave existing connections open. This is idempotent."""
         if self._server is not None:
             self._server.shutdown()
             self._server.server_close()
@@ -122,12 +125,12 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
     def _handle(self) -> None:
-        asked = Asked(self.command, self.path, {k.lower(): v for k, v in self.headers.items()})
-        length = int(asked.headers.get("content-length", 0))
+        request = Asked(self.command, self.path, {k.lower(): v for k, v in self.headers.items()})
+        length = int(request.headers.get("content-length", 0))
         self._held = length
         self.proxy.holds(length)
         try:
-            self._serve(asked, length)
+            self._serve(request, length)
         except (ConnectionError, TimeoutError):
             self.close_connection = True
         finally:
@@ -136,18 +139,18 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _handle  # noqa: N815 - the names that http.server calls
 
     def _let_go(self) -> None:
-        """The sender keeps the bytes of a request until it has the answer; so they count until just before that."""
+        """Stop counting this request's bytes. The sender buffers them until the response, so call this just before."""
         self.proxy.holds(-self._held)
         self._held = 0
 
-    def _serve(self, asked: Asked, length: int) -> None:
-        harm = self.proxy.harm_of(asked) or Harm()
+    def _serve(self, request: Asked, length: int) -> None:
+        harm = self.proxy.harm_of(request) or Harm()
         if harm.reset == "request":
             self.rfile.read(length // 2)
             self._reset()
             return
-        asked.body = self.rfile.read(length)
-        if len(asked.body) < length:  # the sender died: no server does half of a request
+        request.body = self.rfile.read(length)
+        if len(request.body) < length:  # the sender died, and servers ignore partial requests
             self.close_connection = True
             return
         if harm.delay_s:
@@ -156,37 +159,39 @@ class _Handler(BaseHTTPRequestHandler):
             self._refuse(harm, *harm.answer)
             return
         if harm.spaces:
-            self._answer_late(asked, harm)
+            self._answer_late(request, harm)
             return
-        answer, body = self._forward(asked)
+        response, body = self._forward(request)
         if harm.reset == "answer":
             self._reset()
             return
-        self._answer(answer, harm.change(body), harm.cut)
+        self._answer(response, harm.change(body), harm.cut)
 
-    def _forward(self, asked: Asked) -> tuple[http.client.HTTPResponse, bytes]:
-        if asked.method in _READS:
-            return self._ask_upstream(asked)
+    def _forward(self, request: Asked) -> tuple[http.client.HTTPResponse, bytes]:
+        if request.method in _READS:
+            return self._ask_upstream(request)
         with self.proxy.one_write:
-            return self._ask_upstream(asked)
+            return self._ask_upstream(request)
 
-    def _ask_upstream(self, asked: Asked) -> tuple[http.client.HTTPResponse, bytes]:
+    def _ask_upstream(self, request: Asked) -> tuple[http.client.HTTPResponse, bytes]:
         upstream = http.client.HTTPConnection(self.proxy.upstream, timeout=UPSTREAM_TIMEOUT_S)
         try:
-            headers = {k: v for k, v in asked.headers.items() if k not in ("expect", "connection")}
-            upstream.request(asked.method, asked.target, asked.body, headers)
-            answer = upstream.getresponse()
-            return answer, answer.read()
+            headers = {
+                k: v for k, v in request.headers.items() if k not in ("expect", "connection")
+            }
+            upstream.request(request.method, request.target, request.body, headers)
+            response = upstream.getresponse()
+            return response, response.read()
         finally:
             upstream.close()
 
-    def _answer(self, answer: http.client.HTTPResponse, body: bytes, cut: int | None) -> None:
+    def _answer(self, response: http.client.HTTPResponse, body: bytes, cut: int | None) -> None:
         self._let_go()
-        self.send_response_only(answer.status)
-        for name, value in answer.getheaders():
+        self.send_response_only(response.status)
+        for name, value in response.getheaders():
             if name.lower() not in ("content-length", "transfer-encoding", "connection"):
                 self.send_header(name, value)
-        length = answer.getheader("content-length") if self.command == "HEAD" else len(body)
+        length = response.getheader("content-length") if self.command == "HEAD" else len(body)
         self.send_header("Content-Length", str(length or 0))
         self.end_headers()
         if self.command != "HEAD":
@@ -194,14 +199,14 @@ class _Handler(BaseHTTPRequestHandler):
         if cut is not None:
             self.close_connection = True
 
-    def _answer_late(self, asked: Asked, harm: Harm) -> None:
+    def _answer_late(self, request: Asked, harm: Harm) -> None:
         self.send_response_only(200)
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
         for _ in range(harm.spaces):
             self.wfile.write(b"1\r\n \r\n")
             self.proxy.delay(harm.delay_s)
-        body = self._forward(asked)[1]
+        body = self._forward(request)[1]
         self._let_go()
         self.wfile.write(b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body))
 
@@ -225,7 +230,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class _Closed:
-    """What is left of a connection that was reset."""
+    """A stand-in for the file objects of a connection that was reset."""
 
     closed = True
 

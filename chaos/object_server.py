@@ -1,8 +1,8 @@
-"""The object store of a run, a process of its own: moto, and before it a proxy that fails as the faults of the run want.
+"""The run's object store process: moto behind a proxy that injects the active faults.
 
-``python -m chaos.object_server HOST PORT`` prints a line once it serves. Each line that it reads is the whole of what is wrong from
-then on, a JSON list of ``Outage``; once that holds it answers with the number of requests that were struck so far. It ends with
-its input, and so with the harness.
+``python -m chaos.object_server HOST PORT`` prints its URL once it is ready. Each input line is a JSON list of
+``Outage`` that replaces the active outages. After applying it, the process prints the number of requests affected so
+far. It exits at the end of its input, and therefore with the harness.
 """
 
 from __future__ import annotations
@@ -36,36 +36,36 @@ _ERRORS = (
 
 
 class Outage(Struct, frozen=True, kw_only=True):
-    """What one fault does to the object store."""
+    """The effect of one fault on the object store."""
 
     down: str = ""
-    """``refused``: nobody listens; ``reset``: connections are taken. Either way each request is reset."""
+    """The type of downtime: ``refused`` stops listening, ``reset`` accepts connections. Both reset every request."""
     delay_s: float = 0.0
-    """Answers come so much later."""
+    """The latency added to each response."""
     errors: float = 0.0
-    """Share of the requests that fail: refused by the server, reset in the middle or once they were done, cut short."""
+    """The fraction of requests that fail with a server error, a reset or a truncated response."""
 
 
 def harm_by(outages: Sequence[Outage], chance: float, pick: float) -> Harm | None:
-    """What becomes of a request under all of these.
+    """Choose a request's failure under the combined outages, or return None.
 
     Args:
-        chance, pick: in [0, 1), drawn for this request.
+        chance, pick: random numbers in [0, 1) that decide whether and how the request fails.
     """
-    if any(one.down for one in outages):
+    if any(outage.down for outage in outages):
         return Harm(reset="request")
-    delay_s = max((one.delay_s for one in outages), default=0.0)
-    if chance >= math.prod(1 - one.errors for one in outages):
+    delay_s = max((outage.delay_s for outage in outages), default=0.0)
+    if chance >= math.prod(1 - outage.errors for outage in outages):
         return replace(_ERRORS[int(pick * len(_ERRORS))], delay_s=delay_s)
     return Harm(delay_s=delay_s) if delay_s else None
 
 
 class FailingProxy(ObjectProxy):
-    """Fails as a set of outages wants."""
+    """A proxy that fails requests at random according to a set of outages."""
 
     def __init__(self, upstream: str, host: str = LOOPBACK, port: int = 0) -> None:
         self.struck = 0
-        """Requests that did not pass unharmed; of those that nobody accepted nothing is known."""
+        """The number of requests that were failed or delayed, not counting refused connections."""
         self._outages: Sequence[Outage] = ()
         self._rng = random.Random()
         self._lock = threading.Lock()
@@ -73,31 +73,31 @@ class FailingProxy(ObjectProxy):
         super().__init__(upstream, host, port)
 
     def suffer(self, outages: Sequence[Outage]) -> None:
-        """These hold from now on, and no others; who was held back by a delay goes on."""
+        """Replace the active outages and release all delayed requests."""
         with self._lock:
             self._outages = outages
             before, self._changed = self._changed, threading.Event()
         before.set()
-        if any(one.down == REFUSED for one in outages):
+        if any(outage.down == REFUSED for outage in outages):
             self.refuse()
         else:
             self.accept()
 
     def harm_of(self, asked: Asked) -> Harm | None:
-        """By chance."""
+        """Choose a random failure for the request and count it."""
         with self._lock:
             harm = harm_by(self._outages, self._rng.random(), self._rng.random())
             self.struck += harm is not None
         return harm
 
     def delay(self, delay_s: float) -> None:
-        """For as long as the outages stay what they are."""
+        """Block for ``delay_s`` seconds, or until the outages change."""
         self._changed.wait(delay_s)
 
 
 @contextmanager
 def moto(bucket: str) -> Iterator[str]:
-    """The URL of an S3 server in this process, with one empty bucket."""
+    """Run an S3 server with one empty bucket in this process, and yield its URL."""
     from moto.server import ThreadedMotoServer
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
@@ -123,7 +123,7 @@ def _create(url: str, bucket: str) -> None:
 
 
 def main() -> None:
-    """The process."""
+    """Serve the object store and apply the outages from standard input."""
     host, port = sys.argv[1], int(sys.argv[2])
     with moto(BUCKET) as upstream:
         proxy = FailingProxy(upstream, host, port)

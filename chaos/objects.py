@@ -1,4 +1,4 @@
-"""The harness's end of the object store: starts ``chaos.object_server``, and tells it what the faults want of it."""
+"""Starts ``chaos.object_server`` from the harness and sends it the active outages."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _CREDENTIALS = {
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 _MISLEADING = ("aws_", "http_proxy", "https_proxy", "all_proxy")
-"""Beginnings of variables that would lead a node to another server or account."""
+"""Prefixes of the environment variables that could direct a node to another server or account."""
 
 
 class NoObjects(Exception):
-    """The object store did not come up, or ended by itself."""
+    """The object store failed to start or exited unexpectedly."""
 
 
 def missing_for_objects() -> str:
-    """Why there can be no object store, with what helps; empty where there can."""
+    """Describe the packages that the object store is missing, or return an empty string."""
     missing = [pack for module, pack in _PACKAGES.items() if find_spec(module) is None]
     if missing:
         return f"an object store needs {', '.join(missing)} (pip install '.[dev]' in DistroML's repository)"
@@ -40,18 +40,18 @@ def missing_for_objects() -> str:
 
 
 def with_credentials(environ: Mapping[str, str]) -> dict[str, str]:
-    """An environment for nodes that are to use this object store, and no other."""
-    kept = {k: v for k, v in environ.items() if not k.lower().startswith(_MISLEADING)}
-    return kept | _CREDENTIALS
+    """Return a copy of the environment with test credentials, and without other AWS and proxy settings."""
+    filtered = {k: v for k, v in environ.items() if not k.lower().startswith(_MISLEADING)}
+    return filtered | _CREDENTIALS
 
 
 class ObjectStore:
-    """One server, for one run.
+    """A handle to the object store process of one run.
 
     Args:
-        mark: of the harness.
-        host: address that all nodes reach.
-        log_path: gets what it has to say.
+        mark: the harness's mark.
+        host: an address that all nodes can reach.
+        log_path: the file for the server's standard error.
     """
 
     def __init__(self, mark: str, host: str, log_path: Path) -> None:
@@ -63,14 +63,14 @@ class ObjectStore:
 
     @property
     def url(self) -> str:
-        """For the specification of a job."""
+        """The store URL to use in a job spec."""
         return f"s3://{BUCKET}/runs?endpoint=http://{self.address}"
 
     async def start(self) -> None:
-        """Until it serves.
+        """Start the server and wait until it is ready.
 
         Raises:
-            NoObjects: it does not.
+            NoObjects: the server exited or timed out.
         """
         with self._log_path.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -84,27 +84,27 @@ class ObjectStore:
         await self._answer(START_TIMEOUT_S)
 
     async def fail(self, fault: int, wanted: Outage) -> int:
-        """Have it fail in this way, besides what other faults want; the number of requests that were struck before.
+        """Add a fault's outage, and return the number of requests affected so far.
 
         Raises:
-            NoObjects: it has ended.
+            NoObjects: the server has exited.
         """
         self._outages[fault] = wanted
         return await self._tell()
 
     async def heal(self, fault: int) -> int:
-        """This fault wants nothing any longer; the number of requests that were struck so far.
+        """Remove a fault's outage. Return the number of requests affected so far, or 0 if the fault had no outage.
 
         Raises:
-            NoObjects: it has ended.
+            NoObjects: the server has exited.
         """
         return await self._tell() if self._outages.pop(fault, None) is not None else 0
 
     async def stop(self) -> None:
-        """End it; nothing to do where that was done.
+        """Stop the server. This is idempotent.
 
         Raises:
-            NoObjects: it had ended by itself: what jobs met with then was no fault of the schedule.
+            NoObjects: the server had crashed, so jobs saw failures that were not in the schedule.
         """
         process, self._process = self._process, None
         if process is None:
@@ -122,7 +122,7 @@ class ObjectStore:
             raise self._ended()
 
     async def _tell(self) -> int:
-        """Shielded: a question without its answer would put all later ones out of step."""
+        """Send the active outages. This is shielded, since an unread response would desynchronize later exchanges."""
         return await asyncio.shield(self._exchange())
 
     async def _exchange(self) -> int:
@@ -151,6 +151,6 @@ class ObjectStore:
 
     def _ended(self) -> NoObjects:
         with contextlib.suppress(OSError):
-            if told := self._log_path.read_text(errors="replace").splitlines():
-                return NoObjects(f"the object store has ended: {told[-1]}")
+            if lines := self._log_path.read_text(errors="replace").splitlines():
+                return NoObjects(f"the object store has ended: {lines[-1]}")
         return NoObjects("the object store has ended")

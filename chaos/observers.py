@@ -1,4 +1,4 @@
-"""Watches the cluster from outside while it runs: what each node says of itself and of the jobs, and what it uses."""
+"""Polls the running cluster and records each node's health, view of the jobs and resource use."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ JOBS_S = 1.0
 MEMORY_S = 2.0
 ANSWER_S = 1.0
 REPEAT_S = 10.0
-"""A node that says nothing new is written down so seldom."""
+"""The interval at which an unchanged node status is recorded again."""
 LISTED_JOBS = 100
 ACTIVE_STATUSES = ",".join(sorted(ACTIVE))
 _PROC = Path("/proc")
 
 
 class Observers:
-    """One watcher per node, and one of processes."""
+    """The tasks that poll each node's API and sample the agents' resource use."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
@@ -35,12 +35,12 @@ class Observers:
         self._led: set[tuple[str, int]] = set()
         self._jobs: dict[tuple[str, str], JobSeen] = {}
         self._active: dict[str, set[str]] = {node: set() for node in target.nodes}
-        """Jobs that a node showed as active when it was last asked."""
+        """The jobs that each node listed as active in the last poll."""
         self._stepped: dict[str, float] = {}
         """When a job's step was last written, by id."""
 
     async def run_until(self, stop: asyncio.Event) -> None:
-        """Watch until ``stop``: best until all has been read that remains, so that the way back is seen too."""
+        """Poll until ``stop`` is set. Set it after the final reads, so that the recovery is recorded too."""
         async with Api() as api, asyncio.TaskGroup() as group:
             for node in self._target.nodes.values():
                 group.create_task(_each(HEALTH_S, stop, lambda node=node: self._health(api, node)))
@@ -50,8 +50,8 @@ class Observers:
     # --- nodes ---------------------------------------------------------------------------------------------------
 
     async def _health(self, api: Api, node: Node) -> None:
-        answer = await api.get(node.url, "/health", timeout_s=ANSWER_S)
-        seen = _said(self._target.clock(), node.name, answer)
+        response = await api.get(node.url, "/health", timeout_s=ANSWER_S)
+        seen = _said(self._target.clock(), node.name, response)
         before = self._said.get(node.name)
         if (
             before is None
@@ -67,21 +67,21 @@ class Observers:
     # --- jobs ----------------------------------------------------------------------------------------------------
 
     async def _list(self, api: Api, node: Node) -> None:
-        """All active jobs, and a last look at each that is active no more."""
-        answer = await api.get(
+        """Record the node's active jobs, and the latest state of those that just became inactive."""
+        response = await api.get(
             node.url, "/api/jobs", timeout_s=ANSWER_S, limit=LISTED_JOBS, status=ACTIVE_STATUSES
         )
-        if not answer.ok:
+        if not response.ok:
             return
-        active = {view["job_id"] for view in answer.body["jobs"]}
-        for view in answer.body["jobs"]:
-            self._look(node, view, answer.index)
+        active = {view["job_id"] for view in response.body["jobs"]}
+        for view in response.body["jobs"]:
+            self._look(node, view, response.index)
         for job_id in self._active[node.name] - active:
             last = await api.get(node.url, f"/api/jobs/{job_id}", timeout_s=ANSWER_S)
             if last.ok:
                 self._look(node, last.body, last.index)
             else:
-                active.add(job_id)  # it is looked for again
+                active.add(job_id)  # retry in the next poll
         self._active[node.name] = active
 
     def _look(self, node: Node, view: dict[str, Any], index: int | None) -> None:
@@ -102,34 +102,36 @@ class Observers:
     async def _memory(self) -> None:
         for node in self._target.nodes.values():
             if (pid := node.pid) is not None:
-                with suppress(OSError, ValueError):  # it is just ending
+                with suppress(OSError, ValueError):  # the process is exiting
                     self._target.history.write(measured(self._target.clock(), node.name, pid))
 
 
 def measured(at_s: float, node: str, pid: int) -> MemorySeen:
-    """What a process uses now.
+    """Sample the memory, open files and threads of a process.
 
     Raises:
-        OSError, ValueError: it is gone, or going.
+        OSError, ValueError: the process has exited or is exiting.
     """
-    place = _PROC / str(pid)
+    directory = _PROC / str(pid)
     fields = dict(
-        line.split(":", 1) for line in (place / "status").read_text().splitlines() if ":" in line
+        line.split(":", 1)
+        for line in (directory / "status").read_text().splitlines()
+        if ":" in line
     )
     return MemorySeen(
         at_s=at_s,
         node=node,
         pid=pid,
         rss_bytes=int(fields.get("VmRSS", "x").split()[0]) * 1024,
-        files=len(os.listdir(place / "fd")),
+        files=len(os.listdir(directory / "fd")),
         threads=int(fields["Threads"]),
     )
 
 
-def _said(at_s: float, node: str, answer: Answer) -> NodeSeen:
-    if not answer.ok:
-        return NodeSeen(at_s=at_s, node=node, answers=False, reason=answer.error)
-    health = answer.body
+def _said(at_s: float, node: str, response: Answer) -> NodeSeen:
+    if not response.ok:
+        return NodeSeen(at_s=at_s, node=node, answers=False, reason=response.error)
+    health = response.body
     return NodeSeen(
         at_s=at_s,
         node=node,
@@ -161,7 +163,7 @@ def _job(at_s: float, node: str, view: dict[str, Any], index: int | None) -> Job
 
 
 async def _each(period_s: float, stop: asyncio.Event, once: Any) -> None:
-    """Call ``once`` every ``period_s`` (later where it takes longer) until ``stop``."""
+    """Call ``once`` repeatedly, pausing ``period_s`` between calls, until ``stop`` is set."""
     while not stop.is_set():
         await once()
         with suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""What the cluster's operator asks of it during a run, and puts right once the faults are over."""
+"""Operator requests during a run, and the repairs that an operator makes after the faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PAUSE_S = 0.2
 
 
 async def ask(node: ChaosNode, method: str, path: str, body: Any = None) -> Answer:
-    """One try."""
+    """Send a request to a node, without retries."""
     async with Api() as api:
         return await api.ask(method, node.url, path, body=body, timeout_s=ASK_TIMEOUT_S)
 
@@ -22,7 +22,7 @@ async def ask(node: ChaosNode, method: str, path: str, body: Any = None) -> Answ
 async def insist(
     cluster: Cluster, method: str, path: str, body: Any = None, *, timeout_s: float
 ) -> str:
-    """Try at the leader until it is done. Returns the last error; empty if there was none."""
+    """Retry a request at the leader. Return an empty string on success, or the last error after the timeout."""
     ends_s, error = cluster.clock() + timeout_s, "there is no leader"
     while error and cluster.clock() < ends_s:
         if leader := await cluster.leader():
@@ -36,7 +36,7 @@ def voter_path(name: str) -> str:
 
 
 async def add_voter(cluster: Cluster, name: str, timeout_s: float) -> str:
-    """Let a removed voter vote again. Returns why it does not; empty if it does."""
+    """Add a removed voter back. Return the error, or an empty string on success."""
     error = await insist(cluster, "PUT", voter_path(name), timeout_s=timeout_s)
     if not error:
         cluster.removed_voters.discard(name)
@@ -44,13 +44,16 @@ async def add_voter(cluster: Cluster, name: str, timeout_s: float) -> str:
 
 
 async def undo_drain(cluster: Cluster, name: str, timeout_s: float) -> str:
-    """Let a host that may have been set aside have ranks again. Returns as ``add_voter``."""
+    """Let a host that may have been set aside run ranks again. Return the error, or an empty string."""
     path = f"/api/cluster/nodes/{name}/drain"
     return await insist(cluster, "POST", path, {"drain": False}, timeout_s=timeout_s)
 
 
 async def mend(cluster: Cluster) -> str:
-    """Bring back all voters and hosts: any fault that kills workers may have had one set aside. Returns what was refused."""
+    """Restore all voters and undrain all hosts. Return the first error, or an empty string.
+
+    Any fault that kills workers may have caused a host to be set aside.
+    """
     for name in sorted(cluster.removed_voters):
         if error := await add_voter(cluster, name, MEND_TIMEOUT_S):
             return f"node {name} does not become a voter again: {error}"

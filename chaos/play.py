@@ -1,6 +1,6 @@
-"""Plays a schedule against a cluster: inflicts each fault at its time, takes it back, and writes both into the history.
+"""Executes a schedule: injects each fault at its time, heals it, and records both in the history.
 
-Everything that was inflicted is taken back before ``play`` returns, also where it is cancelled in the middle.
+Every injected fault is healed before ``play`` returns, even if it is cancelled.
 """
 
 from __future__ import annotations
@@ -20,36 +20,36 @@ from chaos.records import FaultBegan, FaultEnded
 from chaos.schedule import Planned, Schedule
 
 INFLICT_TIMEOUT_S = 30.0
-"""A fault that waits for its moment gives up by itself before this."""
+"""The timeout of an injection. Faults that wait for a condition have shorter timeouts of their own."""
 TAKE_BACK_TIMEOUT_S = 30.0
 
 _log = logging.getLogger(__name__)
 
 
 class Missed(Struct, frozen=True):
-    """A planned fault that found nothing to hit."""
+    """A planned fault that found no target."""
 
     planned: Planned
     why: str
 
 
 class Player:
-    """Plays one schedule, once."""
+    """A single-use executor of a fault schedule."""
 
     def __init__(self, cluster: Cluster, schedule: Schedule) -> None:
         self._cluster = cluster
         self._schedule = schedule
         self.inflicted: list[str] = []
-        """Kinds of the faults that struck, in order."""
+        """The kinds of the injected faults, in order."""
         self.missed: list[Missed] = []
         self.not_mended = ""
-        """What the cluster refused its operator after the faults."""
+        """The error that ``operating.mend`` returned after the faults, if any."""
 
     async def play(self) -> None:
-        """To the end of the schedule's duration, and until everything is taken back.
+        """Inject the scheduled faults, and return once the duration has passed and all are healed.
 
         Raises:
-            ExceptionGroup: a fault could not be taken back.
+            ExceptionGroup: a fault could not be healed.
         """
         began_s = self._cluster.clock()
         async with asyncio.TaskGroup() as open_faults:
@@ -66,7 +66,7 @@ class Player:
         inflicting = asyncio.create_task(INFLICT[planned.kind](strike))
         try:
             async with asyncio.timeout(INFLICT_TIMEOUT_S):
-                done = await inflicting
+                inflicted = await inflicting
         except (Unfit, OSError, NetworkUnusable, TimeoutError) as error:
             why = str(error) or type(error).__name__
             _log.info("%s found nothing to hit: %s", planned.kind, why)
@@ -83,30 +83,30 @@ class Player:
                 fault=number,
                 kind=planned.kind,
                 family=kind.family,
-                nodes=done.nodes,
-                detail=_plain({**planned.choices, **done.detail}),
-                during=done.during,
+                nodes=inflicted.nodes,
+                detail=_plain({**planned.choices, **inflicted.detail}),
+                during=inflicted.during,
             )
         )
-        _log.info("%s %s %s", planned.kind, ",".join(done.nodes), done.detail)
-        await self._take_back(number, planned, done)
+        _log.info("%s %s %s", planned.kind, ",".join(inflicted.nodes), inflicted.detail)
+        await self._take_back(number, planned, inflicted)
 
-    async def _take_back(self, number: int, planned: Planned, done: Inflicted) -> None:
+    async def _take_back(self, number: int, planned: Planned, inflicted: Inflicted) -> None:
         note = ""
         try:
-            if done.take_back is not None:
+            if inflicted.take_back is not None:
                 await asyncio.sleep(planned.lasts_s)
         finally:
-            if done.take_back is not None:
+            if inflicted.take_back is not None:
                 async with asyncio.timeout(TAKE_BACK_TIMEOUT_S):
-                    told: str | None = await asyncio.shield(done.take_back())
-                    note = told or ""
+                    result: str | None = await asyncio.shield(inflicted.take_back())
+                    note = result or ""
             self._cluster.history.write(
                 FaultEnded(at_s=self._cluster.clock(), fault=number, note=note)
             )
 
     async def _clear(self, number: int) -> None:
-        """A strike that broke off in the middle leaves nothing behind."""
+        """Undo the partial effects of an injection that failed or was interrupted."""
         for node in self._cluster.nodes.values():
             node.heal(number)
             node.let_go(number)

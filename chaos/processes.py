@@ -1,7 +1,7 @@
-"""Processes under test: found by the mark in their environment, signalled only where they still are who they were.
+"""Finds the processes under test by a mark in their environment, and signals them safely.
 
-A process id alone may be another process by the time of the signal. So a process is a pid and its start time, and a
-signal goes through a pidfd that was opened before the start time was compared.
+Pids can be reused, so a process is identified by its pid and start time. Signals go through a pidfd that is opened
+before the start time is checked.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ MARK = "CHAOS_RUN"
 NODE = "CHAOS_NODE"
 """Variable with the name of the node that a process belongs to."""
 ROOT = Path(__file__).resolve().parent.parent
-"""Where this package lies, for programs of it that run elsewhere."""
+"""The directory that contains this package, for the ``PYTHONPATH`` of child processes."""
 _PROC = Path("/proc")
 _START_TIME = 19
-"""Place of the start time behind the command's name in ``/proc/PID/stat``."""
+"""The index of the start time among the fields that follow the command name in ``/proc/PID/stat``."""
 _STATE, _PARENT = 0, 1
 
 
 def environ_of(mark: str, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Variables for a process of the run that ``mark`` names: it carries the mark, and finds this package."""
+    """Return the environment for a child process, with the run's mark and with this package on ``PYTHONPATH``."""
     paths = [str(ROOT), *filter(None, [environ.get("PYTHONPATH")])]
     return {**environ, MARK: mark, "PYTHONPATH": os.pathsep.join(paths)}
 
 
 class Role(StrEnum):
-    """What a process of a node does."""
+    """The role of a process within a node."""
 
     AGENT = "agent"
     FORKSERVER = "forkserver"
@@ -53,7 +53,7 @@ class Process(Struct, frozen=True):
 
     pid: int
     started: int
-    """Clock ticks since boot."""
+    """The start time, in clock ticks since boot."""
     mark: str
     node: str
     role: Role
@@ -61,7 +61,7 @@ class Process(Struct, frozen=True):
     parent: int = 0
 
     def signal(self, number: int) -> bool:
-        """Send a signal; False where the process is gone."""
+        """Send a signal. Return False if the process has exited."""
         try:
             descriptor = os.pidfd_open(self.pid)
         except ProcessLookupError:
@@ -77,17 +77,17 @@ class Process(Struct, frozen=True):
         return True
 
     def kill(self) -> bool:
-        """SIGKILL; False where it is gone."""
+        """Send SIGKILL. Return False if the process has exited."""
         return self.signal(signal.SIGKILL)
 
     @property
     def alive(self) -> bool:
-        """Whether it still runs; a zombie does not."""
+        """Whether the process still exists and is not a zombie."""
         return start_time(self.pid) == self.started
 
 
 def start_time(pid: int) -> int | None:
-    """When a process started, in clock ticks since boot; None where it has ended."""
+    """Return the start time of a process in clock ticks since boot, or None if it has exited."""
     try:
         fields = _stat(pid)
     except OSError:
@@ -100,12 +100,12 @@ def _stat(pid: int) -> list[str]:
 
 
 def own_mark() -> str:
-    """Names this process among all that ever ran since boot: PID-STARTED."""
+    """Return ``PID-STARTTIME``, which identifies this process uniquely since boot."""
     return f"{os.getpid()}-{start_time(os.getpid())}"
 
 
 def owner_lives(mark: str) -> bool:
-    """Whether the harness that a mark names still runs."""
+    """Return whether the harness with this mark is still running."""
     pid, _, started = mark.partition("-")
     if not (pid.isdecimal() and started.isdecimal()):
         return False
@@ -113,12 +113,12 @@ def owner_lives(mark: str) -> bool:
 
 
 def marked(mark: str | None = None) -> Iterator[Process]:
-    """All processes that carry this mark (None: any), but for this process itself."""
+    """Yield all other processes that carry this mark, or any mark if it is None."""
     for entry in _PROC.iterdir():
         if entry.name.isdecimal() and int(entry.name) != os.getpid():
-            found = _look(int(entry.name))
-            if found is not None and mark in (None, found.mark):
-                yield found
+            process = _look(int(entry.name))
+            if process is not None and mark in (None, process.mark):
+                yield process
 
 
 def _look(pid: int) -> Process | None:
@@ -126,7 +126,7 @@ def _look(pid: int) -> Process | None:
     directory = _PROC / str(pid)
     try:
         variables = (directory / "environ").read_bytes().decode(errors="replace")
-        if MARK not in variables:  # most processes; faults that wait for a moment look often
+        if MARK not in variables:  # fast path, since waiting faults scan often
             return None
         environ = dict(part.split("=", 1) for part in variables.split("\0") if "=" in part)
         command = (directory / "cmdline").read_bytes().decode(errors="replace").split("\0")
@@ -142,7 +142,7 @@ def _look(pid: int) -> Process | None:
 
 
 def _role(command: list[str], name: str) -> Role:
-    """By the command line and by the name that a worker or a script gives itself."""
+    """Infer a process's role from its command line and process name."""
     if any(part.endswith(".forkserver") for part in command) and name != next_worker.NAME:
         return Role.WORKER if name.startswith("dml-") else Role.FORKSERVER
     if any(part in ("chaos.under_test.node", "distroml.node") for part in command):

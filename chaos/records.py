@@ -1,8 +1,7 @@
-"""What a run of chaos leaves behind: one history of typed records, from which everything else follows.
+"""The typed records of a run's history, from which all checks and reports are derived.
 
-The file ``history.jsonl`` in a run's folder has a record per line, in the order in which they were written. Records are
-written by whoever saw the thing, when it was seen; ``at_s`` counts from the beginning of the run on one monotonic clock, so
-records of all writers can be compared.
+``history.jsonl`` in the run directory has one record per line, in the order of writing. Each component records what it
+observes. ``at_s`` counts from the start of the run on a single monotonic clock, so all records can be compared.
 """
 
 from __future__ import annotations
@@ -18,48 +17,48 @@ from chaos.under_test.failpoints import Hurts
 
 
 class Outcome(StrEnum):
-    """What the client knows of an operation."""
+    """The outcome of an operation, as far as the client knows."""
 
     OK = "ok"
     FAILED = "failed"
-    """Surely without an effect."""
+    """The operation definitely had no effect."""
     UNKNOWN = "unknown"
-    """No answer: it may have happened, may happen later, or never."""
+    """The operation may have taken effect, or may still do so."""
 
 
 class Began(Struct, frozen=True, kw_only=True, tag="began"):
-    """The run itself: with this and the program it can be played again."""
+    """The first record of a run, with the parameters needed to replay it."""
 
     at_s: float
     seed: int
     duration_s: float
     nodes: int
     faults: tuple[str, ...]
-    """Kinds that could be drawn."""
+    """The fault kinds that were enabled."""
     mutant: str | None = None
     versions: dict[str, str] = {}
 
 
 class FaultBegan(Struct, frozen=True, kw_only=True, tag="fault"):
-    """A fault was inflicted."""
+    """The injection of a fault."""
 
     at_s: float
     fault: int
-    """Counts from 0 within the run."""
+    """The fault's number within the run, starting at 0."""
     kind: str
-    """A name of ``python -m chaos list-faults``."""
+    """The fault kind, as listed by ``python -m chaos list-faults``."""
     family: str
-    """process, script, network, disk, store, time, cluster, health or pool."""
+    """The fault's ``kinds.Family``, such as "process" or "network"."""
     nodes: tuple[str, ...]
-    """Whom it hits."""
+    """The affected nodes."""
     detail: dict[str, Any]
-    """Its parameters, and what was found in place when it struck (pids, job, leader, file)."""
+    """The fault's parameters and resolved targets (pids, job, leader, file)."""
     during: str = ""
-    """What it was aimed at, where it waited for that: recovery, commit, election, save."""
+    """The phase that the fault waited for, if any: recovery, commit, election or save."""
 
 
 class FaultEnded(Struct, frozen=True, kw_only=True, tag="fault_ended"):
-    """It was taken back, or needs no taking back."""
+    """The end of a fault, which was healed or needed no healing."""
 
     at_s: float
     fault: int
@@ -67,52 +66,52 @@ class FaultEnded(Struct, frozen=True, kw_only=True, tag="fault_ended"):
 
 
 class Operation(Struct, frozen=True, kw_only=True, tag="operation"):
-    """One request of a client, written when it is known how it ended."""
+    """One client request, recorded when it returns or is abandoned."""
 
     invoked_s: float
     at_s: float
-    """When it returned or was given up."""
+    """The time at which the request returned or was abandoned."""
     client: str
     node: str
-    """Whom it asked."""
+    """The node that the request was sent to."""
     kind: str
-    """submit, cancel, stop, read_job, read_jobs, read_checkpoints, read_files, checkpoint_now."""
+    """The request type: submit, cancel, stop, read_job, read_jobs, read_checkpoints, read_files or checkpoint_now."""
     linearizable: bool = False
     outcome: Outcome
     job_id: str | None = None
     key: str | None = None
-    """Idempotency key of a write; a repeated try has the same."""
+    """The idempotency key of a write, shared by all its attempts."""
     log_index: int | None = None
-    """Of the state that the answer shows, or of the entry that the write made."""
+    """The log index of the state in the response, or of the entry that the write created."""
     status: int | None = None
-    """HTTP."""
+    """The HTTP status."""
     result: dict[str, Any] = {}
-    """What the checkers need of the answer (state, generation, step, checkpoints …)."""
+    """The response fields that the checkers need, such as state, generation, step and checkpoints."""
     error: str = ""
 
 
 class Streamed(Struct, frozen=True, kw_only=True, tag="streamed"):
-    """What one resumable stream has delivered over all its connections, written when it ends."""
+    """The items that one resumable stream delivered across all its connections."""
 
     at_s: float
     client: str
     job_id: str
     stream: str
-    """metrics, logs or events."""
+    """The stream type: metrics, logs or events."""
     items: tuple[str, ...]
     """Each item in the order of arrival: ``generation.rank.step=loss``, ``generation.rank:time line`` (hashed), or
     ``index:what`` of an event."""
     connections: int
     ended: bool
-    """With the explicit end event."""
+    """Whether the explicit end event arrived."""
     reference: bool = False
-    """Read in one go from one node when all was over: what the others are compared with."""
+    """Whether this is the uninterrupted read after the run, with which other reads are compared."""
     error: str = ""
-    """Why it could not be followed any further."""
+    """The error that prevented the stream from being resumed."""
 
 
 class LeaderSeen(Struct, frozen=True, kw_only=True, tag="leader"):
-    """A node said that it leads."""
+    """A node's claim to be the leader in a term."""
 
     at_s: float
     node: str
@@ -120,23 +119,23 @@ class LeaderSeen(Struct, frozen=True, kw_only=True, tag="leader"):
 
 
 class NodeSeen(Struct, frozen=True, kw_only=True, tag="node"):
-    """What a node said of itself: written when something but the indexes changed, and now and then."""
+    """A node's health report, recorded periodically and whenever a field other than the index changes."""
 
     at_s: float
     node: str
     answers: bool
-    """False: it did not, or not in time; the rest is then empty."""
+    """Whether the node responded in time. If not, only ``reason`` is set."""
     role: str = ""
     term: int = 0
     leader: str | None = None
     applied_index: int = 0
     incarnation: int = 0
     reason: str = ""
-    """Why it is degraded, or did not answer."""
+    """The reason why the node is degraded or did not respond."""
 
 
 class JobSeen(Struct, frozen=True, kw_only=True, tag="job"):
-    """A job as one node showed it: written when something but the step changed, and once a second."""
+    """One node's view of a job, recorded when it changes. Step changes alone are recorded at most once a second."""
 
     at_s: float
     node: str
@@ -148,13 +147,13 @@ class JobSeen(Struct, frozen=True, kw_only=True, tag="job"):
     log_index: int | None = None
     name: str = ""
     planned: bool = False
-    """The generation is a planned change: the one before trains until it takes over."""
+    """Whether the generation is a planned change, in which the previous one trains until the handover."""
     checkpoint: int | None = None
     """Step of the newest committed checkpoint."""
 
 
 class EventSeen(Struct, frozen=True, kw_only=True, tag="event"):
-    """An event of the log, as the API tells it."""
+    """A log event received from the API."""
 
     at_s: float
     node: str
@@ -176,37 +175,37 @@ class MemorySeen(Struct, frozen=True, kw_only=True, tag="memory"):
 
 
 class Incident(Struct, frozen=True, kw_only=True, tag="incident"):
-    """A recovery, or an anomaly that needed none, as the API tells it after the run."""
+    """A recovery, or an anomaly that needed none, as read from the API after the run."""
 
     at_s: float
     job_id: str
     generation: int
     reason: str
     phases_ms: dict[str, float]
-    """By the clocks of the nodes; empty where one of these had jumped meanwhile."""
+    """The duration of each phase by the nodes' clocks. It is empty if one of the clocks jumped."""
     total_ms: float | None
-    """None where it was overtaken by the next failure, or where it cannot be told (as above)."""
+    """The total recovery time, or None if another failure interrupted the recovery or a clock jumped."""
     steps_lost: int | None
     next_generation: int | None = None
     resume_step: int | None = None
-    """Steps done when the next generation began."""
+    """The number of completed steps when the next generation started."""
     highest_step: int = 0
-    """Steps done when it failed."""
+    """The number of completed steps when the generation failed."""
     culprit: str = ""
-    """The process whose end it was, or its report of lost state; empty where it was no process."""
+    """The process that caused the incident by exiting or by reporting lost state, if any."""
     recovered: bool = True
-    """The next generation came to train."""
+    """Whether the next generation started training."""
     kind: str = ""
     blamed: str = ""
-    """The node that a health check names."""
+    """The node that a health check blamed."""
     ends_generation: bool = True
     rolls_back: bool = False
     step: int | None = None
-    """In or after which an anomaly was found."""
+    """The step in or after which an anomaly was detected."""
 
 
 class Trained(Struct, frozen=True, kw_only=True, tag="trained"):
-    """A process of a job that silent faults can strike began to compute in a generation, as it wrote that down itself."""
+    """A worker's own record that it started computing in a generation. Only targets of silent faults write it."""
 
     at_s: float
     job_id: str
@@ -216,64 +215,64 @@ class Trained(Struct, frozen=True, kw_only=True, tag="trained"):
 
 
 class Harmed(Trained, frozen=True, kw_only=True, tag="harmed"):
-    """A silent fault was about to strike one of its passes."""
+    """A worker's own record that it was about to inject a silent fault into a pass."""
 
     fault: int
     hurts: Hurts
     step: int
-    """Counted from 1."""
+    """The affected step, counted from 1."""
 
 
 class JobEnded(Struct, frozen=True, kw_only=True, tag="job_ended"):
-    """All that remains of a job, read when the faults were over."""
+    """The final outcome of a job, read while no fault is active."""
 
     at_s: float
     job_id: str
     spec_name: str
-    """Jobs of the same name have the same spec and seed; the run ``undisturbed`` of that name is the reference."""
+    """The job's name, which determines its spec and seed. The undisturbed job of that name is the reference."""
     undisturbed: bool
     state: str
     losses: dict[int, str]
-    """Step to the loss, exactly (``float.hex``)."""
+    """The exact loss of each step, as ``float.hex``."""
     samples: dict[int, str]
-    """Step to the rolling digest of the sample ids that were consumed."""
+    """The rolling digest of the consumed sample ids, by step."""
     model_sha256: str | None
-    """Of weights and optimizer state, or what a script wrote as its result; None where it did not complete."""
+    """The digest of the weights and optimizer state, or a script's result. It is None unless the job completed."""
     checkpoints: dict[int, str] = {}
-    """Each committed checkpoint that is listed: "" where it verifies, else what is wrong."""
+    """The verification error of each listed checkpoint by step, or "" for a valid one."""
     error: str = ""
     total_steps: int | None = None
     checkpoint_generations: dict[int, int] = {}
-    """Step to the generation that wrote it, in the order of commits."""
+    """The generation that wrote each checkpoint, by step and in commit order."""
     corrupt: dict[int, str] = {}
-    """Steps of checkpoints that the cluster itself took out of use, with its reason."""
+    """The reason for each checkpoint that the cluster marked as corrupt, by step."""
     save_request: int = 0
-    """How often a checkpoint was asked for, as the log counted."""
+    """The number of checkpoint requests according to the log."""
     reason: str = ""
     log_index: int | None = None
 
 
 class ScriptRan(Struct, frozen=True, kw_only=True, tag="script"):
-    """One start of a script, as it wrote that down itself; read when the faults were over."""
+    """A script's own record of one start, collected after the run."""
 
     at_s: float
-    """When it learnt its generation."""
+    """The time at which the script learned its generation."""
     until_s: float
-    """Its last sign of life, or its child's."""
+    """The time of the last heartbeat of the script or its child."""
     job_id: str
     generation: int
     rank: int
     pid: int
     folder: str
     code: str
-    """Digest of the files that it was loaded from."""
+    """The digest of the files that the script was loaded from."""
     submitted: str
-    """Digest of those that were submitted."""
+    """The digest of the submitted files."""
     save_step: int | None
-    """Of the highest save in its folder; 0: there was none; None: it does not save by itself."""
+    """The step of the newest save that the script found, 0 if there was none, or None if it never saves."""
     save_sha256: str
     damage: str = ""
-    """What is wrong with that save."""
+    """A description of the damage to that save, if any."""
 
     @property
     def who(self) -> str:
@@ -281,7 +280,7 @@ class ScriptRan(Struct, frozen=True, kw_only=True, tag="script"):
 
 
 class StateDigest(Struct, frozen=True, kw_only=True, tag="digest"):
-    """Of a node's replicated state, after the faults; equal at equal index, or something is badly wrong."""
+    """The digest of a node's replicated state after the faults. Digests at the same index must be equal."""
 
     at_s: float
     node: str
@@ -290,38 +289,38 @@ class StateDigest(Struct, frozen=True, kw_only=True, tag="digest"):
 
 
 class Settled(Struct, frozen=True, kw_only=True, tag="settled"):
-    """How the cluster came back when all faults had been taken back."""
+    """The cluster's recovery times after all faults were healed."""
 
     at_s: float
     leader_s: float | None
-    """Until there was one leader that answered a linearizable read; None: not within the limit."""
+    """The time until a linearizable read named a leader, or None after a timeout."""
     progress_s: dict[str, float | None]
-    """Until each active job completed a step."""
+    """The time until each active job completed a step, or None after a timeout."""
 
 
 class Home(StrEnum):
     """Where the cluster promises to keep a file."""
 
     LOCAL = "local"
-    """On the disks of several nodes."""
+    """The file is replicated on the disks of several nodes."""
     SHARED = "shared"
     NODE = "node"
-    """On the node that wrote it, which hands it over before it leaves."""
+    """The file stays on the node that wrote it, which hands it over before leaving the cluster."""
 
 
 class Stage(StrEnum):
-    """What the cluster has last acknowledged about a result."""
+    """The last stage of a result's life cycle that the cluster acknowledged."""
 
     SUBMITTED = "submitted"
     ENDED = "ended"
     REMOVED = "removed"
     FREED = "freed"
     UNDONE = "undone"
-    """It had ended, and then a backup from before its submission was restored."""
+    """The job finished, and then a backup from before its submission was restored."""
 
 
 SHARED_STORE = "store"
-"""Names the shared store among the disks, which otherwise have the names of their nodes."""
+"""The disk name of the shared store. All other disks are named after their nodes."""
 
 
 class Copy(Struct, frozen=True):
@@ -332,7 +331,7 @@ class Copy(Struct, frozen=True):
 
 
 class ResultFile(Struct, frozen=True, kw_only=True):
-    """A file that a job writes, and what an audit has found of it."""
+    """A file that a job writes, with the audit's findings about it."""
 
     job_id: str
     path: str
@@ -343,42 +342,42 @@ class ResultFile(Struct, frozen=True, kw_only=True):
     stage: Stage = Stage.SUBMITTED
     copies: tuple[Copy, ...] = ()
     unreadable: str = ""
-    """Why the API did not return it, if it was asked to."""
+    """The error from reading the file through the API, if any."""
     listed_as: str = ""
-    """Of a loose file: the status of the inventory's record that was seen to hold it; empty if none does."""
+    """The status of the inventory record that holds this loose file, or an empty string if none does."""
 
     @property
     def is_loose(self) -> bool:
-        """Whether it is to be kept although no job's files or checkpoints include it."""
+        """Whether the file must be preserved although it is not among any job's files or checkpoints."""
         is_beside = self.home is Home.NODE and self.stage is Stage.ENDED
         return (is_beside or self.stage is Stage.UNDONE) and SHARED_STORE not in self.disks
 
     @property
     def disks(self) -> set[str]:
-        return {one.disk for one in self.copies}
+        return {copy.disk for copy in self.copies}
 
     def __str__(self) -> str:
         return f"{self.path} of {self.job_id} ({self.project}, {self.stage})"
 
 
 class Audited(Struct, frozen=True, kw_only=True, tag="audited"):
-    """What disks, store and provider had at one time, what the cluster said of them, and what could be expected then."""
+    """One pool audit: the actual files and hosts, the cluster's view of them, and the expectations at that time."""
 
     at_s: float = 0.0
     files: tuple[ResultFile, ...] = ()
     hosts: tuple[str, ...] = ()
-    """Those that exist at the provider."""
+    """The hosts that exist at the provider."""
     done_outside: tuple[str, ...] = ()
-    """What a restored cluster did at the provider and in the shared store while it was unconfirmed."""
+    """The changes that a restored cluster made at the provider or in the shared store before confirmation."""
 
     counted: dict[str, int] = {}
     """The bytes that count against each project's quota."""
     managed: dict[str, str] = {}
     """The status and reason of each host that the pool lists as its own."""
     reported: tuple[str, ...] = ()
-    """The hosts that are said to need attention."""
+    """The hosts that the cluster reports as needing attention."""
     unfinished: tuple[str, ...] = ()
-    """What the cluster says of jobs and requests that should have ended well by now."""
+    """The status messages of jobs and requests that should have succeeded by now."""
 
     replicas: int = 1
     """How many nodes must have each file of the store ``local``."""
@@ -386,23 +385,23 @@ class Audited(Struct, frozen=True, kw_only=True, tag="audited"):
     """The hosts that the pool has to terminate."""
     store_away: bool = False
     backed_up_lately: bool = False
-    """A backup with files holds off all deletions for two minutes."""
+    """Whether there was a recent backup with files, which postpones all deletions for two minutes."""
     restored: bool = False
     unconfirmed: bool = False
-    """The cluster was restored, and may not act outside yet."""
+    """Whether the cluster was restored and may not yet change external resources."""
 
 
 class Leftover(Struct, frozen=True, kw_only=True, tag="leftover"):
-    """Something that outlived the run and should not have."""
+    """A resource that the run leaked."""
 
     at_s: float
     kind: str
-    """process, port, shared_memory, file, descriptor."""
+    """The resource type: process, port, shared_memory, file or descriptor."""
     what: str
 
 
 class Ended(Struct, frozen=True, kw_only=True, tag="ended"):
-    """The run came to its end by itself; a history without this was cut off."""
+    """The last record of a run that finished normally. A history without it was interrupted."""
 
     at_s: float
 
@@ -432,19 +431,19 @@ Record = (
 
 
 class Violation(Struct, frozen=True, kw_only=True):
-    """A promise that was broken."""
+    """A violation of a guarantee, found by a checker."""
 
     checker: str
     what: str
-    """One sentence: what was promised, what happened."""
+    """One sentence on what was expected and what happened."""
     at_s: float | None = None
     job_id: str | None = None
     evidence: tuple[str, ...] = ()
-    """The records that show it, as lines of the history."""
+    """The history lines that demonstrate the violation."""
 
 
 class HistoryWriter:
-    """Appends to a run's history; each record is with the kernel before ``write`` returns.
+    """An unbuffered writer of a run's history. Each record reaches the kernel before ``write`` returns.
 
     Raises:
         FileExistsError: there is a history already.
@@ -456,20 +455,19 @@ class HistoryWriter:
         self._encoder = msgspec.json.Encoder()
 
     def write(self, record: Record) -> None:
-        """Add one line."""
+        """Append a record as one line of JSON."""
         self._file.write(self._encoder.encode(record) + b"\n")
 
     def close(self) -> None:
-        """No more records."""
         self._file.close()
 
 
 def read_history(folder: Path) -> list[Record]:
-    """All records of a run; a last line that was cut off is left out.
+    """Read all records of a run, ignoring a truncated last line.
 
     Raises:
-        FileNotFoundError: no run was recorded there.
-        msgspec.ValidationError: a line is no record of this version.
+        FileNotFoundError: the directory has no history.
+        msgspec.ValidationError: a line is not a valid record for this version.
     """
     content = (folder / "history.jsonl").read_bytes()
     decoder = msgspec.json.Decoder(Record)

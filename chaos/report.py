@@ -1,4 +1,4 @@
-"""What a run came to: ``report.json`` for programs, ``report.html`` (one file, nothing from elsewhere) for people."""
+"""The reports of a run: ``report.json`` for programs and a self-contained ``report.html`` for people."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Json = dict[str, Any]
 
 
 def write_report(folder: Path, history: History, violations: Sequence[Violation]) -> Json:
-    """Write both files into the run's folder; what is in ``report.json``.
+    """Write both reports into the run directory and return the contents of ``report.json``.
 
     Raises:
         OSError: the folder cannot be written to.
@@ -61,27 +61,31 @@ def _page(data: Json) -> str:
 
 
 def summary(history: History, violations: Sequence[Violation]) -> Json:
-    """The tally of a run."""
+    """Summarize a run as the contents of ``report.json``."""
     first = began(history)
     ends = of(history, JobEnded)
-    references = {one.job_id for one in ends if one.undisturbed}
-    ends = [one for one in ends if one.undisturbed or one.job_id not in references]
+    references = {job.job_id for job in ends if job.undisturbed}
+    ends = [job for job in ends if job.undisturbed or job.job_id not in references]
     return {
         "format": FORMAT,
         "run": msgspec.to_builtins(first) if first else {},
         "complete": bool(of(history, Ended)),
         "held": not violations,
-        "violations": [msgspec.to_builtins(one) for one in violations],
-        "checkers": {name: sum(one.checker == name for one in violations) for name in CHECKERS},
+        "violations": [msgspec.to_builtins(violation) for violation in violations],
+        "checkers": {
+            name: sum(violation.checker == name for violation in violations) for name in CHECKERS
+        },
         "faults": _faults(history),
         "operations": _operations(history),
-        "recoveries": _recoveries([one for one in of(history, Incident) if one.ends_generation]),
+        "recoveries": _recoveries(
+            [incident for incident in of(history, Incident) if incident.ends_generation]
+        ),
         "goodput": _goodput(history),
         "leaders": {
-            "terms": len({one.term for one in of(history, LeaderSeen)}),
+            "terms": len({leader.term for leader in of(history, LeaderSeen)}),
             "changes": max(0, len(of(history, LeaderSeen)) - 1),
         },
-        "jobs": [_job(one, history) for one in ends],
+        "jobs": [_job(job, history) for job in ends],
         "streams": _streams(of(history, Streamed)),
         "comeback": _comeback(of(history, Settled)),
         "memory": _memory(of(history, MemorySeen)),
@@ -90,106 +94,114 @@ def summary(history: History, violations: Sequence[Violation]) -> Json:
 
 def _faults(history: History) -> Json:
     faults = of(history, FaultBegan)
-    by_kind = Counter((one.family, one.kind) for one in faults)
+    by_kind = Counter((fault.family, fault.kind) for fault in faults)
     return {
         "total": len(faults),
-        "by_family": dict(sorted(Counter(one.family for one in faults).items())),
+        "by_family": dict(sorted(Counter(fault.family for fault in faults).items())),
         "by_kind": {kind: count for (_, kind), count in sorted(by_kind.items())},
     }
 
 
 def _operations(history: History) -> Json:
-    found: dict[str, Json] = {}
+    stats: dict[str, Json] = {}
     groups: dict[str, list[Operation]] = defaultdict(list)
-    for one in of(history, Operation):
-        groups[f"{one.kind}, linearizable" if one.linearizable else one.kind].append(one)
-    for kind, made in sorted(groups.items()):
-        outcomes = Counter(one.outcome.value for one in made)
-        took_ms = [1000 * (one.at_s - one.invoked_s) for one in made if one.outcome is Outcome.OK]
-        found[kind] = {
+    for operation in of(history, Operation):
+        groups[
+            f"{operation.kind}, linearizable" if operation.linearizable else operation.kind
+        ].append(operation)
+    for kind, operations in sorted(groups.items()):
+        outcomes = Counter(operation.outcome.value for operation in operations)
+        took_ms = [
+            1000 * (operation.at_s - operation.invoked_s)
+            for operation in operations
+            if operation.outcome is Outcome.OK
+        ]
+        stats[kind] = {
             **{outcome.value: outcomes[outcome.value] for outcome in Outcome},
             **_spread(took_ms, "ms"),
         }
-    return found
+    return stats
 
 
 def _recoveries(incidents: list[Incident]) -> Json:
     phases: dict[str, list[float]] = defaultdict(list)
-    for one in incidents:
-        for phase, took_ms in one.phases_ms.items():
+    for incident in incidents:
+        for phase, took_ms in incident.phases_ms.items():
             phases[phase].append(took_ms)
-    lost = [one.steps_lost for one in incidents if one.steps_lost is not None]
+    lost = [incident.steps_lost for incident in incidents if incident.steps_lost is not None]
     return {
         "incidents": len(incidents),
-        "recovered": sum(one.recovered for one in incidents),
-        "total": _spread([one.total_ms for one in incidents if one.total_ms is not None], "ms"),
+        "recovered": sum(incident.recovered for incident in incidents),
+        "total": _spread(
+            [incident.total_ms for incident in incidents if incident.total_ms is not None], "ms"
+        ),
         "phases": {name: _spread(values, "ms") for name, values in phases.items()},
         "steps_lost": {
             "total": sum(lost),
             "most": max(lost, default=0),
-            "none": sum(one == 0 for one in lost),
+            "none": sum(steps == 0 for steps in lost),
         },
     }
 
 
 def _goodput(history: History) -> Json:
-    """Steps that counts of all that were done, and the share of their lives in which jobs trained."""
-    references = {one.job_id for one in of(history, JobEnded) if one.undisturbed}
+    """Compute the fraction of steps that were useful, and the fraction of their lifetime that jobs spent training."""
+    references = {job.job_id for job in of(history, JobEnded) if job.undisturbed}
     useful = sum(
-        one.total_steps or 0
-        for one in of(history, JobEnded)
-        if one.state == "COMPLETED" and one.job_id not in references
+        job.total_steps or 0
+        for job in of(history, JobEnded)
+        if job.state == "COMPLETED" and job.job_id not in references
     )
-    again = sum(one.steps_lost or 0 for one in of(history, Incident))
+    repeated = sum(incident.steps_lost or 0 for incident in of(history, Incident))
     trained_s = lived_s = 0.0
-    looks: dict[str, list[JobSeen]] = defaultdict(list)
+    views_by_job: dict[str, list[JobSeen]] = defaultdict(list)
     for seen in of(history, JobSeen):
-        looks[seen.job_id].append(seen)
-    for made in looks.values():
-        begun = [one for one in made if one.state != "QUEUED"]
+        views_by_job[seen.job_id].append(seen)
+    for views in views_by_job.values():
+        begun = [view for view in views if view.state != "QUEUED"]
         for before, after in itertools.pairwise(begun):
             lived_s += after.at_s - before.at_s
             trained_s += (after.at_s - before.at_s) if before.state in TRAINS else 0.0
-    done = useful + again
+    done = useful + repeated
     return {
         "useful_steps": useful,
-        "repeated_steps": again,
+        "repeated_steps": repeated,
         "share_of_steps": round(useful / done, 5) if done else None,
         "share_of_time": round(trained_s / lived_s, 4) if lived_s else None,
     }
 
 
-def _job(one: JobEnded, history: History) -> Json:
-    incidents = [i for i in of(history, Incident) if i.job_id == one.job_id]
+def _job(job: JobEnded, history: History) -> Json:
+    incidents = [i for i in of(history, Incident) if i.job_id == job.job_id]
     return {
-        "job_id": one.job_id,
-        "name": one.spec_name,
-        "undisturbed": one.undisturbed,
-        "state": one.state,
-        "reason": one.reason,
-        "steps": None if one.spec_name == VICTIM else one.total_steps,
+        "job_id": job.job_id,
+        "name": job.spec_name,
+        "undisturbed": job.undisturbed,
+        "state": job.state,
+        "reason": job.reason,
+        "steps": None if job.spec_name == VICTIM else job.total_steps,
         "incidents": len(incidents),
         "steps_lost": sum(i.steps_lost or 0 for i in incidents),
-        "checkpoints": len(one.checkpoints),
-        "corrupt": len(one.corrupt),
-        "model_sha256": one.model_sha256,
+        "checkpoints": len(job.checkpoints),
+        "corrupt": len(job.corrupt),
+        "model_sha256": job.model_sha256,
     }
 
 
 def _streams(streams: list[Streamed]) -> Json:
-    followed = [one for one in streams if not one.reference]
+    followed = [stream for stream in streams if not stream.reference]
     return {
         "followed": len(followed),
-        "ended": sum(one.ended for one in followed),
-        "connections": sum(one.connections for one in followed),
-        "items": sum(len(one.items) for one in followed),
+        "ended": sum(stream.ended for stream in followed),
+        "connections": sum(stream.connections for stream in followed),
+        "items": sum(len(stream.items) for stream in followed),
     }
 
 
 def _comeback(settled: list[Settled]) -> Json:
     if not settled:
         return {}
-    took = [one for one in settled[-1].progress_s.values() if one is not None]
+    took = [seconds for seconds in settled[-1].progress_s.values() if seconds is not None]
     return {
         "leader_s": settled[-1].leader_s,
         "progress_s": max(took, default=None),
@@ -199,16 +211,16 @@ def _comeback(settled: list[Settled]) -> Json:
 
 def _memory(samples: list[MemorySeen]) -> Json:
     by_node: dict[str, list[MemorySeen]] = defaultdict(list)
-    for one in samples:
-        by_node[one.node].append(one)
+    for sample in samples:
+        by_node[sample.node].append(sample)
     return {
         node: {
-            "most_bytes": max(one.rss_bytes for one in made),
-            "last_bytes": made[-1].rss_bytes,
-            "most_files": max(one.files for one in made),
-            "processes": len({one.pid for one in made}),
+            "most_bytes": max(sample.rss_bytes for sample in node_samples),
+            "last_bytes": node_samples[-1].rss_bytes,
+            "most_files": max(sample.files for sample in node_samples),
+            "processes": len({sample.pid for sample in node_samples}),
         }
-        for node, made in sorted(by_node.items())
+        for node, node_samples in sorted(by_node.items())
     }
 
 

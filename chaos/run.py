@@ -1,7 +1,7 @@
-"""One run: a cluster, clients and observers, a schedule of faults, the aftermath, the judgement, the report.
+"""One chaos run: start the cluster and clients, inject the faults, check the history and write the report.
 
-The folder of a run has ``plan.json``, ``history.jsonl``, ``nodes/NAME.log``, ``harness.log``, ``witnesses/`` and the report. With the
-plan it can be played again, with the history judged again.
+The run directory contains ``plan.json``, ``history.jsonl``, ``nodes/NAME.log``, ``harness.log``, ``witnesses/`` and the
+report. The plan suffices to replay the run, and the history to check it again.
 """
 
 from __future__ import annotations
@@ -50,37 +50,37 @@ _log = logging.getLogger(__name__)
 
 PLAN = "plan.json"
 SCRIPT_SLOTS = 1
-"""More on each node, so that scripts have room beside the other jobs, and their five ranks need two nodes."""
+"""The extra slots per node for script jobs. A script with five ranks still has to span two nodes."""
 CORES, LOAD = "cores", "load"
-"""Among the versions that a history tells: what the machine had, and what others did with it when the run began."""
+"""The keys in ``Began.versions`` for the machine's core count and its load average before the run."""
 
 
 class Invalid(Exception):
-    """The run says nothing: too little happened in it, or it is not there."""
+    """The run is inconclusive, because too little happened or it could not be set up as requested."""
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """What to play; with this a run can be played again."""
+    """The complete configuration of a run, sufficient to replay it."""
 
     schedule: Schedule
     kinds: tuple[str, ...]
-    """Those that could be drawn."""
+    """The enabled fault kinds."""
     jobs: int = 2
-    """Training jobs at a time."""
+    """The number of concurrent training jobs."""
     specs: tuple[str, ...] = tuple(TRAINED)
     """Names of the jobs that clients submit."""
     scripts: tuple[str, ...] = ()
-    """Names of the script jobs, of which one at a time runs beside those."""
+    """The names of the script jobs. One at a time runs alongside the training jobs."""
     namespaces: bool = True
-    """Where the machine allows it."""
+    """Whether to use network namespaces if the machine supports them."""
     mutant: str | None = None
     edits: tuple[Edit, ...] = ()
     end_timeout_s: float = END_TIMEOUT_S
-    """In which the jobs end once the faults are over."""
+    """The time that jobs have to finish after the faults."""
 
 
 class Result(Struct, frozen=True, kw_only=True):
-    """What came of a run."""
+    """The injected faults, missed faults and violations of a run."""
 
     inflicted: tuple[str, ...]
     missed: tuple[Missed, ...]
@@ -88,15 +88,15 @@ class Result(Struct, frozen=True, kw_only=True):
 
 
 async def run(plan: Plan, folder: Path, references: Sequence[JobEnded] = ()) -> Result:
-    """Play, judge and report.
+    """Execute a plan, check its history and write the report.
 
     Args:
-        references: undisturbed jobs of an earlier run on this machine, which need not be played again.
+        references: undisturbed jobs from an earlier run on this machine, which need not run again.
 
     Raises:
-        CannotStart, NetworkUnusable, NoObjects: the cluster under test did not come up.
-        Invalid: too little happened.
-        FileExistsError: the folder holds a run already.
+        CannotStart, NetworkUnusable, NoObjects: the cluster under test failed to start.
+        Invalid: the run was inconclusive.
+        FileExistsError: the directory already contains a run.
     """
     _write_plan(folder, plan)
     with _log_into(folder / "harness.log"):
@@ -149,16 +149,20 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
         await workload.prepare(references)
         if pool_user:
             await pool_user.prepare()
-        player, enough, over = Player(cluster, schedule), asyncio.Event(), asyncio.Event()
+        player, stop_clients, stop_observers = (
+            Player(cluster, schedule),
+            asyncio.Event(),
+            asyncio.Event(),
+        )
         async with asyncio.TaskGroup() as group:
-            group.create_task(Observers(cluster).run_until(over), name="observers")
-            work = group.create_task(workload.run_until(enough), name="workload")
+            group.create_task(Observers(cluster).run_until(stop_observers), name="observers")
+            work = group.create_task(workload.run_until(stop_clients), name="workload")
             if DATASET in plan.specs:
-                group.create_task(dataset.forget_until(cluster, enough), name="caches")
+                group.create_task(dataset.forget_until(cluster, stop_clients), name="caches")
             if pool_user:
-                group.create_task(pool_user.run_until(enough), name="pool")
+                group.create_task(pool_user.run_until(stop_clients), name="pool")
             await player.play()
-            enough.set()
+            stop_clients.set()
             await work
             await aftermath.settle(
                 cluster,
@@ -166,7 +170,7 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
                 warm=lambda: _warm_or_not(cluster, player),
                 end_timeout_s=plan.end_timeout_s,
             )
-            over.set()
+            stop_observers.set()
         if pool_user:
             await pool_user.finish()
         await cluster.stop_nodes()
@@ -174,20 +178,20 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
             cluster.history.write(leftover)
         for start in witnessed(cluster.folder, cluster.clock()):
             cluster.history.write(start)
-        for told in silent.witnessed(cluster.folder, cluster.clock() - time.monotonic()):
-            cluster.history.write(told)
+        for record in silent.witnessed(cluster.folder, cluster.clock() - time.monotonic()):
+            cluster.history.write(record)
         cluster.history.write(Ended(at_s=cluster.clock()))
     return player
 
 
 def _aimed_at(schedule: Schedule) -> tuple[str, ...]:
-    """The jobs that faults of this schedule need to have something to hit, where not every job will do."""
-    aimed = any(Need.OBJECTS in BY_NAME[one.kind].needs for one in schedule.planned)
+    """Return the jobs that use the object store, if a scheduled fault needs such a job as its target."""
+    aimed = any(Need.OBJECTS in BY_NAME[fault.kind].needs for fault in schedule.planned)
     return kept_in(OBJECTS) if aimed else ()
 
 
 async def _warm_or_not(cluster: Cluster, player: Player) -> None:
-    """A node that does not come back is a matter for the checkers: its jobs and replicas tell."""
+    """Wait for the nodes, then restore voters and hosts. A node that stays down is left for the checkers to report."""
     try:
         await cluster.wait_warm()
     except CannotStart as error:
@@ -212,8 +216,8 @@ def _judge(folder: Path, player: Player) -> Result:
     if player.not_mended and not serious(violations):
         raise Invalid(player.not_mended)
     if violations and not serious(violations):
-        missed = "; ".join(f"{one.planned.kind}: {one.why}" for one in player.missed)
-        why = "; ".join(one.what for one in violations)
+        missed = "; ".join(f"{fault.planned.kind}: {fault.why}" for fault in player.missed)
+        why = "; ".join(violation.what for violation in violations)
         raise Invalid(f"{why}{f' (missed: {missed})' if missed else ''}")
     return Result(
         inflicted=tuple(player.inflicted), missed=tuple(player.missed), violations=violations
@@ -221,15 +225,15 @@ def _judge(folder: Path, player: Player) -> Result:
 
 
 def serious(violations: Sequence[Violation]) -> bool:
-    """Whether the product broke a promise, and not only the run did too little to say anything."""
-    return any(one.checker != counts.NAME for one in violations)
+    """Return whether any violation concerns DistroML, as opposed to an inconclusive run."""
+    return any(violation.checker != counts.NAME for violation in violations)
 
 
 def judge_again(folder: Path) -> tuple[Violation, ...]:
-    """Judge the history of a run that is on disk, and write its report anew.
+    """Check the history of a saved run and rewrite its report.
 
     Raises:
-        FileNotFoundError, msgspec.ValidationError: there is none that this program reads.
+        FileNotFoundError, msgspec.ValidationError: the history is missing or incompatible.
     """
     history = read_history(folder)
     violations = tuple(judge(history, _limits(history)))
@@ -238,7 +242,7 @@ def judge_again(folder: Path) -> tuple[Violation, ...]:
 
 
 def _limits(history: Sequence[Record]) -> Limits:
-    """Times are those of a machine with a core per node; one that has less to give is allowed to be slower."""
+    """Return the limits for a run, relaxed if its machine had less than one free core per node."""
     for record in history:
         if isinstance(record, Began) and (cores := float(record.versions.get(CORES, "0"))):
             wanted = record.nodes + float(record.versions.get(LOAD, "0"))
@@ -253,23 +257,25 @@ def _write_plan(folder: Path, plan: Plan) -> None:
 
 
 def read_plan(folder: Path) -> Plan:
-    """Of a run that is on disk.
+    """Read the plan of a saved run.
 
     Raises:
-        FileNotFoundError, msgspec.ValidationError: there is none that this program reads.
+        FileNotFoundError, msgspec.ValidationError: the plan is missing or incompatible.
     """
     return msgspec.json.decode((folder / PLAN).read_bytes(), type=Plan)
 
 
 def references_in(folder: Path) -> tuple[JobEnded, ...]:
-    """The undisturbed jobs of a run that is on disk."""
+    """Return the undisturbed jobs of a saved run."""
     history = read_history(folder)
-    return tuple(one for one in history if isinstance(one, JobEnded) and one.undisturbed)
+    return tuple(
+        record for record in history if isinstance(record, JobEnded) and record.undisturbed
+    )
 
 
 @contextlib.asynccontextmanager
 async def _terminating() -> AsyncIterator[None]:
-    """SIGTERM ends what is inside as Ctrl-C does, so that everything is cleaned up."""
+    """Make SIGTERM cancel the current task, like Ctrl-C, so that cleanup code runs."""
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
@@ -282,7 +288,7 @@ async def _terminating() -> AsyncIterator[None]:
 
 @contextlib.contextmanager
 def _log_into(path: Path) -> Iterator[None]:
-    """What the harness itself has to say."""
+    """Write the harness's log to a file for the duration of the context."""
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
     root = logging.getLogger("chaos")

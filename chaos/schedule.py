@@ -1,7 +1,7 @@
-"""Which faults strike when: pure data, drawn from a seed, so that a run can be printed and played again.
+"""Fault schedules: plain data generated from a seed, so that a run can be printed and replayed.
 
-What depends on the cluster is drawn as a choice ("leader", a number that picks one of those that are there) and resolved
-when the fault strikes.
+Targets that depend on the cluster's state are symbolic ("leader", or a number that selects a candidate), and are
+resolved at injection time.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from msgspec import Struct
 from chaos.kinds import Kind
 
 FIRST_S = 2.0
-"""Nothing strikes earlier."""
+"""The earliest time of a fault."""
 PAUSE_S = (1.0, 8.0)
-"""Between two strikes."""
+"""The range of the interval between two injections."""
 MOST_OPEN = 3
-"""Faults at a time that wait to be taken back."""
+"""The maximum number of faults that are active at once."""
 CALM_S = 1.0
-"""Before the end nothing begins or lasts."""
+"""The fault-free period at the end of a schedule."""
 LEAST_LASTING_S = 0.1
 TICK_S = 0.001
 """Times are multiples of this."""
 
 
 class Planned(Struct, frozen=True, kw_only=True):
-    """One fault that is to strike."""
+    """One scheduled fault."""
 
     at_s: float
-    """Since the faults began."""
+    """The injection time, relative to the start of the schedule."""
     kind: str
     lasts_s: float
     choices: dict[str, Any] = {}
     pick: float = 0.0
-    """In [0, 1): picks among what is found in place."""
+    """A random number in [0, 1) that selects among the available targets."""
 
     @property
     def until_s(self) -> float:
-        """When it is taken back."""
+        """The time at which the fault is healed."""
         return round(self.at_s + self.lasts_s, 3)  # whole ticks, which a sum of floats may miss
 
     def __str__(self) -> str:
@@ -51,7 +51,7 @@ class Planned(Struct, frozen=True, kw_only=True):
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
-    """All faults of a run, in the order in which they strike."""
+    """All faults of a run, in injection order."""
 
     seed: int
     duration_s: float
@@ -60,13 +60,13 @@ class Schedule(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         head = f"seed {self.seed}, {self.duration_s:g} s, {self.nodes} nodes:"
-        return "\n".join([head, *(f"  {one}" for one in self.planned)])
+        return "\n".join([head, *(f"  {fault}" for fault in self.planned)])
 
 
 def draw(seed: int, duration_s: float, nodes: int, kinds: Sequence[Kind]) -> Schedule:
-    """A schedule of these kinds; the same for the same arguments.
+    """Generate a schedule of these fault kinds. The same arguments yield the same schedule.
 
-    Families take turns in a random order, and each goes through all its kinds before one of them comes again.
+    Families take turns in random order, and each uses all its kinds before repeating one.
     """
     rng = random.Random(f"chaos/{seed}/{nodes}")
     turns = _Turns(rng, kinds)
@@ -77,7 +77,7 @@ def draw(seed: int, duration_s: float, nodes: int, kinds: Sequence[Kind]) -> Sch
         if kind is None:
             break
         fault = _plan(rng, kind, at_s, duration_s - CALM_S)
-        open_until_s = sorted(one.until_s for one in planned if one.until_s > at_s)
+        open_until_s = sorted(earlier.until_s for earlier in planned if earlier.until_s > at_s)
         if len(open_until_s) >= MOST_OPEN:
             at_s = open_until_s[-MOST_OPEN] + TICK_S
             if at_s >= duration_s - CALM_S:
@@ -89,12 +89,12 @@ def draw(seed: int, duration_s: float, nodes: int, kinds: Sequence[Kind]) -> Sch
 
 
 def most_of(nodes: int) -> dict[str, int]:
-    """How often a kind may come in a run of so many voters: what a cluster survives, and no more."""
+    """Return the maximum count per run of each fault kind that a cluster of this size survives only so often."""
     return {"directory-lost": minority(nodes)}
 
 
 def minority(nodes: int) -> int:
-    """How many of the voters may lose their directory for good."""
+    """Return the size of the largest minority, which is how many voters may permanently lose their data."""
     return (nodes - 1) // 2
 
 
@@ -115,7 +115,7 @@ def _plan(rng: random.Random, kind: Kind, at_s: float, end_s: float) -> Planned:
 
 
 class _Turns:
-    """Whose turn it is: families one after the other, each with a bag of its kinds."""
+    """A sampler that rotates through the fault families and draws each one's kinds without replacement."""
 
     def __init__(self, rng: random.Random, kinds: Iterable[Kind]) -> None:
         self._rng = rng
@@ -127,7 +127,7 @@ class _Turns:
         self._count: dict[str, int] = {}
 
     def next(self, most: dict[str, int]) -> Kind | None:
-        """None where every kind has come as often as it may."""
+        """Return the next fault kind, or None if all kinds have reached their limit in ``most``."""
         spent = 0
         while spent <= len(self._kinds):
             if not self._families:

@@ -1,4 +1,4 @@
-"""The harness's side of ``chaos.scripts``: uploads them for a job, and reads what they have written down."""
+"""Uploads ``chaos.scripts`` as a job's code, and reads the evidence that the scripts recorded."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from distroml.client.asynchronous import AsyncClient
 from distroml.errors import DistroMLError
 
 WITNESSES = "witnesses"
-"""In the folder of a run."""
+"""The subdirectory of a run that holds the witness files."""
 UPLOAD_TIMEOUT_S = 10.0
 
 _log = logging.getLogger(__name__)
 
 
 async def ship(target: Target, node: str, stamp: str) -> Spec | None:
-    """Upload the scripts to a node; the fields that a job needs to run them, or None where the node cannot take them now.
+    """Upload the scripts to a node. Return the spec fields needed to run them, or None if the upload fails.
 
     Args:
-        stamp: goes along as a file, so that each job has code of its own, which no node has yet.
+        stamp: a unique string to include as a file, so that no node has this job's code yet.
     """
     witnesses = target.folder / WITNESSES
     witnesses.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="chaos-code-") as place:
-        digest = stage(Path(place), stamp)
+    with tempfile.TemporaryDirectory(prefix="chaos-code-") as scratch:
+        digest = stage(Path(scratch), stamp)
         try:
             async with AsyncClient(target.nodes[node].url, timeout_s=UPLOAD_TIMEOUT_S) as client:
-                code = await client.upload_code(place)
+                code = await client.upload_code(scratch)
         except DistroMLError as error:
             _log.info("node %s did not take the code: %s", node, error)
             return None
@@ -44,7 +44,7 @@ async def ship(target: Target, node: str, stamp: str) -> Spec | None:
 
 
 def stage(directory: Path, stamp: str) -> str:
-    """Copy the scripts into a directory; the digest that they will find of themselves."""
+    """Copy the scripts into a directory and return the digest that they should report."""
     package = directory / "chaos/scripts"
     source = Path(witness.__file__).parent
     shutil.copytree(source, package, ignore=shutil.ignore_patterns("__pycache__"))
@@ -54,13 +54,13 @@ def stage(directory: Path, stamp: str) -> str:
 
 
 def witnessed(folder: Path, now_s: float) -> list[ScriptRan]:
-    """All starts of scripts in a run, in their order, on the clock that now shows ``now_s``."""
+    """Read all script starts of a run, sorted by time. ``now_s`` is the current time on the run's clock."""
     offset_s = now_s - time.monotonic()
-    found = []
+    starts = []
     for path in (folder / WITNESSES).glob("*"):
-        if lines := path.read_bytes().split(b"\n")[:-1]:  # else it was killed before it had looked
+        if lines := path.read_bytes().split(b"\n")[:-1]:  # empty if killed before its first record
             start = msgspec.json.decode(lines[0])
             until_s = max(map(float, lines[1:]), default=start["at_s"])
             times = {"at_s": start["at_s"] + offset_s, "until_s": until_s + offset_s}
-            found.append(msgspec.convert(start | times, ScriptRan))
-    return sorted(found, key=lambda one: one.at_s)
+            starts.append(msgspec.convert(start | times, ScriptRan))
+    return sorted(starts, key=lambda start: start.at_s)

@@ -1,6 +1,6 @@
-"""The jobs that a run trains: small, different from each other, and the same bits each time.
+"""The specs of the jobs that a run trains, which are small, varied and bitwise reproducible.
 
-Each name has one specification and one seed, so that every job of that name must end like the undisturbed one.
+Each name has one spec and one seed, so every job with that name must match the undisturbed result.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from typing import Any
 
 PATIENCE = 10_000
-"""``max_restarts``: however often a job is struck, it is never its own fault."""
+"""The ``max_restarts`` of all jobs, high enough that injected faults never exhaust it."""
 VICTIM = "victim"
-"""Trains until somebody cancels or stops it."""
+"""The name of the job that trains until a client cancels or stops it."""
 RESULT = "result"
-"""Names the jobs of ``chaos.pools``. They are judged by audits, and not against a reference."""
+"""The name of the jobs of ``chaos.pools``, which are checked by pool audits instead of against a reference."""
 
 Spec = dict[str, Any]
 
@@ -24,7 +24,7 @@ _STORES: dict[str, tuple[str, ...]] = {
     "wide": (OBJECTS, FILE),
     "cold": (FILE,),
 }
-"""Where a job keeps its checkpoints: in the first of these that the run has, else on the nodes' own disks."""
+"""Each job's checkpoint stores in order of preference. The fallback is the nodes' own disks."""
 _SAVING = {"every_n_steps": 40, "keep_last": 3, "keep_every_n_steps": 200}
 
 TRAINED: dict[str, Spec] = {
@@ -73,7 +73,7 @@ TRAINED: dict[str, Spec] = {
         "steps": 1200,
         "seed": 14,
     },
-    "wide": {  # its one shard is more than an object store takes in one part
+    "wide": {  # its single shard is large enough to need a multipart upload
         "model": "mlp",
         "model_options": {"hidden": 1200, "layers": 2},
         "dataset": "digits",
@@ -85,7 +85,7 @@ TRAINED: dict[str, Spec] = {
 }
 
 DATASET = "lines"
-"""Names a registered dataset in the object store, and the job that trains on it. A run has them only if it is asked to."""
+"""The name of the optional registered dataset in the object store, and of the job that trains on it."""
 _ON_DATASET: Spec = {
     "model": "transformer",
     "model_options": {"layers": 1, "heads": 2, "width": 32, "context": 32},
@@ -119,7 +119,7 @@ WATCHED: dict[str, Spec] = {
     AUDITED: _watched(20, audit_every=1, steps=200),
     SAMPLED: _watched(21, audit_every=SAMPLED_EVERY),
 }
-"""Silent faults strike these. A run has them only with such faults."""
+"""The jobs that silent faults target. They run only if such faults are enabled."""
 
 SCRIPTS: dict[str, Spec] = {
     "plain": {
@@ -144,11 +144,11 @@ SCRIPTS: dict[str, Spec] = {
         "resources": {"workers": 2},
     },
 }
-"""Their code is ``chaos.scripts``, which ``chaos.shipping`` uploads for each job."""
+"""The script jobs. Their code is ``chaos.scripts``, which ``chaos.shipping`` uploads for each job."""
 SHARDED = "sharded"
 """The script whose saves are put together from several nodes."""
 WITH_TORCH = ("ddp", "elastic")
-"""Each start of these takes seconds of CPU time."""
+"""The scripts that import torch, which costs seconds of CPU time at each start."""
 
 _VICTIM: Spec = {
     "model": "mlp",
@@ -162,18 +162,18 @@ _VICTIM: Spec = {
 
 
 def spec_of(name: str, stores: Mapping[str, str]) -> Spec:
-    """What is submitted under a name.
+    """Return the complete spec of the job with this name.
 
     Args:
         stores: URLs of the stores that all nodes see, by kind.
     """
     spec = (TRAINED | WATCHED | SCRIPTS | {VICTIM: _VICTIM, DATASET: _ON_DATASET})[name]
-    found = [stores[kind] for kind in _STORES.get(name, ()) if kind in stores]
+    urls = [stores[kind] for kind in _STORES.get(name, ()) if kind in stores]
     when = {} if name in SCRIPTS else _SAVING
-    saving = {**when, "store": found[0]} if found else when
+    saving = {**when, "store": urls[0]} if urls else when
     return {"name": name, "checkpointing": saving, "max_restarts": PATIENCE, **spec}
 
 
 def kept_in(store: str) -> tuple[str, ...]:
-    """Names of the jobs that keep their checkpoints in this kind of store, where the run has it."""
+    """Return the names of the jobs that prefer this type of checkpoint store."""
     return tuple(name for name, kinds in _STORES.items() if kinds[0] == store)

@@ -1,4 +1,4 @@
-"""The disk of a node or of the store: a small tmpfs where root allows it, so that it can be full; else a directory."""
+"""Disks for the nodes and the store: a small tmpfs that can be filled or, without root, a plain directory."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Disk:
-    """One file system; its name in the table of mounts carries the mark of the harness.
+    """A directory that is backed by its own tmpfs if possible.
 
     Args:
-        source: what the table of mounts calls it.
-        path: where it is.
+        source: the name in the mount table, which includes the harness's mark.
+        path: the mount point.
     """
 
     def __init__(self, source: str, path: Path, size_mib: int) -> None:
@@ -28,10 +28,10 @@ class Disk:
         self.path = path
         self.size_mib = size_mib
         self.own = False
-        """Whether it is a file system of its own, and so can be full."""
+        """Whether a tmpfs is mounted, so that the disk can be filled."""
 
     def make(self) -> None:
-        """Make the directory and mount it, where that is allowed."""
+        """Create the directory, and mount a tmpfs on it if permitted."""
         self.path.mkdir(parents=True)
         if os.geteuid() == 0:
             options = f"size={self.size_mib}m,mode=0700".encode()
@@ -39,10 +39,10 @@ class Disk:
             self.own = done == 0
 
     def fill(self) -> int:
-        """Leave no byte free; returns how many were taken.
+        """Fill all free space with a balloon file and return the number of bytes written.
 
         Raises:
-            RuntimeError: the directory is no file system of its own.
+            RuntimeError: the directory is not a separate file system.
         """
         if not self.own:
             raise RuntimeError(f"{self.path} has no file system of its own to be filled")
@@ -56,7 +56,7 @@ class Disk:
         return taken
 
     def empty(self) -> None:
-        """Take the balloon away."""
+        """Delete the balloon file."""
         (self.path / _BALLOON).unlink(missing_ok=True)
 
     @property
@@ -65,17 +65,17 @@ class Disk:
 
 
 def marks_of_mounts() -> set[str]:
-    """The marks of all harnesses that have mounted something."""
+    """Return the marks of all harnesses that own mounts."""
     return {source.removeprefix("chaos-").rpartition("-")[0] for source, _ in _mounted("")}
 
 
 def unmount(mark: str) -> list[Path]:
-    """Unmount everything that carries a mark, also where a process still uses it."""
-    found = [path for _, path in _mounted(mark)]
-    for path in found:
+    """Detach all mounts with this mark, even busy ones, and return their paths."""
+    paths = [path for _, path in _mounted(mark)]
+    for path in paths:
         if _libc.umount2(os.fsencode(path), MNT_DETACH) and ctypes.get_errno() != errno.EINVAL:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(path))
-    return found
+    return paths
 
 
 def _mounted(mark: str) -> list[tuple[str, Path]]:

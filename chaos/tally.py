@@ -1,4 +1,4 @@
-"""What many runs came to together: faults by kind, operations, recoveries, steps lost, violations."""
+"""Totals across runs: faults, operations, recoveries, lost steps and violations."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from chaos.records import FaultBegan, Incident, Operation, Record, Violation
 
 
 class Tally(Struct, kw_only=True):
-    """A sum over runs."""
+    """Statistics accumulated over several runs."""
 
     runs: int = 0
     invalid: int = 0
-    """Runs in which too little happened."""
+    """The number of inconclusive runs."""
     faults: dict[str, int] = {}
-    """Number by kind."""
+    """The number of faults of each kind."""
     operations: dict[str, int] = {}
-    """Number by outcome."""
+    """The number of operations with each outcome."""
     recoveries_ms: list[float] = []
-    """Of each recovery that came to its end, where no node's clock had jumped meanwhile."""
+    """The duration of each completed recovery during which no clock jumped."""
     unfinished: int = 0
-    """Recoveries that did not: another failure, or the end of the job, came first."""
+    """The number of recoveries that another failure or the end of the job interrupted."""
     steps_lost: int = 0
     violations: dict[str, int] = {}
-    """Number by checker."""
+    """The number of violations per checker."""
     failed_seeds: list[int] = []
 
     def add(self, seed: int, history: Iterable[Record], violations: Sequence[Violation]) -> None:
-        """Count a run."""
+        """Add a run to the totals."""
         faults, operations, broken = Counter(self.faults), Counter(self.operations), Counter(self.violations)  # fmt: skip
         self.runs += 1
         for record in history:
@@ -47,7 +47,7 @@ class Tally(Struct, kw_only=True):
                     self.unfinished += not recovered
                     if total_ms is not None:
                         self.recoveries_ms.append(total_ms)
-        broken.update(one.checker for one in violations)
+        broken.update(violation.checker for violation in violations)
         self.faults, self.operations, self.violations = dict(faults), dict(operations), dict(broken)
         if violations:
             self.failed_seeds.append(seed)
@@ -69,10 +69,10 @@ class Tally(Struct, kw_only=True):
 
 
 def quantile(ordered: Sequence[float], part: float) -> float:
-    """Of values in order, by nearest rank.
+    """Return the nearest-rank quantile of sorted values.
 
     Raises:
-        ValueError: there are none.
+        ValueError: the sequence is empty.
     """
     if not ordered:
         raise ValueError("there is no value")

@@ -1,4 +1,4 @@
-"""What the workload and the observers need of a cluster, whatever it is made of."""
+"""The cluster interface that the workload and the observers depend on."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ class Node(Protocol):
     def name(self) -> str: ...
     @property
     def url(self) -> str:
-        """Base URL of its API."""
+        """The base URL of the node's API."""
         ...
 
     @property
     def pid(self) -> int | None:
-        """Of its agent, while that runs."""
+        """The agent's pid, or None if it is not running."""
         ...
 
 
 class History(Protocol):
-    """Where records go."""
+    """A sink for history records."""
 
     def write(self, record: Record) -> None: ...
 
@@ -38,7 +38,7 @@ class Target(Protocol):
     def nodes(self) -> Mapping[str, Node]: ...
     @property
     def folder(self) -> Path:
-        """Of the run; all nodes see it."""
+        """The run directory, which all nodes can access."""
         ...
 
     @property
@@ -49,5 +49,5 @@ class Target(Protocol):
         ...
 
     def clock(self) -> float:
-        """Seconds since the run began, monotonic."""
+        """Return the monotonic seconds since the run started."""
         ...

@@ -1,6 +1,6 @@
-"""What the picture of a run shows, as plain data: bars, points and counts on one axis of seconds.
+"""The data for the fault history chart: bars, points and counts on one time axis.
 
-Pure. ``report`` embeds it into the page, whose script only draws it.
+The functions are pure. ``report`` embeds their result in the HTML page, whose script only draws it.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from chaos.specs import VICTIM
 from distroml.model import TERMINAL
 
 MAX_BINS = 600
-"""Of client operations over time."""
+"""The maximum number of time bins in the histogram of client operations."""
 MAX_STEPS_PER_JOB = 400
 GAP_S = 0.2
-"""Least distance of two jobs in one row, of ten minutes of run."""
+"""The minimum gap between two jobs in the same row."""
 
 Json = dict[str, Any]
 
 
 def timeline(history: History, violations: list[Violation]) -> Json:
-    """All rows of the picture."""
+    """Build the data for all rows of the chart."""
     end_s = max((_time(record) for record in history), default=1.0)
     return {
-        "begin_s": min((round(one.at_s, 2) for one in of(history, NodeSeen)), default=0.0),
+        "begin_s": min((round(record.at_s, 2) for record in of(history, NodeSeen)), default=0.0),
         "end_s": round(end_s, 2),
         "calm_s": _calm(history),
         "nodes": _nodes(history, end_s),
@@ -45,9 +45,9 @@ def timeline(history: History, violations: list[Violation]) -> Json:
         "jobs": _jobs(history, end_s),
         "operations": _operations(history, end_s),
         "violations": [
-            {"at_s": round(one.at_s, 2), "checker": one.checker, "what": one.what}
-            for one in violations
-            if one.at_s is not None
+            {"at_s": round(violation.at_s, 2), "checker": violation.checker, "what": violation.what}
+            for violation in violations
+            if violation.at_s is not None
         ],
     }
 
@@ -57,59 +57,65 @@ def _time(record: Any) -> float:
 
 
 def _calm(history: History) -> float | None:
-    """When the last fault had ended."""
-    ends = [one.at_s for one in history if isinstance(one, FaultBegan | FaultEnded)]
+    """Return the time at which the last fault ended, or None without faults."""
+    ends = [record.at_s for record in history if isinstance(record, FaultBegan | FaultEnded)]
     return round(max(ends), 2) if ends else None
 
 
 def _nodes(history: History, end_s: float) -> list[Json]:
-    """What each node was, from one look to the next."""
+    """Return bars for each node, one per period with the same role and term."""
     bars: dict[str, list[Json]] = defaultdict(list)
-    for one in of(history, NodeSeen):
-        role = one.role if one.answers else "silent"
-        own = bars[one.node]
-        at_s = round(one.at_s, 2)
-        if own and (own[-1]["role"], own[-1]["term"]) == (role, one.term):
+    for record in of(history, NodeSeen):
+        role = record.role if record.answers else "silent"
+        own = bars[record.node]
+        at_s = round(record.at_s, 2)
+        if own and (own[-1]["role"], own[-1]["term"]) == (role, record.term):
             continue
         if own:
             own[-1]["end_s"] = at_s
         own.append(
-            {"at_s": at_s, "end_s": end_s, "role": role, "term": one.term, "reason": one.reason}
+            {
+                "at_s": at_s,
+                "end_s": end_s,
+                "role": role,
+                "term": record.term,
+                "reason": record.reason,
+            }
         )
-    return [{"name": name, "bars": found} for name, found in sorted(bars.items())]
+    return [{"name": name, "bars": node_bars} for name, node_bars in sorted(bars.items())]
 
 
 def _faults(history: History, end_s: float) -> list[Json]:
-    ended = {one.fault: one for one in of(history, FaultEnded)}
-    found = []
-    for one in of(history, FaultBegan):
-        end = ended.get(one.fault)
-        found.append(
+    ended = {record.fault: record for record in of(history, FaultEnded)}
+    bars = []
+    for fault in of(history, FaultBegan):
+        end = ended.get(fault.fault)
+        bars.append(
             {
-                "fault": one.fault,
-                "kind": one.kind,
-                "family": one.family,
-                "nodes": list(one.nodes),
-                "at_s": round(one.at_s, 2),
+                "fault": fault.fault,
+                "kind": fault.kind,
+                "family": fault.family,
+                "nodes": list(fault.nodes),
+                "at_s": round(fault.at_s, 2),
                 "end_s": round(end.at_s if end else end_s, 2),
-                "detail": one.detail,
-                "during": one.during,
+                "detail": fault.detail,
+                "during": fault.during,
                 "note": end.note if end else "it was not taken back",
             }
         )
-    return found
+    return bars
 
 
 def _jobs(history: History, end_s: float) -> list[Json]:
-    looks: dict[str, list[JobSeen]] = defaultdict(list)
+    views_by_job: dict[str, list[JobSeen]] = defaultdict(list)
     for seen in of(history, JobSeen):
-        looks[seen.job_id].append(seen)
-    ends = {one.job_id: one for one in of(history, JobEnded)}
-    undisturbed = {one.job_id for one in of(history, JobEnded) if one.undisturbed}
-    over: dict[str, float] = {}
+        views_by_job[seen.job_id].append(seen)
+    ends = {job.job_id: job for job in of(history, JobEnded)}
+    undisturbed = {job.job_id for job in of(history, JobEnded) if job.undisturbed}
+    finished_s: dict[str, float] = {}
     for event in of(history, EventSeen):
         if event.job_id is not None and event.data.get("status") in TERMINAL:
-            over.setdefault(event.job_id, event.at_s)
+            finished_s.setdefault(event.job_id, event.at_s)
     commits: dict[str, dict[int, float]] = defaultdict(dict)
     corrupt: dict[str, dict[int, float]] = defaultdict(dict)
     for event in of(history, EventSeen):
@@ -122,79 +128,79 @@ def _jobs(history: History, end_s: float) -> list[Json]:
     incidents: dict[str, list[Incident]] = defaultdict(list)
     for incident in of(history, Incident):
         incidents[incident.job_id].append(incident)
-    found = []
-    for job_id, seen_of in looks.items():
+    jobs = []
+    for job_id, views in views_by_job.items():
         ended = ends.get(job_id)
         if job_id in undisturbed:
             continue
-        found.append(
+        jobs.append(
             {
                 "job_id": job_id,
-                "name": seen_of[0].name,
-                "victim": seen_of[0].name == VICTIM,
+                "name": views[0].name,
+                "victim": views[0].name == VICTIM,
                 "total": ended.total_steps if ended else None,
-                "state": ended.state if ended else seen_of[-1].state,
-                "states": _states(seen_of, round(over.get(job_id, end_s), 2)),
-                "generations": _generations(seen_of),
-                "steps": _steps(seen_of),
+                "state": ended.state if ended else views[-1].state,
+                "states": _states(views, round(finished_s.get(job_id, end_s), 2)),
+                "generations": _generations(views),
+                "steps": _steps(views),
                 "commits": [[at_s, step] for step, at_s in sorted(commits[job_id].items())],
                 "corrupt": [[at_s, step] for step, at_s in sorted(corrupt[job_id].items())],
                 "incidents": [
                     {
-                        "at_s": round(one.at_s, 2),
-                        "reason": one.reason,
-                        "total_ms": one.total_ms,
-                        "steps_lost": one.steps_lost,
+                        "at_s": round(incident.at_s, 2),
+                        "reason": incident.reason,
+                        "total_ms": incident.total_ms,
+                        "steps_lost": incident.steps_lost,
                     }
-                    for one in incidents[job_id]
+                    for incident in incidents[job_id]
                 ],
             }
         )
-    return _rows(found)
+    return _rows(jobs)
 
 
 def _by_log(seen: list[JobSeen]) -> list[JobSeen]:
-    """Looks that show something newer than all before: a node that lags shows the past."""
-    newest, found = -1, []
-    for one in seen:
-        if one.log_index is None or one.log_index >= newest:
-            newest = one.log_index if one.log_index is not None else newest
-            found.append(one)
-    return found
+    """Drop the views from lagging nodes, whose log index is lower than that of an earlier view."""
+    newest, current = -1, []
+    for view in seen:
+        if view.log_index is None or view.log_index >= newest:
+            newest = view.log_index if view.log_index is not None else newest
+            current.append(view)
+    return current
 
 
 def _states(seen: list[JobSeen], end_s: float) -> list[Json]:
     bars: list[Json] = []
-    for one in _by_log(seen):
-        at_s = round(one.at_s, 2)
-        if bars and bars[-1]["state"] == one.state:
+    for view in _by_log(seen):
+        at_s = round(view.at_s, 2)
+        if bars and bars[-1]["state"] == view.state:
             continue
         if bars:
             bars[-1]["end_s"] = at_s
-        if one.state in TERMINAL:
+        if view.state in TERMINAL:
             break
-        bars.append({"at_s": at_s, "end_s": end_s, "state": one.state})
+        bars.append({"at_s": at_s, "end_s": end_s, "state": view.state})
     return bars
 
 
 def _generations(seen: list[JobSeen]) -> list[list[float]]:
-    found: list[list[float]] = []
-    for one in _by_log(seen):
-        if one.generation and (not found or one.generation > found[-1][1]):
-            found.append([round(one.at_s, 2), one.generation])
-    return found
+    points: list[list[float]] = []
+    for view in _by_log(seen):
+        if view.generation and (not points or view.generation > points[-1][1]):
+            points.append([round(view.at_s, 2), view.generation])
+    return points
 
 
 def _steps(seen: list[JobSeen]) -> list[list[float]]:
-    points = [[round(one.at_s, 2), one.step] for one in _by_log(seen)]
+    points = [[round(view.at_s, 2), view.step] for view in _by_log(seen)]
     stride = -(-len(points) // MAX_STEPS_PER_JOB)
     return points[:: max(1, stride)] + points[-1:]
 
 
 def _rows(jobs: list[Json]) -> list[Json]:
-    """Give each job a row of its own as long as it is there; victims have their own rows."""
+    """Assign jobs to chart rows so that they do not overlap. Victim jobs use separate rows."""
     ends: dict[bool, list[float]] = {True: [], False: []}
-    for job in sorted(jobs, key=lambda one: one["steps"][0][0]):
+    for job in sorted(jobs, key=lambda job: job["steps"][0][0]):
         taken = ends[job["victim"]]
         begins = job["steps"][0][0]
         finishes = job["states"][-1]["end_s"] if job["states"] else begins
@@ -208,12 +214,12 @@ def _operations(history: History, end_s: float) -> Json:
     width_s = max(0.5, end_s / MAX_BINS)
     count = int(end_s / width_s) + 1
     bins: dict[str, list[int]] = {name: [0] * count for name in ("ok", "failed", "unknown")}
-    for one in of(history, Operation):
-        bins[one.outcome.value][min(count - 1, int(one.at_s / width_s))] += 1
+    for operation in of(history, Operation):
+        bins[operation.outcome.value][min(count - 1, int(operation.at_s / width_s))] += 1
     return {"width_s": width_s, **bins}
 
 
 def began(history: History) -> Began | None:
-    """The first record of a run."""
-    found = of(history, Began)
-    return found[0] if found else None
+    """Return the run's ``Began`` record, if any."""
+    records = of(history, Began)
+    return records[0] if records else None

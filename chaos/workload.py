@@ -1,7 +1,7 @@
-"""What clients do to the cluster while it suffers: jobs come and go, and are read, saved, stopped and followed.
+"""The client workload during a run: submitting, reading, checkpointing, stopping and following jobs.
 
-First the reference jobs are played, before any fault. Then ``run_until`` keeps some training jobs going and lets clients
-work beside them. What each of them wants is drawn from the seed; when and with what success is up to the cluster.
+The reference jobs run first, before any fault. ``run_until`` then keeps several training jobs active while other
+clients send requests. The seed determines the clients' choices, but timing and outcomes depend on the cluster.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from chaos.specs import SCRIPTS, TRAINED, VICTIM, WATCHED, spec_of
 from chaos.target import Target
 
 REFERENCE_TIMEOUT_S = 300.0
-"""An undisturbed job takes seconds; this is for a machine that is busy with other things."""
+"""The timeout of an undisturbed job. It normally takes seconds, but the machine may be busy."""
 READERS = 2
 MAX_FOLLOWED = 4
-"""Jobs whose streams are followed at the same time, three streams each."""
+"""The maximum number of jobs that are followed at once, with three streams each."""
 KNOWN_JOBS = 40
-"""Readers ask for the newest of so many jobs."""
+"""The number of most recent jobs from which readers choose."""
 KEEPER_PAUSE_S = (0.3, 0.8)
 READER_PAUSE_S = (0.15, 0.6)
 SAVER_PAUSE_S = (1.5, 4.0)
 VICTIM_LIFE_S = (1.0, 5.0)
 VICTIM_PAUSE_S = (1.0, 4.0)
 LINEARIZABLE = 0.4
-"""Share of reads."""
+"""The fraction of reads that are linearizable."""
 
 
 class Workload:
     """The clients of one run.
 
     Args:
-        jobs: training jobs that are kept going at the same time.
-        specs: names in ``specs.TRAINED``, or ``specs.DATASET`` where that is registered; all of them come before one comes again.
-        first: names of which one is to be the first.
-        scripts: names in ``specs.SCRIPTS``; one of them is kept going beside the training jobs.
-        node_selector: of all jobs, if not empty.
+        jobs: the number of training jobs to keep active.
+        specs: names from ``specs.TRAINED``, or ``specs.DATASET`` if it is registered. All run before any repeats.
+        first: names, one of which must run first.
+        scripts: names from ``specs.SCRIPTS``. One at a time runs alongside the training jobs.
+        node_selector: an optional node selector for all jobs.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Workload:
         self._placement = {"node_selector": node_selector} if node_selector else {}
         self._prepared = False
         self._active: list[str] = []
-        """Ids of the training jobs that were not seen to end; without scripts, which save when they want to."""
+        """The ids of training jobs not yet seen to finish. Scripts are separate, as they decide when to save."""
         self._active_scripts: list[str] = []
         self._known: list[str] = []
         self._followers: dict[asyncio.Task[None], str] = {}
@@ -78,30 +78,35 @@ class Workload:
         return tuple(self._known)
 
     async def prepare(self, known: Iterable[JobEnded] = ()) -> list[JobEnded]:
-        """Play each specification undisturbed; those in ``known`` (from an earlier run on this machine) are taken over.
+        """Run each spec undisturbed as a reference, reusing the ``known`` results of an earlier run on this machine.
 
         Raises:
-            ExceptionGroup: a job did not complete, though nothing disturbed it.
+            ExceptionGroup: a reference job did not complete.
         """
         names = self._names + self._scripts
-        references = [one for one in known if one.undisturbed and one.spec_name in names]
-        have = {one.spec_name for one in references}
+        references = [job for job in known if job.undisturbed and job.spec_name in names]
+        reused = {job.spec_name for job in references}
         async with Api() as api:
             client = self._client(api, "reference")
 
             async def play(names: Sequence[str]) -> list[JobEnded]:
-                return [await self._reference(api, client, one) for one in names if one not in have]
+                return [
+                    await self._reference(api, client, name) for name in names if name not in reused
+                ]
 
             async with asyncio.TaskGroup() as group:
-                lanes = [group.create_task(play(one)) for one in self._lanes()]
-        references += [one for lane in lanes for one in lane.result()]
-        for one in references:
-            self._target.history.write(one)
+                lanes = [group.create_task(play(lane)) for lane in self._lanes()]
+        references += [job for lane in lanes for job in lane.result()]
+        for job in references:
+            self._target.history.write(job)
         self._prepared = True
         return references
 
     def _lanes(self) -> list[Sequence[str]]:
-        """The references that are played one after the other. Those of silent faults mostly sleep, so they need not wait."""
+        """Split the reference jobs into sequences that run concurrently.
+
+        The jobs for silent faults mostly sleep, so each gets its own sequence.
+        """
         usual = [name for name in self._names if name not in WATCHED]
         return [usual, self._scripts, *([name] for name in self._names if name in WATCHED)]
 
@@ -110,13 +115,13 @@ class Workload:
         if job_id is None:
             raise RuntimeError(f"the undisturbed job {name} could not be submitted")
         await until_ended(self._target, api, [job_id], REFERENCE_TIMEOUT_S)
-        one = await read_ended(self._target, api, job_id, undisturbed=True)
-        if one.state != "COMPLETED":
-            raise RuntimeError(f"the undisturbed job {name} is {one.state}: {one.reason}")
-        return one
+        job = await read_ended(self._target, api, job_id, undisturbed=True)
+        if job.state != "COMPLETED":
+            raise RuntimeError(f"the undisturbed job {name} is {job.state}: {job.reason}")
+        return job
 
     async def run_until(self, stop: asyncio.Event) -> None:
-        """Work until ``stop``; then no new operation begins, and streams are followed on (``finish``)."""
+        """Run the clients until ``stop`` is set. Stream followers continue until ``finish``."""
         if not self._prepared:
             await self.prepare()
         try:
@@ -140,7 +145,7 @@ class Workload:
                 group.create_task(self._read(self._client(api, f"reader-{number}"), stop))
 
     async def finish(self, timeout_s: float) -> None:
-        """Let the streams come to their ends, and record them all."""
+        """Wait up to ``timeout_s`` for the streams to end, cancel the rest, and record them all."""
         if self._followers:
             _, late = await asyncio.wait(self._followers, timeout=timeout_s)
             for task in late:
@@ -159,11 +164,11 @@ class Workload:
         active: list[str],
         count: int,
     ) -> None:
-        """Keep ``count`` jobs ``active``: replace each that has ended by the one whose turn it is."""
+        """Keep ``count`` jobs active, replacing each finished one with the next from ``turns``."""
         while not stop.is_set():
             for job_id in list(active):
-                answer = await client.read_job(job_id, linearizable=client.rng.random() < 0.2)
-                if answer.ok and answer.body["finished_at"] is not None:
+                response = await client.read_job(job_id, linearizable=client.rng.random() < 0.2)
+                if response.ok and response.body["finished_at"] is not None:
                     active.remove(job_id)
             wanted = len(active) < count and not stop.is_set()
             if wanted and (new := await self._submit(client, next(turns))):
@@ -173,7 +178,7 @@ class Workload:
             await _pause(stop, client.rng, KEEPER_PAUSE_S)
 
     async def _submit(self, client: Recorder, name: str) -> str | None:
-        """Id of the new job; None where there is none, or that is not known."""
+        """Submit the named job. Return its id, or None if the submission failed or its outcome is unknown."""
         code = await ship(self._target, client.node(), client.new_key()) if name in SCRIPTS else {}
         if code is None:
             return None
@@ -196,7 +201,7 @@ class Workload:
             await end(job_id)
 
     async def _save(self, client: Recorder, stop: asyncio.Event) -> None:
-        """Ask for checkpoints."""
+        """Periodically request a checkpoint of a random active job."""
         while not stop.is_set():
             if self._active:
                 await client.checkpoint_now(client.rng.choice(self._active))
@@ -246,7 +251,7 @@ class Workload:
 
 
 def in_turns(names: Sequence[str], rng: random.Random, first: Collection[str]) -> Iterator[str]:
-    """For ever: all of them in some order before one comes again; one that is to be ``first`` is the very first."""
+    """Yield the names forever in shuffled rounds, starting with one from ``first`` if possible."""
     order = rng.sample(names, len(names))
     leading = next((name for name in order if name in first), "")
     order.sort(key=lambda name: name != leading)  # stable
@@ -256,7 +261,7 @@ def in_turns(names: Sequence[str], rng: random.Random, first: Collection[str]) -
 
 
 def _settled(task: asyncio.Task[None]) -> None:
-    """Raises what a follower died of, if it was a defect of ours."""
+    """Re-raise the exception of a finished follower task, which indicates a bug in the harness."""
     if not task.cancelled():
         task.result()
 

@@ -1,8 +1,8 @@
-"""A training loop whose survivors stay when a rank is lost.
+"""A training loop whose surviving ranks keep running when a rank is lost.
 
     distroml submit --workers 4 -- python elastic.py
 
-Kill a rank while it runs: the last line is the same as without that. ``python elastic.py`` trains on one rank.
+Kill a rank during training, and the last line of output stays the same. ``python elastic.py`` trains on one rank.
 """
 
 import torch

@@ -2,7 +2,7 @@
 
     DISTROML_GROUP=circle torchrun --standalone --nproc-per-node 2 external.py
 
-Kill a rank, or pass ``--crash-in-epoch 3``, and start it again: it resumes, and its last line is the same as without that.
+Kill a rank, or pass ``--crash-in-epoch 3``, and start the script again: it resumes and prints the same final loss.
 """
 
 import argparse

@@ -1,9 +1,9 @@
-"""A small GPT that learns the sources of Python's library, byte by byte. One adapter runs under every strategy::
+"""A small byte-level GPT, trained on Python's standard library. The same adapter runs under every strategy::
 
     distroml submit examples/gpt_zero.yaml --follow       # or gpt_fsdp, gpt_pipeline, gpt_hybrid
 
-Start the nodes in a directory from which this file can be imported. With ``model_options: {layers: 16, width: 512}`` it has
-50 million parameters.
+Start the nodes in a directory from which this file can be imported. The model has 50 million parameters with
+``model_options: {layers: 16, width: 512}``.
 """
 
 import sysconfig
@@ -27,8 +27,8 @@ class Embedding(nn.Module):
         self.positions = nn.Embedding(CONTEXT, width)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        return self.tokens(tokens) + self.positions(places)
+        positions = torch.arange(tokens.shape[1], device=tokens.device)
+        return self.tokens(tokens) + self.positions(positions)
 
 
 class Block(nn.Module):
@@ -48,7 +48,7 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Bytes int64 [n, length] to the scores of the next ones, [n, length, VOCABULARY]."""
+    """A transformer that maps bytes (int64 [n, length]) to next-byte logits [n, length, VOCABULARY]."""
 
     def __init__(self, layers: int, width: int) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class GPT(nn.Module):
 class GPTAdapter(distroml.FrameworkAdapter):
     def build_model(self, spec: distroml.JobSpec) -> nn.Module:
         options = spec.model_options
-        with torch.device("meta"):  # no worker needs room for all of it
+        with torch.device("meta"):  # no worker has to hold the whole model
             return GPT(int(options.get("layers", 4)), int(options.get("width", 64)))
 
     def init_module(self, name: str, module: nn.Module) -> None:
@@ -79,12 +79,12 @@ class GPTAdapter(distroml.FrameworkAdapter):
         return windows(slice(0, HELD_OUT))
 
     def pipeline_layers(self, model: nn.Module) -> list[nn.Module]:
-        """Only for meshes with a pipeline."""
+        """Return the layers in execution order. Only pipeline parallelism needs this."""
         assert isinstance(model, GPT)
         return [model.embedding, *model.blocks, model.norm, model.head]
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
-        """Only for meshes with tensor slices."""
+        """Return how to split each linear layer. Only tensor parallelism needs this."""
         return {
             "blocks.*.qkv": "colwise",
             "blocks.*.project": "rowwise",
@@ -94,7 +94,7 @@ class GPTAdapter(distroml.FrameworkAdapter):
 
 
 def windows(which: slice) -> TensorDataset:
-    """Bytes int64 [n, CONTEXT], and the byte that follows each."""
+    """Return windows of bytes (int64 [n, CONTEXT]), with the next byte at each position as the target."""
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-d]*.py"))
     text = bytearray().join(file.read_bytes() for file in files)
     rows = torch.frombuffer(text, dtype=torch.uint8).unfold(0, CONTEXT + 1, CONTEXT)[which].long()

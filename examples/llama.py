@@ -1,4 +1,4 @@
-"""A Llama of Hugging Face's ``transformers`` under any strategy, on the data of ``gpt.py``::
+"""A Llama from Hugging Face's ``transformers`` that trains under any strategy, on the data of ``gpt.py``::
 
     distroml submit examples/gpt_hybrid.yaml --set entrypoint=examples.llama:LlamaAdapter --follow
 
@@ -17,7 +17,7 @@ from examples.gpt import HELD_OUT, VOCABULARY, windows
 
 
 class Block(nn.Module):
-    """A decoder layer that needs only what the one before it returned. Without a mask, ``sdpa`` attention is causal."""
+    """A decoder layer whose only input is the previous layer's output. Without a mask, ``sdpa`` is causal."""
 
     def __init__(self, layer: nn.Module, rotary: nn.Module) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class LlamaAdapter(distroml.FrameworkAdapter):
         return windows(slice(0, HELD_OUT))
 
     def forward(self, module: nn.Module, batch: Any) -> Tensor:
-        outputs = module(batch[0])  # a pipeline returns what its last layer does
+        outputs = module(batch[0])  # a pipeline returns the output of its last layer
         return outputs if isinstance(outputs, Tensor) else outputs.logits
 
     def pipeline_layers(self, model: Any) -> list[nn.Module]:

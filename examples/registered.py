@@ -1,4 +1,6 @@
-"""Learns which byte follows which in a dataset with a field ``text``; each sample counts once per epoch, whatever fails.
+"""A byte bigram model, trained on the ``text`` field of a registered dataset.
+
+Each sample is used exactly once per epoch, even across failures.
 
 distroml dataset add notes s3://bucket/notes/ --format text
 distroml submit --workers 4 -- python registered.py notes
@@ -13,7 +15,7 @@ import distroml
 
 
 def pairs_of_bytes(samples):
-    text = torch.tensor(list("".join(f"\n{one['text']}\n" for one in samples).encode()))
+    text = torch.tensor(list("".join(f"\n{sample['text']}\n" for sample in samples).encode()))
     return text[:-1], text[1:]
 
 

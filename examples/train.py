@@ -1,4 +1,4 @@
-"""An ordinary script for torchrun: it saves now and then, and goes on from what it finds.
+"""An ordinary torchrun script that saves a checkpoint periodically and resumes from it.
 
 torchrun --nproc-per-node 4 train.py
 distroml-run --nproc-per-node 4 train.py

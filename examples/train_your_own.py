@@ -1,11 +1,11 @@
-"""Train your own model on your own data: a class with two or three methods is all it takes.
+"""Train your own model on your own data with an adapter class of two or three methods.
 
 Start the nodes in a directory from which this file can be imported, then submit ``own.json``::
 
     distroml submit examples/own.json --follow
 
-The data are real: 569 breast tumours, 30 measurements each, benign or malignant (Street, Wolberg and
-Mangasarian, 1993), as they come with scikit-learn (``pip install '.[digits]'`` in DistroML's repository).
+The dataset has 569 benign or malignant breast tumours with 30 measurements each (Street, Wolberg and Mangasarian,
+1993). It comes with scikit-learn (``pip install '.[digits]'`` in DistroML's repository).
 """
 
 import torch
@@ -17,7 +17,7 @@ import distroml
 
 
 class MyAdapter(distroml.FrameworkAdapter):
-    """Tells benign tumours from malignant ones."""
+    """A classifier of tumours as benign or malignant."""
 
     def build_model(self, spec: distroml.JobSpec) -> nn.Module:
         hidden = int(spec.model_options.get("hidden", 32))
@@ -31,7 +31,7 @@ class MyAdapter(distroml.FrameworkAdapter):
 
 
 def tumours(which: slice) -> TensorDataset:
-    """Measurements float32 [n, 30], each scaled to mean 0 and variance 1, and classes int64 [n]."""
+    """Return the standardized measurements (float32 [n, 30]) and the classes (int64 [n])."""
     measured, classes = (torch.tensor(part) for part in load_breast_cancer(return_X_y=True))
     scaled = (measured - measured.mean(0)) / measured.std(0)
     return TensorDataset(scaled.float()[which], classes[which])

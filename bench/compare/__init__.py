@@ -1,7 +1,8 @@
-"""``python -m bench compare COMMIT``: the headline figures of this checkout beside those of a commit.
+"""``python -m bench compare COMMIT``: compare the headline metrics of this checkout with those of a commit.
 
-Driver and workloads are this checkout's on both sides; only the package in the measured processes differs. ``sides`` makes
-the two copies of it, and ``sitecustomize`` keeps a process to its copy. A ``stage`` is what runs while some figures are
-measured: ``reads``, ``saves``, ``datasets``, ``submits`` and ``training``. ``turns`` measures in rounds, ``verdict``
-judges, ``report`` tells, and ``command`` puts these together.
+Both sides use this checkout's driver and workloads, and differ only in the ``distroml`` package of the measured
+processes. ``sides`` creates the two copies of the package, and ``sitecustomize`` confines a process to its copy. A
+``stage`` is the setup for a group of metrics: ``reads``, ``saves``, ``datasets``, ``submits``, ``training`` and
+``real``. ``turns`` measures in rounds, ``verdict`` evaluates the results, ``report`` prints them, and ``command`` ties
+these together.
 """

@@ -1,4 +1,4 @@
-"""One whole comparison: the sides, then each stage within its share of the time limit."""
+"""Runs a comparison: prepares both versions, then runs each stage within its share of the time limit."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ STAGES = (
     real.FINETUNE,
     real.LINK,
 )
-"""The short ones first: the time that a stage leaves goes to those after it."""
+"""The stages in execution order. Short ones come first, since unused time passes to later stages."""
 LIMIT_S = 1740.0
-"""The time for all measuring. The last of thirty minutes is for ending what runs."""
+"""The time limit for all measurements, which leaves one minute out of thirty for shutdown."""
 
 FULL = Scale(
     rounds=10,
@@ -69,11 +69,13 @@ async def run(
     only: tuple[str, ...] = (),
     rounds: int | None = None,
 ) -> Comparison:
-    """All parts, or those named. ``rounds`` is exact, and more than usual get more time too.
+    """Compare the two versions on all parts, or on those in ``only``.
+
+    ``rounds`` sets the exact number of rounds. More rounds than the default also extend the time limit.
 
     Raises:
         Broken: a package does not compile.
-        Unusable: git cannot give the files of the commit.
+        Unusable: git cannot provide the files of the commit.
     """
     began_s, started_at, facts = time.monotonic(), datetime.now(UTC), environment(directory)
     scale = QUICK if quick else FULL
@@ -109,15 +111,15 @@ async def measure(
     deadline_s: float,
     say: Say,
 ) -> tuple[list[Row], dict[str, str], dict[str, str]]:
-    """A row for each figure of these parts, the parts that the base does not have, and those that failed."""
+    """Run the stages. Return a row per metric, the reasons for unmeasurable parts, and the errors of failed ones."""
     rows: list[Row] = []
     not_measurable: dict[str, str] = {}
     failures: dict[str, str] = {}
     waiting: list[Stage] = []
     for stage in stages:
         figures = tuple(figure for figure in stage.figures if figure.part in parts)
-        lacking = [module for module in stage.needs if not sides[0].has(module)]
-        why = f"{sides[0].name} has no {', '.join(lacking)}" if lacking else stage.missing_here()
+        missing = [module for module in stage.needs if not sides[0].has(module)]
+        why = f"{sides[0].name} has no {', '.join(missing)}" if missing else stage.missing_here()
         if why:
             rows += map(row_of, figures)
             not_measurable |= {figure.part: why for figure in figures}
@@ -125,7 +127,7 @@ async def measure(
             waiting.append(replace(stage, figures=figures))
     for number, stage in enumerate(waiting):
         name = " and ".join(dict.fromkeys(figure.part for figure in stage.figures))
-        share = stage.usual_s / sum(one.usual_s for one in waiting[number:])
+        share = stage.usual_s / sum(pending.usual_s for pending in waiting[number:])
         limit_s, place = (
             share * max(0, deadline_s - time.monotonic()),
             directory / f"stage-{number}",
@@ -137,16 +139,16 @@ async def measure(
         for setup in setups:
             setup.directory.mkdir(parents=True)
         say(f"{name}: starting")
-        taken = await take_turns(stage, setups, limit_s, partial(_say_of, name, say))
+        rounds = await take_turns(stage, setups, limit_s, partial(_say_of, name, say))
         shutil.rmtree(place, ignore_errors=True)
-        rows += [row_of(figure, () if taken.error else taken.values) for figure in stage.figures]
-        if taken.error:
+        rows += [row_of(figure, () if rounds.error else rounds.values) for figure in stage.figures]
+        if rounds.error:
             failures[name] = (
-                f"{taken.error}\nRepair that side, name another commit, or leave this part out with --only."
+                f"{rounds.error}\nRepair that side, name another commit, or leave this part out with --only."
             )
-        elif len(taken.values) < MIN_ROUNDS:
+        elif len(rounds.values) < MIN_ROUNDS:
             failures[name] = (
-                f"only {len(taken.values)} of the {MIN_ROUNDS} rounds that a verdict needs fitted into {limit_s:.0f} s. "
+                f"only {len(rounds.values)} of the {MIN_ROUNDS} rounds that a verdict needs fitted into {limit_s:.0f} s. "
                 "Use a quiet machine, or give it all the time with --only."
             )
     return rows, not_measurable, failures

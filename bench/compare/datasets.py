@@ -35,11 +35,13 @@ async def _start(setup: Setup) -> AsyncIterator[Turn]:
                 values = {}
                 for kind, figure in FIGURES.items():
                     order = {"side": kind, "place": registered[kind], "samples": corpus.samples}
-                    one = Reading(*await reader.ask("read", RUN_TIMEOUT_S, node=node.pid, **order))
-                    values[figure] = one.samples / one.cpu_s
+                    reading = Reading(
+                        *await reader.ask("read", RUN_TIMEOUT_S, node=node.pid, **order)
+                    )
+                    values[figure] = reading.samples / reading.cpu_s
                 return values
 
-            await turn(-1)  # the index is in the reader's cache from then on
+            await turn(-1)  # warm up the reader's index cache
             side.verify(reader.pid)
             yield turn
 

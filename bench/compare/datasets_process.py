@@ -1,4 +1,4 @@
-"""Reads an epoch on each order. It imports once and forks for each epoch, so that none finds what another left in memory."""
+"""A process that reads one epoch per command. It imports once and forks per epoch, so epochs share no memory state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``read``: GET requests per CPU second of a node, as in ``bench http``. Without accounts, which not all versions have."""
+"""``read``: GET requests per CPU second of a node, as in ``bench http``.
+
+It uses no accounts, because not all versions have them.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,11 @@ async def _start(setup: Setup) -> AsyncIterator[Turn]:
 
         async def turn(number: int) -> Values:
             return {
-                figure: await server.rate(itertools.cycle(some), setup.scale.read_s)
-                for figure, some in requests.items()
+                figure: await server.rate(itertools.cycle(batch), setup.scale.read_s)
+                for figure, batch in requests.items()
             }
 
-        await turn(-1)  # the node keeps the answers from then on
+        await turn(-1)  # warm up the node's response cache
         yield turn
 
 

@@ -1,4 +1,4 @@
-"""``finetune`` and ``link``: short forms of ``bench real``, with smaller models and without peers."""
+"""``finetune`` and ``link``: short forms of ``bench real``, with smaller models and without baselines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a comparison found: its rows, its exit code, and how it is told."""
+"""The results of a comparison, their exit code and their console output."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from bench.table import median
 FAILED, WORSE = 1, 3
 """Exit codes."""
 NOISY = 1.25
-"""A figure without a clear difference is named if its rounds do not rule out such a loss."""
+"""The slowdown factor above which an inconclusive metric is reported as noisy, if its interval reaches it."""
 
 
 class Row(Struct, frozen=True, kw_only=True):
-    """One figure of both sides."""
+    """The measurements of one metric on both versions."""
 
     figure: Figure
     base: list[float]
     checkout: list[float]
-    """Like ``base``, one value for each round."""
+    """The checkout's value in each round, paired with ``base``."""
     verdict: Verdict | None = None
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """All that one call found out."""
+    """The complete result of one comparison."""
 
     commits: Commits
     quick: bool
@@ -40,21 +40,21 @@ class Comparison(Struct, frozen=True, kw_only=True):
     environment: dict[str, str | int | float]
     rows: list[Row]
     not_measurable: dict[str, str]
-    """Part -> why the commit does not have it."""
+    """The reason for each part that the commit or this machine does not support."""
     failures: dict[str, str]
-    """Part -> why it has no verdict."""
+    """The error of each part that has no verdict."""
 
 
 def row_of(figure: Figure, rounds: Sequence[Sequence[Values]] = ()) -> Row:
-    """From the values of the base and the checkout in each round."""
-    base, checkout = ([one[at][figure] for one in rounds] for at in (0, 1))
+    """Build a metric's row and verdict from the (base, checkout) values of each round."""
+    base, checkout = ([pair[at][figure] for pair in rounds] for at in (0, 1))
     judged = figure.judged and len(rounds) >= MIN_ROUNDS
     verdict = judge(base, checkout, figure.better) if judged else None
     return Row(figure=figure, base=base, checkout=checkout, verdict=verdict)
 
 
 def exit_code(comparison: Comparison) -> int:
-    """0 only if something was judged, nothing failed and nothing got worse."""
+    """Return the exit code, which is 0 only if something was compared and nothing failed or regressed."""
     outcomes = {row.verdict.outcome for row in comparison.rows if row.verdict}
     if "worse" in outcomes:
         return WORSE
@@ -62,7 +62,7 @@ def exit_code(comparison: Comparison) -> int:
 
 
 def conclusion(comparison: Comparison) -> list[str]:
-    """Sentences on what is not known, and last the one that names what got worse."""
+    """Return the summary lines: first the gaps in the measurements, then the overall result."""
     base, lines = comparison.commits.base, []
     judged = [(row, row.verdict) for row in comparison.rows if row.verdict]
     lines += [f"Not measurable: {part}: {why}." for part, why in comparison.not_measurable.items()]
@@ -91,7 +91,7 @@ def conclusion(comparison: Comparison) -> list[str]:
 
 
 def title(commits: Commits) -> str:
-    """Names both sides."""
+    """Return a title that names both versions."""
     changes = " with uncommitted changes" if commits.dirty else ""
     return f"{CHECKOUT} ({commits.head}{changes}) beside {commits.base}"
 
@@ -106,7 +106,7 @@ def show(comparison: Comparison, console: Console) -> None:
     table.add_column("verdict")
     for row in comparison.rows:
         figure, verdict = row.figure, row.verdict
-        lacking = "not measurable" if figure.part in comparison.not_measurable else "FAILED"
+        no_verdict = "not measurable" if figure.part in comparison.not_measurable else "FAILED"
         table.add_row(
             figure.part if figure.judged else "",
             figure.quantity if figure.judged else f"  {figure.quantity}",
@@ -115,7 +115,7 @@ def show(comparison: Comparison, console: Console) -> None:
             f"{verdict.loss:.2f}" if verdict else "",
             f"{digits(verdict.low)} to {digits(verdict.high)}" if verdict else "",
             str(len(row.base)),
-            verdict.outcome if verdict else lacking if figure.judged else "",
+            verdict.outcome if verdict else no_verdict if figure.judged else "",
             style="bold red" if verdict and verdict.outcome == "worse" else None,
         )
     console.print(table)

@@ -1,6 +1,7 @@
-"""``save``: one rank makes its state durable, as in ``bench checkpoint``.
+"""``save``: a durable save by one rank, as in ``bench checkpoint``.
 
-The disk's speed varies much, so the CPU time and the stall of the step loop are judged too. The driver writes the manifest.
+Disk speed varies widely, so the CPU time and the stall of the training loop are compared too. The driver writes the
+manifest.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ STALL = Figure("save", "stall for a save", "s/GiB", "lower")
 
 @asynccontextmanager
 async def _start(setup: Setup) -> AsyncIterator[Turn]:
-    place = setup.directory
-    arguments = ["0", "1", str(place / "meet"), str(setup.scale.state_bytes), "1"]
+    directory = setup.directory
+    arguments = ["0", "1", str(directory / "meet"), str(setup.scale.state_bytes), "1"]
     async with playing(
-        "compare.saves_process", arguments, place / "rank.log", setup.side.environ
+        "compare.saves_process", arguments, directory / "rank.log", setup.side.environ
     ) as player:
         size_bytes = await player.ask("size", ORDER_TIMEOUT_S)
         setup.side.verify(player.pid)
-        ranks = Ranks([player], place / "store")
+        ranks = Ranks([player], directory / "store")
 
         async def turn(number: int) -> Values:
             before_s = exact_cpu_s(player.pid)

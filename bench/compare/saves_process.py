@@ -1,4 +1,4 @@
-"""``bench.checkpoint_process``, also on a version that has some of its imports under other names."""
+"""Runs ``bench.checkpoint_process`` on any version, by aliasing the modules that have since been renamed."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ EARLIER = {
     ),
     "runtime.training.state.train_state": ("runtime.worker.state",),
 }
-"""Today's name -> the earlier ones, the latest first; both below ``distroml``."""
+"""The former names of each module, newest first and relative to ``distroml``."""
 
 
 def main() -> None:
-    """The process."""
+    """Install the module aliases and run the checkpoint process."""
     for today, earlier in EARLIER.items():
-        for name in (f"distroml.{one}" for one in (today, *earlier)):
+        for name in (f"distroml.{module}" for module in (today, *earlier)):
             try:
                 sys.modules[f"distroml.{today}"] = import_module(name)
                 break

@@ -1,4 +1,4 @@
-"""The two versions that are compared: what git says of them, and a compiled copy of the package for each."""
+"""Resolves the two compared versions in git and prepares a compiled copy of each one's package."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ CHECKOUT = "this checkout"
 
 
 class Unusable(Exception):
-    """There is nothing to compare with; says why and what to do."""
+    """The requested comparison is impossible. The message says why and what to do."""
 
 
 class Commits(Struct, frozen=True, kw_only=True):
-    """What is compared, as short hashes."""
+    """The short hashes of the compared commits."""
 
     base: str
     head: str
@@ -37,8 +37,8 @@ def commits(wanted: str, root: Path = ROOT) -> Commits:
     """
     top = _git(root, "rev-parse", "--show-toplevel")
     if top.returncode or Path(top.stdout.strip()) != root.resolve():
-        said = f" ({top.stderr.strip()})" if top.returncode else ""
-        raise Unusable(f"{root} is no git checkout{said}. Run this in a clone of the repository.")
+        detail = f" ({top.stderr.strip()})" if top.returncode else ""
+        raise Unusable(f"{root} is no git checkout{detail}. Run this in a clone of the repository.")
     if not (base := _hash(root, wanted)):
         if _git(root, "rev-parse", "--is-shallow-repository").stdout.strip() == "true":
             raise Unusable(
@@ -57,10 +57,10 @@ def commits(wanted: str, root: Path = ROOT) -> Commits:
 
 
 def files_at(commit: str) -> Path:
-    """A folder that has the ``distroml/`` of that commit.
+    """Return a directory that contains the commit's ``distroml/``.
 
     Raises:
-        Unusable: git cannot give it.
+        Unusable: git cannot provide the files.
     """
     try:
         return package_at(commit).path
@@ -69,10 +69,10 @@ def files_at(commit: str) -> Path:
 
 
 def _hash(root: Path, name: str) -> str:
-    """Empty if that is no commit."""
-    asked = ("rev-parse", "--short", "--verify", "--end-of-options", f"{name}^{{commit}}")
-    found = _git(root, *asked)
-    return "" if found.returncode else found.stdout.strip()
+    """Resolve a name to a short commit hash, or return an empty string."""
+    arguments = ("rev-parse", "--short", "--verify", "--end-of-options", f"{name}^{{commit}}")
+    result = _git(root, *arguments)
+    return "" if result.returncode else result.stdout.strip()
 
 
 def _git(root: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -87,27 +87,27 @@ def _git(root: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 class Side(Struct, frozen=True):
-    """One version, ready to run."""
+    """One of the two compared versions, ready to run."""
 
     name: str
     path: Path
-    """The folder that has its ``distroml/``."""
+    """The directory that contains this version's ``distroml/``."""
 
     @property
     def environ(self) -> dict[str, str]:
-        """The variables with which a process imports this version and today's ``bench``."""
+        """The environment variables that make a process import this version and the checkout's ``bench``."""
         return {"PYTHONPATH": str(self.path), "PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
 
     def has(self, module: str) -> bool:
-        """Whether there is a module or package of this dotted name."""
-        place = self.path.joinpath(*module.split("."))
-        return place.with_suffix(".py").exists() or (place / "__init__.py").exists()
+        """Return whether this version has a module or package with the dotted name."""
+        path = self.path.joinpath(*module.split("."))
+        return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
 
     def verify(self, *pids: int | None) -> None:
-        """Make sure that each process imported this version, or is a fork of one that did.
+        """Check that each process imported this version, or is a fork of one that did.
 
         Raises:
-            Broken: one did not, or has ended.
+            Broken: a process runs other code or has exited.
         """
         for pid in pids:
             try:

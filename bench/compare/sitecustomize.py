@@ -1,6 +1,7 @@
-"""Is copied beside a side's package, where each Python that has it on its path imports it at the start.
+"""An import hook that confines a process to one version of ``distroml``.
 
-``PYTHONPATH`` alone is not enough: an editable install supplies from the checkout the modules that an older package lacks.
+The file is copied next to that version's package, where Python imports it at startup. ``PYTHONPATH`` alone is not
+enough, because an editable install would supply modules that are missing from an older package.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 HOME = os.path.dirname(os.path.abspath(__file__))
 IMPORTERS = "importers"
-"""The directory beside the package in which each process that imports it leaves an empty file, named by its id."""
+"""The directory in which each process that imports the package creates an empty file named after its pid."""
 
 
 class OwnPackage:
-    """Finds ``distroml`` and its modules beside this file, or nowhere."""
+    """An import finder that loads ``distroml`` only from this file's directory."""
 
     @staticmethod
     def find_spec(

@@ -1,4 +1,4 @@
-"""What a stage is: the processes of one side that some figures need, and the turns that are taken on them."""
+"""The types that define a stage: a group of metrics and the processes needed to measure them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from distroml.local_cluster import LocalCluster
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured. All but the rounds is of one turn."""
+    """The number of rounds, and the amount of work in each turn."""
 
     rounds: int
     more_rounds: int
-    """Follow if a figure looks worse, but not clearly."""
+    """The extra rounds to run if a metric looks worse but the result is inconclusive."""
     kills: int
     steps_s: float
     submit_s: float
@@ -31,54 +31,54 @@ class Scale(Struct, frozen=True, kw_only=True):
 
 
 class Figure(Struct, frozen=True):
-    """One row of the table."""
+    """A compared metric, which becomes one row of the table."""
 
     part: str
-    """Its name for ``--only``."""
+    """The name of the metric's part, for ``--only``."""
     quantity: str
     unit: str
     better: Better
     judged: bool = True
-    """False for one that only explains another."""
+    """Whether the metric gets a verdict. Metrics that only break down another one do not."""
 
 
 class Setup(Struct, frozen=True, kw_only=True):
-    """What a stage works with."""
+    """The inputs for starting a stage on one version."""
 
     side: Side
     scale: Scale
     parts: frozenset[str]
-    """Those that are wanted."""
+    """The names of the requested parts."""
     directory: Path
-    """Empty at first, removed afterwards."""
+    """An empty scratch directory, which is removed afterwards."""
 
 
 Values = dict[Figure, float]
 Turn = Callable[[int], Awaitable[Values]]
-"""Measures once, in the round of that number. Afterwards the side is idle, so that the other one has the machine."""
+"""A function that measures once, given the round number. It must leave the machine idle for the other version."""
 
 
 class Stage(Struct, frozen=True, kw_only=True):
-    """Both sides have their own while they take turns."""
+    """A group of metrics with a shared setup. It is started once per version, and the versions then take turns."""
 
     figures: tuple[Figure, ...]
     start: Callable[[Setup], AbstractAsyncContextManager[Turn]]
     usual_s: float
-    """Of both sides and all rounds on two quiet cores. The time limit is shared out in proportion."""
+    """The typical duration of all rounds of both versions on two idle cores. The time limit is split in proportion."""
     needs: tuple[str, ...] = ()
-    """Modules without which a version does not have what is measured."""
+    """The modules that a version must have for the stage to apply."""
     missing_here: Callable[[], str] = str
-    """Returns why this machine cannot run the stage, or nothing."""
+    """A function that returns why this machine cannot run the stage, or an empty string."""
 
 
 @asynccontextmanager
 async def cluster_of(
     side: Side, directory: Path, *, nodes: int, slots: int
 ) -> AsyncIterator[LocalCluster]:
-    """Nodes of that version.
+    """Run a local cluster of the given version.
 
     Raises:
-        Broken: the block failed and a node had ended; with the end of its log.
+        Broken: the block failed and a node had exited. The message includes the tail of its log.
     """
     cluster = LocalCluster(directory, nodes=nodes, slots=slots, environ=side.environ)
     try:
@@ -89,8 +89,10 @@ async def cluster_of(
             except Exception as error:
                 for node in cluster.nodes.values():
                     if not node.running:
-                        said = f"node {node.name} ended with {node.exit_code}:\n{node.log_tail()}"
-                        raise Broken(said) from error
+                        message = (
+                            f"node {node.name} ended with {node.exit_code}:\n{node.log_tail()}"
+                        )
+                        raise Broken(message) from error
                 raise
     finally:
         for node in cluster.nodes.values():

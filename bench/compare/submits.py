@@ -16,7 +16,7 @@ FIGURES = {
     for clients in (16, 256)
 }
 _SUBMIT = post("/api/jobs", b'{"name":"bench-write"}')
-"""Without the other fields, of which an older node does not know all."""
+"""A minimal submit request, since older nodes do not know all current fields."""
 
 
 @asynccontextmanager
@@ -25,7 +25,7 @@ async def _start(setup: Setup) -> AsyncIterator[Turn]:
 
 
 async def _turn(setup: Setup, number: int) -> Values:
-    """On new nodes: all jobs stay queued, and a queue has its cost."""
+    """Measure submit rates on a new cluster, since jobs stay queued and a long queue costs time."""
     async with cluster_of(setup.side, setup.directory / str(number), nodes=3, slots=0) as cluster:
         await cluster.leader()
         endpoints = [("127.0.0.1", urlsplit(url).port or 0) for url in cluster.urls]

@@ -1,4 +1,4 @@
-"""``recovery`` and ``steps``: the job of ``bench recovery``, anew in each turn. It trains undisturbed, then loses ranks."""
+"""``recovery`` and ``steps``: each turn starts the job of ``bench recovery``, times its steps, then kills ranks."""
 
 from __future__ import annotations
 
@@ -49,15 +49,20 @@ async def _turn(setup: Setup, cluster: LocalCluster, number: int) -> Values:
             values |= await _steps(job, setup.scale.steps_s)
         if RECOVERY.part in setup.parts:
             kill = signalling(random.Random(number), signal.SIGKILL)
-            found = [await job.recover_from(kill) for _ in range(setup.scale.kills)]
-            values[RECOVERY] = median([one.first_step_s for one in found])
+            recoveries = [await job.recover_from(kill) for _ in range(setup.scale.kills)]
+            values[RECOVERY] = median([recovery.first_step_s for recovery in recoveries])
             for phase, figure in PHASES.items():
-                values[figure] = median([one.phases_ms.get(phase, 0.0) for one in found])
+                values[figure] = median(
+                    [recovery.phases_ms.get(phase, 0.0) for recovery in recoveries]
+                )
     return values
 
 
 async def _steps(job: LiveJob, seconds: float) -> Values:
-    """Nobody asks anything meanwhile. The rate is from the ranks' own times: a job's view lags by up to a report."""
+    """Measure the step rate and the agents' CPU use, without sending requests during the window.
+
+    The rate uses the ranks' own timestamps, because the job view lags by up to one report.
+    """
     began = time.time()
     shares = await agent_shares(job.cluster, seconds)
     stamps: list[float] = []

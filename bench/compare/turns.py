@@ -1,4 +1,4 @@
-"""Rounds of one stage: both sides in turns, in the order AB BA AB, until they are done or the time is over."""
+"""Runs a stage's rounds, alternating the versions in the order AB BA AB, until they finish or time runs out."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from bench.parts import Say
 
 
 class Rounds(Struct):
-    """What has come of a stage."""
+    """The results of a stage so far."""
 
     values: list[list[Values]] = []
-    """By round and side. Only rounds that both sides completed."""
+    """The values by round and version, for the rounds that both versions completed."""
     doing: str = ""
-    """Which side is at work, and on what."""
+    """The current version and activity, for error messages."""
     error: str = ""
 
 
 async def take_turns(stage: Stage, setups: Sequence[Setup], limit_s: float, say: Say) -> Rounds:
-    """Start the stage for each side and measure; afterwards nothing of it runs."""
+    """Start the stage for both versions, measure for at most ``limit_s``, and stop all its processes."""
     rounds, limit = Rounds(), asyncio.timeout(limit_s)
     try:
         async with AsyncExitStack() as stack:
@@ -60,10 +60,16 @@ async def _measure(
 
 
 def _numbers(stage: Stage, scale: Scale, rounds: Rounds, say: Say) -> Iterator[int]:
-    """More rounds are decided on once: to look after each until something is clear would find losses in noise."""
+    """Yield the round numbers, with extra rounds if a metric may have regressed.
+
+    That decision is made only once. Testing after every round until something is significant would mistake noise for a
+    regression.
+    """
     yield from range(scale.rounds)
     verdicts = {figure: row_of(figure, rounds.values).verdict for figure in stage.figures}
-    suspects = [figure.quantity for figure, one in verdicts.items() if one and one.suspect]
+    suspects = [
+        figure.quantity for figure, verdict in verdicts.items() if verdict and verdict.suspect
+    ]
     if suspects and scale.more_rounds:
         say(f"{scale.more_rounds} more rounds, for what may be worse: {'; '.join(suspects)}")
         yield from range(scale.rounds, scale.rounds + scale.more_rounds)

@@ -1,1 +1,1 @@
-"""The dashboard in Chromium, at a node with many jobs, hosts, metrics and log lines."""
+"""Benchmark of the dashboard in Chromium, against a node with many jobs, hosts, metrics and log lines."""

@@ -1,4 +1,4 @@
-"""Chromium from ``PATH``, which talks to loopback and to nobody else."""
+"""Launches the Chromium on ``PATH``, restricted to loopback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole ``distroml-node`` that is filled through its log and its history, as months of use would.
+"""A real ``distroml-node`` whose log and history are filled to resemble months of use.
 
 The other hosts are simulated within this process: each reports once a second that its ranks have made a step.
 """
@@ -38,7 +38,7 @@ from distroml.runtime.history.records import Kind, StreamKey, encode_log, encode
 from distroml.spec import JobSpec
 
 LARGE_JOB = "job-large"
-"""It runs, and has the metrics and the log lines."""
+"""The id of the running job that has the many metrics and log lines."""
 RANKS, SLOTS = 16, 8
 STEPS = 1000
 FAILURES = 5
@@ -57,14 +57,17 @@ def host(number: int) -> str:
 
 
 class Orders:
-    """What the benchmark may ask of the node."""
+    """The commands that the benchmark can send to the node."""
 
     def __init__(self, node: Node) -> None:
         self._node, self._chance = node, random.Random(0)
         self._reporting: asyncio.Task[None] | None = None
 
     async def fill(self, jobs: int, nodes: int, metrics: int, lines: int) -> None:
-        """A job runs on each fifth host, as many wait for a host that does not exist, and the others have ended."""
+        """Populate the node with hosts, jobs, metrics and log lines.
+
+        Every fifth host runs a job, equally many jobs wait for a host that does not exist, and the rest have finished.
+        """
         node, hosts = self._node, [host(number) for number in range(nodes - 1)]
         await until(lambda: node.raft.is_leader and node.registration.done, "the node to lead")
         # The coordinator would place the jobs by itself, and wait for their workers.
@@ -146,11 +149,13 @@ class Orders:
             )
         await self._start(LARGE_JOB, places, FAILURES + 1)
         await self._record_metrics(LARGE_JOB, FAILURES + 1, metrics)
-        began, each = time.time() - STEPS, lines // RANKS
+        began, per_rank = time.time() - STEPS, lines // RANKS
         for rank in range(RANKS):
             records = [
-                encode_log(began + STEPS * n / each, f"rank {rank} has read batch {n} in 12.5 ms")
-                for n in range(each)
+                encode_log(
+                    began + STEPS * n / per_rank, f"rank {rank} has read batch {n} in 12.5 ms"
+                )
+                for n in range(per_rank)
             ]
             await self._append(LARGE_JOB, FAILURES + 1, rank, "logs", records)
 

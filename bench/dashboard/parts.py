@@ -1,4 +1,4 @@
-"""How long each view takes until it is usable, in a tab with an empty cache, beside a page that asks for no data."""
+"""Measures how long each view takes to become usable with an empty cache, compared with a page without data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WINDOW = ViewportSize(width=1440, height=900)
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     rounds: int
     jobs: int
@@ -36,7 +36,7 @@ QUICK = Scale(rounds=1, jobs=300, nodes=60, metrics=100, lines=10_000)
 
 
 class View(NamedTuple):
-    """It is usable once ``selector`` finds an element that contains ``text``, and nothing is loading."""
+    """A dashboard view, which is usable once ``selector`` matches an element with ``text`` and nothing is loading."""
 
     name: str
     address: str
@@ -77,9 +77,9 @@ _UNTIL_USABLE = """([selector, text]) => new Promise((resolve) => {
 
 class Visit(NamedTuple):
     took_s: float
-    """From the start of the navigation to the frame after the view became usable."""
+    """The time from the start of navigation to the first frame after the view became usable."""
     files_kb: float
-    """Of page, scripts and styles, as they were sent."""
+    """The transferred size of the page, scripts and styles."""
 
 
 async def visit(browser: Browser, url: str, view: View) -> Visit:
@@ -109,8 +109,8 @@ async def views(bench: Bench[Scale]) -> list[Row]:
         async with chromium(path) as browser:
             for number in range(scale.rounds):
                 bench.say(f"round {number + 1}")
-                for view, made in visits.items():
-                    made.append(await visit(browser, f"http://127.0.0.1:{port}", view))
+                for view, results in visits.items():
+                    results.append(await visit(browser, f"http://127.0.0.1:{port}", view))
     largest = max(visits, key=lambda view: visits[view][0].files_kb)
     size = [visits[largest][0].files_kb]
     return [
@@ -120,9 +120,9 @@ async def views(bench: Bench[Scale]) -> list[Row]:
                 view.name,
                 "s",
                 "lower",
-                ours=[one.took_s for one in visits[view]],
+                ours=[result.took_s for result in visits[view]],
                 peer_name=EMPTY.name,
-                peer=[one.took_s for one in visits[EMPTY]],
+                peer=[result.took_s for result in visits[EMPTY]],
                 aim=TIME_AIM,
                 note=f"the first time: {visits[view][0].took_s:.2f} s",
             )
@@ -138,6 +138,6 @@ PARTS: dict[str, Part[Scale]] = {"views": views}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """Rows, and a line if they could not be measured."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,7 +1,7 @@
-"""``python -m bench data``: what reading registered datasets costs, beside litdata, Hugging Face datasets and others.
+"""``python -m bench data``: the cost of reading datasets, compared with litdata, Hugging Face datasets and others.
 
-``reading``, ``fetching``, ``computing``, ``growth`` and ``large_index`` have the ``parts``; the last two run ``costs``.
-``workload`` says how much they measure. ``samples`` are what all sides read. ``probe`` measures one of the ``loaders`` within
-a process of its own, which ``sides`` starts. Those three run in the peers' environment too, so they import nothing of ours at
-their top. ``bucket`` is S3.
+``reading``, ``fetching``, ``computing``, ``growth`` and ``large_index`` implement the ``parts``, and the last two run
+``costs``. ``workload`` defines the sizes, and ``bucket`` provides S3. ``sides`` starts ``probe``, which measures one of
+the ``loaders`` on the ``samples`` in a separate process. Those three modules also run in the baselines' environment, so
+they must not import DistroML at module level.
 """

@@ -1,4 +1,4 @@
-"""S3 on loopback: putting files there, the variables that lead to it, and counting what it gives to a host."""
+"""A local S3 server for benchmarks, with uploads, client settings and a traffic meter per host."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KEY, SECRET = "bench", "bench-secret"
 
 
 class Bucket:
-    """One bucket of a server."""
+    """A new bucket on an S3 server."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -32,7 +32,7 @@ class Bucket:
         self._prefixes: set[str] = set()
 
     async def holding(self, directory: Path) -> str:
-        """The URL of a copy of the directory's files."""
+        """Upload a directory's files, unless that was already done, and return their URL."""
         if directory.name not in self._prefixes:
             await asyncio.to_thread(self._put, directory)
             self._prefixes.add(directory.name)
@@ -46,13 +46,13 @@ class Bucket:
 
 @asynccontextmanager
 async def bucket_at(place: Path) -> AsyncIterator[Bucket]:
-    """An empty one, of a server whose log is in ``place``."""
+    """Run an S3 server that logs into the directory ``place``, and yield an empty bucket."""
     async with moto(place) as endpoint:
         yield Bucket(endpoint)
 
 
 def leading_to(endpoint: str) -> dict[str, str]:
-    """The variables with which each side's client asks this server, and no other."""
+    """Return the environment variables that point every library's S3 client at this endpoint only."""
     names = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "S3_ENDPOINT_URL", "DISTROML_S3_ENDPOINT")
     return dict.fromkeys(names, endpoint) | {
         "AWS_ACCESS_KEY_ID": KEY,
@@ -63,14 +63,14 @@ def leading_to(endpoint: str) -> dict[str, str]:
 
 
 class Meter(ObjectProxy):
-    """One host's way to the server. What it fetched is counted here, and not taken from its own word."""
+    """A proxy that counts the bytes one host downloads, independently of the host's own metrics."""
 
     def __init__(self, upstream: str) -> None:
         self._answers: list[tuple[float, int]] = []
         super().__init__(upstream)
 
     def harm_of(self, asked: Asked) -> Harm:
-        """None that changes anything."""
+        """Count the bytes of the response without changing it."""
         return Harm(change=self._count)
 
     def _count(self, body: bytes) -> bytes:
@@ -78,5 +78,5 @@ class Meter(ObjectProxy):
         return body
 
     def bytes_between(self, begin_s: float, end_s: float) -> int:
-        """Of the answers between two Unix times."""
+        """Return the number of response bytes between two Unix times."""
         return sum(size for at_s, size in list(self._answers) if begin_s <= at_s < end_s)

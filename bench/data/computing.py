@@ -1,4 +1,4 @@
-"""What is only computed, in CPU time of this process: placement, seeking, and an index."""
+"""CPU time of the purely computational dataset operations: placement, seeking and indexing."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ FILES, HOSTS, LOST = 100_000, 1000, 417
 CHUNKS, CHUNK_SAMPLES, CHUNK_BYTES = 10**6, 1000, 2**20
 SEEK_BATCH, SEEK_EPOCH = 4096, 7
 REPEATS = 5
-"""Of each round, where one takes milliseconds."""
+"""The repetitions per round of an operation that takes only milliseconds."""
 
 
 async def placement(bench: Bench[Scale]) -> list[Row]:
-    """Files on hosts, and logical shards on ranks, when one host is lost."""
+    """Measure the placement of files on hosts and of logical shards on ranks after one host is lost."""
     bench.say("placement")
     times = [
         _cpu_s(lambda: place_files(FILES, HOSTS, (LOST,))) * 1000
@@ -62,7 +62,7 @@ async def placement(bench: Bench[Scale]) -> list[Row]:
 
 
 def _shards_moved() -> tuple[int, int]:
-    """How many change their host: by the coordinator's table of owners, and without one."""
+    """Return how many logical shards change hosts, with the coordinator's owner table and without it."""
     spec = convert_spec(
         {
             "model": "mlp",
@@ -82,7 +82,9 @@ def _shards_moved() -> tuple[int, int]:
         recovering=True,
         survivors=left,
     )
-    placed = place(request, [Host(node=one.node, incarnation=1, slots=1, free=1) for one in left])
+    placed = place(
+        request, [Host(node=member.node, incarnation=1, slots=1, free=1) for member in left]
+    )
     assert placed is not None
     before = Generation(number=1, members=members, formed_at=0.0, reason="")
     owned = ownership(spec, before, placed, planned=False)
@@ -95,7 +97,7 @@ def _shards_moved() -> tuple[int, int]:
 
 
 async def seek(bench: Bench[Scale]) -> list[Row]:
-    """To the middle of a later epoch, without having computed any step before."""
+    """Measure seeking to the middle of a later epoch without computing any earlier step."""
     bench.say("seek")
     rows, samples = np.full(CHUNKS, CHUNK_SAMPLES), CHUNKS * CHUNK_SAMPLES
     files = np.arange(CHUNKS) * FILES // CHUNKS
@@ -108,10 +110,10 @@ async def seek(bench: Bench[Scale]) -> list[Row]:
     )
     schedule = Schedule(samples, SEEK_BATCH)
     step = (2 * SEEK_EPOCH + 1) * schedule.batches_per_epoch // 2
-    taken: dict[str, list[float]] = {}
+    times_ms: dict[str, list[float]] = {}
 
     def note(what: str, seconds: float) -> None:
-        taken.setdefault(what, []).append(seconds * 1000)
+        times_ms.setdefault(what, []).append(seconds * 1000)
 
     for seed in range(bench.scale.rounds):
         for shards in (1024, 64, 1):
@@ -122,11 +124,11 @@ async def seek(bench: Bench[Scale]) -> list[Row]:
             whose = f"1 of {shards:,} ranks" if shards > 1 else "the only rank"
             note(f"seek to any step: {whose}", _cpu_s(partial(draws, range(step, step + 1))))
             note(f"the step after it: {whose}", _cpu_s(partial(draws, range(step + 1, step + 2))))
-    return [alone(what, times, unit="ms") for what, times in taken.items()]
+    return [alone(what, times, unit="ms") for what, times in times_ms.items()]
 
 
 async def index(bench: Bench[Scale]) -> list[Row]:
-    """From the page cache, so that the work shows and not the disk."""
+    """Measure indexing throughput. The files are in the page cache, so disk speed does not matter."""
     rows = []
     for kind in KINDS:
         directory = await files_of(bench, kind)

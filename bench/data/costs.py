@@ -1,4 +1,4 @@
-"""``python -m bench.data.costs ORDER``: CPU time and peak memory of one piece of work, as ``probe`` is run."""
+"""``python -m bench.data.costs ORDER``: measure one operation's CPU time and peak memory. ORDER is as in ``probe``."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ RANKS, RANK_BATCH, RANK_STEPS = 64, 4096, 100
 class Cost(NamedTuple):
     cpu_s: float
     peak_mib: float
-    """What the work added to the resident memory at most, mapped files included."""
+    """The peak increase in resident memory, including mapped files."""
 
 
 def register(place: str, tiny: str, chunk_bytes: int, index: str) -> Cost:
-    """Index files, as a rank of a registration does. The ``tiny`` ones come first, so that imports do not count."""
+    """Measure indexing the files, as a registration does. A warm-up on the ``tiny`` files excludes import costs."""
 
     def work(files: str) -> None:
-        made = build_index(LocalStore(files), Parsing(chunk_bytes=chunk_bytes))
-        Path(index).write_bytes(encode(made))
+        new_index = build_index(LocalStore(files), Parsing(chunk_bytes=chunk_bytes))
+        Path(index).write_bytes(encode(new_index))
 
     work(tiny)
     return _cost_of(lambda: work(place))
 
 
 def read(place: str, tiny: str, index: str) -> Cost:
-    """Open the index that ``register`` has left, and read an epoch.
+    """Measure opening the index that ``register`` wrote and reading one epoch.
 
     Raises:
-        ValueError: it had too few or too many samples.
+        ValueError: the epoch had the wrong number of samples.
     """
 
     def work() -> None:
@@ -61,7 +61,7 @@ def read(place: str, tiny: str, index: str) -> Cost:
 
 
 def rank() -> Cost:
-    """Open the job's dataset, and read from the end of an epoch into the next, when two orders are in use."""
+    """Measure opening the job's dataset and reading across an epoch boundary, where two sample orders are in use."""
 
     def work() -> None:
         data = dataset()

@@ -1,4 +1,4 @@
-"""What each host of a job fetches from the bucket: in the first epoch, in the second, and after another host was lost."""
+"""Measures each host's downloads from the bucket in the first epoch, in the second, and after a host is lost."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ UNIT = "fair shares"
 
 
 def features(sample: Sample) -> Sample:
-    """The job's transform: something for a small model to train on."""
+    """Transform a text sample into features and a label for a small model."""
     return {"x": [float(ord(character)) for character in sample["text"][:4]], "y": sample["id"] % 2}
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """A job with one rank on each host. A fair share is the dataset's size over the number of hosts."""
+    """Measure the downloads of a job with one rank per host, in fair shares (dataset size divided by hosts)."""
     scale, files = bench.scale, await files_of(bench, "jsonl")
     share_bytes = sum(path.stat().st_size for path in files.iterdir()) / scale.hosts
     epoch_steps = math.ceil(scale.corpus.samples / BATCH)
@@ -65,8 +65,8 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
         return [meter.bytes_between(begin_s, end_s) / share_bytes for meter in meters.values()]
 
     first = shares(began_s, first_s)
-    each = ", ".join(f"{share:.3f}" for share in first)
-    note = f"{scale.hosts} hosts fetched {each} shares of {share_bytes / 2**20:.1f} MiB"
+    per_host = ", ".join(f"{share:.3f}" for share in first)
+    note = f"{scale.hosts} hosts fetched {per_host} shares of {share_bytes / 2**20:.1f} MiB"
     return [
         alone("from the bucket, epoch 1: the host that fetched most", [max(first)], unit=UNIT, aim=SHARE_AIM, note=note),
         alone("from the bucket, epoch 2: all hosts", [sum(shares(first_s, second_s))], unit=UNIT, aim=NOTHING_AIM),
@@ -95,7 +95,7 @@ def _spec(dataset: str, hosts: int) -> dict[str, Any]:
 async def _hosts(
     bench: Bench[Scale], endpoint: str
 ) -> AsyncIterator[tuple[LocalCluster, Mapping[str, Meter]]]:
-    """Nodes, each of which reaches the bucket through a meter of its own."""
+    """Run a cluster in which each node reaches the bucket through its own ``Meter``."""
     cluster = LocalCluster(bench.directory / "ours", nodes=bench.scale.hosts, slots=1)
     meters: dict[str, Meter] = {}
     async with AsyncExitStack() as stack:
@@ -110,7 +110,7 @@ async def _hosts(
 
 
 async def _reached(client: AsyncClient, job_id: str, step: int) -> float:
-    """The Unix time at which the job completed a step."""
+    """Wait until the job completes a step, and return the Unix time at which it did."""
     async with (
         within(ours.RUN_TIMEOUT_S, f"step {step} of job {job_id}"),
         aclosing(ours.steps(client, job_id)) as events,

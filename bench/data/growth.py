@@ -1,4 +1,4 @@
-"""What registering and reading cost at ten times the size, in each way that a dataset can grow."""
+"""Measures how the cost of registering and reading a dataset changes when one of its dimensions grows tenfold."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from bench.table import Aim, Row, compare
 
 TIMES = 10
 AIM = Aim("ratio", ">=", 1 / (2 * TIMES))
-"""Quadratic work would give a hundredth."""
+"""The target ratio, which allows twice linear growth. Quadratic growth would yield 0.01."""
 LEAST_MIB = 1.0
-"""Less is lost in what the allocator had at hand."""
+"""The floor for memory results. Smaller amounts vanish in the allocator's free memory."""
 
 
 class Way(NamedTuple):
-    """A way to grow."""
+    """A dimension in which a dataset can grow, with its base size."""
 
     size: int
     write: Callable[[int, Path], None]
-    """So much of it, into a new directory."""
+    """A function that writes a dataset of the given size into a new directory."""
     chunk_bytes: int = 2**20
 
 
@@ -87,12 +87,12 @@ WAYS = {
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """The larger size is "ours" and the smaller its peer, so a ratio of 0.1 is growth in proportion."""
+    """Compare each large dataset ("ours") with the small one (the baseline). A ratio of 0.1 means linear growth."""
     rows = []
     for name, way in WAYS.items():
         size = max(1, way.size // bench.scale.shrunk)
         bench.say(f"growth: {size:,} and {TIMES * size:,} {name}")
-        small, large = [await _costs(bench, way, one) for one in (size, TIMES * size)]
+        small, large = [await _costs(bench, way, count) for count in (size, TIMES * size)]
         for work in small:
             for what, unit, value in (
                 ("CPU time", "ms", lambda cost: cost.cpu_s * 1000),
@@ -113,13 +113,13 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
 
 
 async def _costs(bench: Bench[Scale], way: Way, size: int) -> dict[str, list[Cost]]:
-    sides, taken = Sides(bench, module=costs.__name__), defaultdict(list)
+    sides, results = Sides(bench, module=costs.__name__), defaultdict(list)
     (home := bench.directory / "files").mkdir()
     await asyncio.to_thread(way.write, size, home / "place")
     await asyncio.to_thread(way.write, 2, home / "tiny")
     paths = {name: str(home / name) for name in ("place", "tiny", "index")}
     for _ in range(bench.scale.rounds):
         for work, more in (("register", {"chunk_bytes": way.chunk_bytes}), ("read", {})):
-            taken[work].append(Cost(*await sides.of_ours({}, work, **paths, **more)))
+            results[work].append(Cost(*await sides.of_ours({}, work, **paths, **more)))
     shutil.rmtree(home)
-    return taken
+    return results

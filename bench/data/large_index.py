@@ -1,7 +1,7 @@
-"""What the index of 10 TiB costs a rank.
+"""Measures the memory and CPU time that the index of a 10 TiB dataset costs a rank.
 
-Nobody has the files, so the node is a stand-in: on a node's socket it gives an index with random hashes, and the same MiB for
-every chunk. The rank runs as in any job.
+The files do not exist. A mock node serves an index with random hashes, and the same MiB for every chunk. The rank runs
+as in any job.
 """
 
 from __future__ import annotations
@@ -40,33 +40,33 @@ Answers = dict[type, bytes]
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """With the chunks that the rank has in play."""
+    """Measure one rank's memory and CPU time, including the chunks that it is reading."""
     rows, sides = [], Sides(bench, module=costs.__name__)
     chunks = CHUNKS // bench.scale.shrunk
-    for files in (one // bench.scale.shrunk for one in FILES):
+    for files in (count // bench.scale.shrunk for count in FILES):
         bench.say(what := f"1 of {RANKS} ranks, {chunks:,} chunks of 1 MiB in {files:,} files")
         with _node(await asyncio.to_thread(_answers, bench.directory, chunks, files)) as link:
-            taken = [
+            results = [
                 Cost(*await sides.of_ours({VARIABLE: link}, "rank"))
                 for _ in range(bench.scale.rounds)
             ]
         rows += [
-            alone(f"{what}: memory", [one.peak_mib for one in taken], unit="MiB", aim=AIM),
-            alone(f"{what}: CPU time", [one.cpu_s for one in taken]),
+            alone(f"{what}: memory", [cost.peak_mib for cost in results], unit="MiB", aim=AIM),
+            alone(f"{what}: CPU time", [cost.cpu_s for cost in results]),
         ]
     return rows
 
 
 def _answers(directory: Path, chunks: int, files: int) -> Answers:
     (file := directory / "chunk.jsonl").write_bytes(CHUNK)
-    one = build_index(LocalStore(file), Parsing(chunk_bytes=2 * len(CHUNK)))
+    template = build_index(LocalStore(file), Parsing(chunk_bytes=2 * len(CHUNK)))
     index = replace(
-        one,
+        template,
         names=[
             f"crawl/2024-10/train/part-{number:07}-of-{files:07}.jsonl" for number in range(files)
         ],
-        files=one.files.repeat(files),
-        chunks=one.chunks.repeat(chunks),
+        files=template.files.repeat(files),
+        chunks=template.chunks.repeat(chunks),
     )
     index.chunks["file"], places = np.divmod(np.arange(chunks), chunks // files)
     index.chunks["offset"] = places * len(CHUNK)
@@ -93,15 +93,15 @@ def _answers(directory: Path, chunks: int, files: int) -> Answers:
 
 
 @contextmanager
-def _node(answers: Answers) -> Iterator[str]:
-    """Gives the variable that leads to it."""
+def _node(responses: Answers) -> Iterator[str]:
+    """Run a mock node with canned responses, and yield the value of the environment variable that points to it."""
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             with suppress(ConnectionError):
                 while True:
-                    asked, _ = wire.receive(self.request, wire.Envelope)
-                    wire.send(self.request, wire.Reply(), answers[type(asked.question)])
+                    envelope, _ = wire.receive(self.request, wire.Envelope)
+                    wire.send(self.request, wire.Reply(), responses[type(envelope.question)])
 
     with (
         tempfile.TemporaryDirectory() as short,  # the path of a socket has a limit

@@ -1,4 +1,4 @@
-"""Each side's way to one shuffled epoch in batches, as its documentation has it, within one process."""
+"""Loaders that read one shuffled epoch in a single process, each following its library's documentation."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ BATCH, SEED = 256, 1
 WEBDATASET = "WebDataset"
 SMALL_LITDATA = "litdata, 1 MB chunks"
 SHUFFLE_BUFFER = 10_000
-"""Of Hugging Face's streaming, as in its guide; its default is 1,000. WebDataset gets the same."""
+"""The shuffle buffer for Hugging Face streaming and WebDataset, as in the former's guide. Its default is 1,000."""
 
 Batches = Iterable[Mapping[str, Any]]
 
 
 class Loader(NamedTuple):
-    """How a side reads."""
+    """A data loading library under test: its imports, file format and batch iterator."""
 
     modules: tuple[str, ...]
-    """What it needs to read from a disk. Like torch, they are imported before the time runs."""
+    """The modules needed to read from disk. Like torch, they are imported before timing starts."""
     bucket_modules: tuple[str, ...]
-    """What it needs besides to read from S3."""
+    """The additional modules needed to read from S3."""
     files: str
     """The format that it reads: one of ``samples.KINDS`` or of ``CONVERTERS``."""
     batches: Callable[[str, Path], Batches]
-    """From a place (a path, a URL, or for ours a registered name) and an empty directory for a cache."""
+    """A function that returns the batches, given a path, URL or registered name, and an empty cache directory."""
     fields: tuple[str, str] = ("id", "text")
 
 
 def imported(name: str) -> ModuleType:
-    """A library of a side."""
+    """Import a library under test, with stubs for the unused parts of mosaicml-streaming."""
     if name == "streaming":
         # Its ready-made datasets need torchvision, of which PyPI has no build for a torch without CUDA.
         for unused in ("streaming.multimodal", "streaming.text", "streaming.vision"):
@@ -100,7 +100,7 @@ def _webdataset(place: str, cache: Path) -> Batches:
 
 
 class _Lines:
-    """The dataset that people write themselves: files of JSON Lines in memory maps, and where each line begins."""
+    """A typical hand-written dataset: memory-mapped JSON Lines files with an index of line offsets."""
 
     def __init__(self, directory: Path) -> None:
         self._lines: list[tuple[mmap.mmap, int, int]] = []
@@ -129,7 +129,7 @@ def _in_bucket(place: str) -> bool:
     return place.startswith("s3://")
 
 
-# By its former name, which `bench compare` finds in earlier versions too.
+# Use the module's former name, which also exists in the earlier versions that `bench compare` runs.
 _OURS = ("distroml.external.datasets", "aiohttp")
 _FORMATS = "distroml.runtime.datasets.formats"
 _OUR_S3 = ("aiobotocore.session", "distroml.runtime.datasets.stores.s3.store")
@@ -155,7 +155,7 @@ PEERS = {
     WEBDATASET: Loader(("webdataset",), (), "tar", _webdataset, ("cls", "txt")),
     "DataLoader": Loader(("torch",), (), "jsonl", _data_loader),
 }
-"""Those without ``bucket_modules`` read only from a disk."""
+"""The baseline loaders. A loader without ``bucket_modules`` reads only from disk."""
 
 
 def _to_litdata(chunk_bytes: str, corpus: Corpus, directory: Path) -> None:
@@ -191,4 +191,4 @@ CONVERTERS: dict[str, Callable[[Corpus, Path], None]] = {
     "arrow": _to_arrow,
     "mds": _to_mds,
 }
-"""The peers' own formats, each written by its library. litdata advises chunks of 64 MB; the small ones are as large as ours."""
+"""Writers of the baselines' own formats. litdata recommends 64 MB chunks, and the small ones match DistroML's."""

@@ -1,4 +1,4 @@
-"""The parts by name. Not in ``__init__``, which is imported in the peers' environment too."""
+"""The parts of ``bench data``. They are not in ``__init__``, which the baselines' environment also imports."""
 
 from __future__ import annotations
 
@@ -33,6 +33,6 @@ async def run(
     peers: str = sys.executable,
     rounds: int | None = None,
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(replace(QUICK if quick else FULL, peers=peers), rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,6 +1,6 @@
-"""``python -m bench.data.probe ORDER``: one thing that a side does, in a process of its own.
+"""``python -m bench.data.probe ORDER``: run one operation of a data loader in a separate process.
 
-The order is JSON: the name of a function here, its arguments, and the file that gets its result.
+ORDER is a JSON list of a function name from this module, its arguments, and the path of the result file.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from bench.data.samples import TEXT_CHARACTERS, Corpus, groups_per_batch
 
 
 class Reading(NamedTuple):
-    """What reading took, from the first call of a library that has been imported."""
+    """The cost and shuffle quality of one read, excluding imports."""
 
     wall_s: float
     cpu_s: float
-    """Of all threads and children of the process, and of the node if one serves it."""
+    """The CPU time of all threads and children of the process, plus that of the node if one serves it."""
     samples: int
     groups_per_batch: float
 
@@ -32,13 +32,13 @@ class Reading(NamedTuple):
 def read(
     side: str, place: str, cache: str, *, from_bucket: bool, samples: int | None, node: int | None
 ) -> Reading:
-    """Read an epoch of so many ``samples``, or without them the first batch.
+    """Time reading an epoch of ``samples`` samples, or only the first batch if ``samples`` is None.
 
     Args:
-        node: the process id of the node that serves this side.
+        node: the pid of the node that serves this loader, if any.
 
     Raises:
-        ValueError: the side did not give what the files hold.
+        ValueError: the loader's output does not match the files.
     """
     loader = (OURS | PEERS)[side]
     import_for(loader, from_bucket)
@@ -50,7 +50,7 @@ def read(
         ids.append(batch[id_field])
         characters += sum(map(len, batch[text_field]))
     wall_s, used_s = time.perf_counter() - began_s, cpu_s() - began_cpu_s
-    numbers = [[int(number) for number in one] for one in ids]
+    numbers = [[int(number) for number in batch_ids] for batch_ids in ids]
     check(side, numbers, characters, samples)
     return Reading(wall_s, used_s, sum(map(len, numbers)), groups_per_batch(numbers))
 
@@ -58,7 +58,7 @@ def read(
 def check(
     side: str, batches: Sequence[Sequence[int]], characters: int, samples: int | None
 ) -> None:
-    """Raises ValueError unless each sample came with its text, and in an epoch of so many ``samples`` each once."""
+    """Raise ``ValueError`` unless the texts have the right length and a full epoch has each sample exactly once."""
     ids = sorted(chain.from_iterable(batches))
     if not ids or characters != len(ids) * TEXT_CHARACTERS:
         raise ValueError(f"{side} gave {len(ids)} samples with {characters} characters of text")
@@ -67,25 +67,25 @@ def check(
 
 
 def convert(kind: str, corpus: Sequence[int], directory: str) -> None:
-    """Write the samples in a peer's own format."""
+    """Write the samples in a baseline's own format."""
     CONVERTERS[kind](Corpus(*corpus), Path(directory))
 
 
 def versions() -> dict[str, str]:
-    """Of the library of each peer that can be imported here."""
-    found = {}
+    """Return the library version of each baseline that can be imported."""
+    installed = {}
     for side, loader in PEERS.items():
         try:
             import_for(loader, from_bucket=True)
         except ImportError as error:
             print(f"{side}: {error}", file=sys.stderr)
         else:
-            found[side] = imported(loader.modules[0]).__version__
-    return found
+            installed[side] = imported(loader.modules[0]).__version__
+    return installed
 
 
 def import_for(loader: Loader, from_bucket: bool) -> None:
-    """What a side needs before its time runs."""
+    """Import everything that a loader needs, before timing starts."""
     imported("torch").set_num_threads(1)
     for name in loader.modules + (loader.bucket_modules if from_bucket else ()):
         imported(name)
@@ -100,18 +100,18 @@ def _clock(node: int | None) -> Callable[[], float]:
         return own_s
     from bench.processes import (
         exact_cpu_s,
-    )  # which the peers' environment need not be able to import
+    )  # imported lazily, since it may fail in the baselines' environment
 
     return lambda: own_s() + exact_cpu_s(node)
 
 
 def serve(*functions: Callable[..., Any]) -> None:
-    """The process: carries out its order with one of these."""
+    """Call the function named on the command line and write its result as JSON."""
     name, arguments, result = json.loads(sys.argv[1])
-    (function,) = (one for one in functions if one.__name__ == name)
+    (function,) = (candidate for candidate in functions if candidate.__name__ == name)
     Path(result).write_text(json.dumps(function(**arguments)))
     if str(arguments.get("side")).startswith("litdata"):
-        os._exit(0)  # it may crash at its end while it still downloads
+        os._exit(0)  # litdata may crash at exit while it is still downloading
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""An epoch from the disk and the first batch from S3, each side in turn in a new process."""
+"""Measures an epoch from disk and the first batch from S3. The loaders take turns, each in a new process."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 
 AS_WELL = 0.5
-"""A peer mixes as well if its batches have at least this share of the groups that ours have."""
+"""The fraction of DistroML's groups per batch that a baseline needs for its shuffle to count as comparable."""
 SPEED_AIM, START_AIM = Aim("ratio", ">=", 0.9), Aim("ratio", ">=", 2)
 OWN_READER_AIM = Aim("ratio", ">=", 1)
 START_PEER = "litdata"
@@ -35,10 +35,10 @@ Turn = Callable[[], Awaitable[Reading]]
 
 
 class Stage:
-    """A node and a bucket, and the turns that sides take there.
+    """A node and a bucket, with methods that prepare each loader's measurement on them.
 
     Args:
-        samples: of an epoch; None where only the first batch is read.
+        samples: the number of samples in an epoch, or None to read only the first batch.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Stage:
         self._registered: dict[str, str] = {}
 
     async def ours(self, side: str, *, from_bucket: bool, in_job: bool) -> Turn:
-        """Registers its files."""
+        """Register the files of a format, and return a function that measures DistroML reading them."""
         place = await self._place(OURS[side].files, from_bucket)
         if place not in self._registered:
             name = f"{side}-{len(self._registered)}"
@@ -72,7 +72,7 @@ class Stage:
         return turn
 
     async def peers(self, wanted: Iterable[str], *, from_bucket: bool) -> dict[str, Turn]:
-        """Converts their files."""
+        """Convert the files for each baseline, and return a measuring function for each."""
 
         async def turn(side: str, place: str) -> Reading:
             order = self._order(side, place, from_bucket, None)
@@ -84,9 +84,9 @@ class Stage:
         }
 
     async def versions(self) -> dict[str, str]:
-        """Of the peers that are there."""
-        found: dict[str, str] = await self._sides.of_peer("versions")
-        return found
+        """Return the versions of the installed baselines."""
+        installed: dict[str, str] = await self._sides.of_peer("versions")
+        return installed
 
     async def _place(self, kind: str, from_bucket: bool) -> str:
         directory = await self._sides.files_of(kind)
@@ -117,7 +117,7 @@ async def _stage(bench: Bench[Scale], samples: int | None) -> AsyncIterator[Stag
 
 
 async def epoch(bench: Bench[Scale]) -> list[Row]:
-    """All read from the page cache. Besides, ours and litdata read from S3, with empty caches."""
+    """Measure an epoch from the page cache for all loaders, and from S3 with cold caches for DistroML and litdata."""
     corpus, wanted = bench.scale.corpus, [side for side in PEERS if side != SMALL_LITDATA]
     async with _stage(bench, corpus.samples) as stage:
         versions = await stage.versions()
@@ -126,14 +126,18 @@ async def epoch(bench: Bench[Scale]) -> list[Row]:
         turns[FROM_S3] = await stage.ours("jsonl", from_bucket=True, in_job=True)
         remote = await stage.peers(versions.keys() & {START_PEER}, from_bucket=True)
         turns |= {f"{side} from S3": turn for side, turn in remote.items()}
-        taken = await _in_turns(bench, turns)
-    return epoch_rows(taken, f"{corpus}, batches of {BATCH}; {_about(versions, wanted)}")
+        readings = await _in_turns(bench, turns)
+    return epoch_rows(readings, f"{corpus}, batches of {BATCH}; {_about(versions, wanted)}")
 
 
 def epoch_rows(taken: Taken, note: str) -> list[Row]:
-    """Each of our formats beside the fastest peer that mixes as well, then JSON Lines beside each peer."""
-    rates = {side: [one.samples / one.cpu_s for one in runs] for side, runs in taken.items()}
-    groups = {side: median([one.groups_per_batch for one in runs]) for side, runs in taken.items()}
+    """Compare each format with the fastest baseline that shuffles comparably, then JSON Lines with every baseline."""
+    rates = {
+        side: [reading.samples / reading.cpu_s for reading in runs] for side, runs in taken.items()
+    }
+    groups = {
+        side: median([reading.groups_per_batch for reading in runs]) for side, runs in taken.items()
+    }
     peers = [side for side in PEERS if side in taken]
 
     def row(what: str, side: str, peer: str, aim: Aim | None = None, note: str = "") -> Row:
@@ -161,7 +165,7 @@ def epoch_rows(taken: Taken, note: str) -> list[Row]:
 
 
 async def first_batch(bench: Bench[Scale]) -> list[Row]:
-    """With empty caches."""
+    """Measure the time to the first batch from S3, with cold caches."""
     wanted = [side for side, loader in PEERS.items() if loader.bucket_modules]
     async with _stage(bench, None) as stage:
         versions = await stage.versions()
@@ -171,16 +175,16 @@ async def first_batch(bench: Bench[Scale]) -> list[Row]:
             for side in OURS
         }
         peers = await stage.peers(filter(versions.__contains__, wanted), from_bucket=True)
-        taken = await _in_turns(bench, ours | peers)
+        readings = await _in_turns(bench, ours | peers)
 
     def row(what: str, side: str, peer: str, aim: Aim | None = None, note: str = "") -> Row:
         return compare(
             f"{what}: {side}",
             "ms",
             "lower",
-            ours=[one.wall_s * 1000 for one in taken[side]],
+            ours=[reading.wall_s * 1000 for reading in readings[side]],
             peer_name=peer if peer in peers else "not measured",
-            peer=[one.wall_s * 1000 for one in taken.get(peer, ())],
+            peer=[reading.wall_s * 1000 for reading in readings.get(peer, ())],
             aim=aim,
             note=note,
         )
@@ -194,16 +198,18 @@ async def first_batch(bench: Bench[Scale]) -> list[Row]:
 
 
 async def _in_turns(bench: Bench[Scale], turns: Mapping[str, Turn]) -> Taken:
-    taken: dict[str, list[Reading]] = defaultdict(list)
+    readings: dict[str, list[Reading]] = defaultdict(list)
     for number in range(bench.scale.rounds):
         for side in in_turn(list(turns), number):
-            taken[side].append(one := await turns[side]())
-            bench.say(f"round {number + 1}, {side}: {one.wall_s:.2f} s, {one.cpu_s:.2f} s of CPU time")  # fmt: skip
-    return taken
+            readings[side].append(reading := await turns[side]())
+            bench.say(f"round {number + 1}, {side}: {reading.wall_s:.2f} s, {reading.cpu_s:.2f} s of CPU time")  # fmt: skip
+    return readings
 
 
 def _about(versions: Mapping[str, str], wanted: Iterable[str]) -> str:
-    """Which libraries were measured, and which peers were not."""
-    libraries = sorted({f"{PEERS[side].modules[0]} {one}" for side, one in versions.items()})
+    """Describe the measured library versions and the missing baselines."""
+    libraries = sorted(
+        {f"{PEERS[side].modules[0]} {version}" for side, version in versions.items()}
+    )
     missing = "; ".join(side for side in wanted if side not in versions)
     return ", ".join(libraries) + (f". Not measured: {missing} ({HOW_TO_GET})" if missing else "")

@@ -1,4 +1,4 @@
-"""The samples that all sides read, and their files in each format."""
+"""The synthetic samples that all loaders read, and writers for each file format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WORDS_PER_TEXT, WORD_CHARACTERS = 113, 8
 TEXT_CHARACTERS = WORDS_PER_TEXT * (WORD_CHARACTERS + 1) - 1
 VOCABULARY = 4096
 GROUP = 256
-"""So many samples in a row count as alike, as those of one document or class do."""
+"""The number of consecutive samples that count as related, like those of one document or class."""
 ROW_GROUP = 1024
 """Rows of Parquet that are read together: about a MiB."""
 
@@ -23,7 +23,7 @@ Sample = dict[str, Any]
 
 
 class Corpus(NamedTuple):
-    """Samples with an ``id``, from 0, and a ``text`` of about 1 KB."""
+    """A synthetic dataset whose samples have an ``id`` counted from 0 and a ``text`` of about 1 KB."""
 
     files: int
     samples_per_file: int
@@ -36,7 +36,7 @@ class Corpus(NamedTuple):
         return f"{self.samples:,} samples of 1 KB in {self.files} files"
 
     def of_file(self, file: int) -> Iterator[Sample]:
-        """The samples of a file, the same each time."""
+        """Generate the samples of one file deterministically."""
         rng, first = random.Random(file), file * self.samples_per_file
         words = [rng.randbytes(WORD_CHARACTERS // 2).hex() for _ in range(VOCABULARY)]
         for number in range(first, first + self.samples_per_file):
@@ -44,12 +44,12 @@ class Corpus(NamedTuple):
 
 
 def groups_per_batch(batches: Sequence[Sequence[int]]) -> float:
-    """From how many groups a batch has samples, on average: the more, the better they are mixed."""
+    """Return the mean number of distinct groups in a batch. More groups mean a better shuffle."""
     return sum(len({number // GROUP for number in ids}) for ids in batches) / len(batches)
 
 
 def write(corpus: Corpus, kind: str, directory: Path) -> None:
-    """Make a directory with the files of one of ``KINDS``."""
+    """Write the corpus into a new directory, in one of the formats in ``KINDS``."""
     directory.mkdir(parents=True)
     for file in range(corpus.files):
         KINDS[kind](list(corpus.of_file(file)), directory / f"part-{file:05}.{kind}")
@@ -78,4 +78,4 @@ KINDS: dict[str, Callable[[list[Sample], Path], None]] = {
     "parquet": _parquet,
     "tar": _tar,
 }
-"""The formats that people have; peers add their own."""
+"""Writers of the common file formats. ``loaders.CONVERTERS`` has those of the baselines."""

@@ -1,4 +1,4 @@
-"""Starts ``probe`` or ``costs`` for a side: by itself, or as the script of a job."""
+"""Runs ``probe`` or ``costs`` as a standalone process or as the script of a job."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _RESULT = "result.json"
 
 
 class Sides:
-    """Each process has a new directory, for its cache and whatever else its libraries leave."""
+    """A launcher of probe processes, each with a new scratch directory for its caches and temporary files."""
 
     def __init__(
         self, bench: Bench[Scale], endpoint: str | None = None, module: str = "bench.data.probe"
@@ -44,28 +44,28 @@ class Sides:
         self.scratch = bench.directory / "scratch"
 
     async def files_of(self, kind: str) -> Path:
-        """The directory with the samples in any format."""
+        """Return the directory with the samples in the given format, writing them first if necessary."""
         if kind not in CONVERTERS:
             return await files_of(self._bench, kind)
         directory = directory_of(self._bench, kind)
         if not directory.exists():
             self._bench.say(f"writing {self._bench.scale.corpus} as {kind}")
-            corpus, aside = self._bench.scale.corpus, self._bench.directory / kind
-            await self.of_peer("convert", kind=kind, corpus=corpus, directory=str(aside))
+            corpus, staging = self._bench.scale.corpus, self._bench.directory / kind
+            await self.of_peer("convert", kind=kind, corpus=corpus, directory=str(staging))
             directory.parent.mkdir(exist_ok=True)
-            aside.rename(directory)
+            staging.rename(directory)
         return directory
 
     async def of_peer(self, function: str, **arguments: Any) -> Any:
-        """The result of a function of ``probe`` in the peers' environment."""
+        """Run a probe function in the baselines' environment and return its result."""
         return await self._alone(self._bench.scale.peers, {}, function, arguments)
 
     async def of_ours(self, environ: Mapping[str, str], function: str, **arguments: Any) -> Any:
-        """The same in our environment, with further variables."""
+        """Run a probe function in this environment, with extra variables, and return its result."""
         return await self._alone(sys.executable, environ, function, arguments)
 
     async def in_job(self, client: AsyncClient, function: str, **arguments: Any) -> Any:
-        """The same in a job of one process, which is started for it.
+        """Run a probe function as a new single-process job and return its result.
 
         Raises:
             Broken: the job did not complete.
@@ -101,8 +101,8 @@ class Sides:
                     os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()
             if process.returncode:
-                said = tail(log_path.read_text(errors="replace"))
-                raise Broken(f"{function} {arguments} failed: {said.splitlines()[-1]}\n{said}")
+                output = tail(log_path.read_text(errors="replace"))
+                raise Broken(f"{function} {arguments} failed: {output.splitlines()[-1]}\n{output}")
             return json.loads((self.scratch / _RESULT).read_text())
 
     @contextmanager

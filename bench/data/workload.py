@@ -1,4 +1,4 @@
-"""How much the parts measure, on which files, and how those become registered datasets."""
+"""The sizes of the data benchmark, and helpers that write and register its files."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from distroml.client import AsyncClient
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured, and beside whom."""
+    """The sizes, repetitions and baseline interpreter of the data benchmark."""
 
     corpus: Corpus
     rounds: int
     hosts: int = 3
-    """Of ``fetch``."""
+    """The number of hosts in the ``fetch`` part."""
     chunk_bytes: int = 2**20
-    """Of ``fetch``, whose shares are no finer than a chunk. All other parts have the default."""
+    """The chunk size in ``fetch``, which limits how evenly hosts can share the data. Other parts use the default."""
     shrunk: int = 1
-    """``growth`` and ``large`` have that many times less."""
+    """The factor by which ``growth`` and ``large`` are scaled down."""
     peers: str = sys.executable
-    """The interpreter that has them."""
+    """The Python interpreter that has the baselines installed."""
 
 
 FULL = Scale(corpus=Corpus(files=16, samples_per_file=8192), rounds=3)
@@ -37,12 +37,12 @@ QUICK = Scale(corpus=Corpus(files=8, samples_per_file=1024), rounds=1, chunk_byt
 
 
 def directory_of(bench: Bench[Scale], kind: str) -> Path:
-    """Where the files of a format are, for all parts."""
+    """Return the directory for the files of a format, which all parts share."""
     return bench.directory.parent / "files" / kind
 
 
 async def files_of(bench: Bench[Scale], kind: str) -> Path:
-    """The directory with the samples in one of ``samples.KINDS``."""
+    """Return the directory with the samples in one of ``samples.KINDS``, writing them first if necessary."""
     directory = directory_of(bench, kind)
     if not directory.exists():
         bench.say(f"writing {bench.scale.corpus} as {kind}")
@@ -51,10 +51,10 @@ async def files_of(bench: Bench[Scale], kind: str) -> Path:
 
 
 async def register(client: AsyncClient, name: str, url: str, **parsing: Any) -> str:
-    """The version that these files become, such as ``name@1``.
+    """Register files as a dataset and return the version's reference, such as ``name@1``.
 
     Raises:
-        Broken: they were refused.
+        Broken: the registration failed.
     """
     task = await client.add_dataset(name, url, **parsing)
     task = await client.wait_for_dataset(task["job_id"], RUN_TIMEOUT_S)

@@ -1,1 +1,1 @@
-"""Recovery in place for an unmodified script of Hugging Face's Trainer: how fast it is back, and what a calm step pays for that."""
+"""Benchmark of in-place recovery for an unmodified Hugging Face Trainer script: recovery time and step overhead."""

@@ -1,4 +1,4 @@
-"""``trainer_script`` under torchrun and as a job of ours, timed by what its ranks note."""
+"""Runs ``trainer_script`` under torchrun or DistroML, and times it by the timestamps that its ranks write."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from distroml.local_cluster import LocalCluster
 SCRIPT = Path(__file__).with_name("trainer_script.py")
 RANKS, VICTIM_RANK = 2, 1
 KILL_AFTER_STEP = 25
-"""A few steps after the script's first save, so that a restart has something to resume from."""
+"""The step after which a rank is killed. It follows the first save, so a restart has a checkpoint to resume from."""
 WARM_UP_STEPS = 3
 OFFLINE = {"HF_HUB_OFFLINE": "1"}
 
@@ -37,33 +37,36 @@ class Launch:
         self.stamps.touch()
 
     async def recovery_s(self, *, in_place: bool) -> float:
-        """From SIGKILL of a rank until the process that replaces it has completed a step.
+        """SIGKILL a rank and return the seconds until its replacement completes a step.
 
-        In place, that must be a step which the victim had not completed. After a restart any counts, although it is a repetition.
+        In place, only a step that the victim had not completed counts. After a restart, a repeated step counts too.
         """
-        victim = (await self._until("steady training", lambda one: one.step >= KILL_AFTER_STEP))[-1]
+        victim = (
+            await self._until("steady training", lambda stamp: stamp.step >= KILL_AFTER_STEP)
+        )[-1]
         killed_s = time.monotonic()
         os.kill(victim.pid, signal.SIGKILL)
-        stamps = await self._until("a step after the kill", lambda one: one.pid != victim.pid)
-        reached = max(one.step for one in stamps if one.pid == victim.pid)
+        stamps = await self._until("a step after the kill", lambda stamp: stamp.pid != victim.pid)
+        reached = max(stamp.step for stamp in stamps if stamp.pid == victim.pid)
         wanted = reached + 1 if in_place else 0
-        stamps = await self._until("a new step", lambda one: one.step >= wanted)
-        anew = [one for one in stamps if one.pid != victim.pid]
-        if anew[0].step == 1:
+        stamps = await self._until("a new step", lambda stamp: stamp.step >= wanted)
+        after_kill = [stamp for stamp in stamps if stamp.pid != victim.pid]
+        if after_kill[0].step == 1:
             raise Broken("the script began again at its first step")
         if (
             in_place
-            and len({one.pid for one in stamps_in(self.stamps) if one.rank != VICTIM_RANK}) >= RANKS
+            and len({stamp.pid for stamp in stamps_in(self.stamps) if stamp.rank != VICTIM_RANK})
+            >= RANKS
         ):
             raise Broken("the survivors were restarted")
-        return next(one.at_s for one in anew if one.step >= wanted) - killed_s
+        return next(stamp.at_s for stamp in after_kill if stamp.step >= wanted) - killed_s
 
     async def step_s(self, steps: int) -> float:
-        """The median of the next steps."""
-        warm = await self._until("the first steps", lambda one: one.step >= WARM_UP_STEPS)
+        """Return the median duration of the next ``steps`` steps after the warm-up."""
+        warm = await self._until("the first steps", lambda stamp: stamp.step >= WARM_UP_STEPS)
         first = warm[-1].step
-        stamps = await self._until(f"{steps} steps", lambda one: one.step >= first + steps)
-        times = [one.at_s for one in stamps if first <= one.step <= first + steps]
+        stamps = await self._until(f"{steps} steps", lambda stamp: stamp.step >= first + steps)
+        times = [stamp.at_s for stamp in stamps if first <= stamp.step <= first + steps]
         return median([later - earlier for earlier, later in pairwise(times)])
 
     async def _until(self, what: str, fits: Callable[[Stamp], bool]) -> list[Stamp]:
@@ -72,7 +75,7 @@ class Launch:
 
 @asynccontextmanager
 async def by_torchrun(place: Path) -> AsyncIterator[Launch]:
-    """Until the context ends."""
+    """Run the script under torchrun for the duration of the context."""
     launch = Launch(place)
     script = (f"{__package__}.{SCRIPT.stem}", f"--stamps={launch.stamps}", f"--output={place}/out")
     async with restarted_by_torchrun(script, RANKS, place, OFFLINE):
@@ -83,7 +86,7 @@ async def by_torchrun(place: Path) -> AsyncIterator[Launch]:
 async def by_us(
     cluster: LocalCluster, place: Path, *, in_place: bool, standby: bool
 ) -> AsyncIterator[Launch]:
-    """The context begins when its standby processes are ready."""
+    """Run the script as a DistroML job. With ``standby``, wait for the standby processes before yielding."""
     launch = Launch(place)
     fields = {"env": OFFLINE, "in_place": in_place, "standby": standby}
     async with submitted(

@@ -1,7 +1,7 @@
-"""A Trainer script as people write them for torchrun: it saves now and then, and resumes from its last checkpoint.
+"""A typical Trainer script for torchrun, which saves periodically and resumes from its last checkpoint.
 
-It imports nothing of the benchmark, since it is submitted alone. Each rank notes its steps in ``--stamps``, so all launchers are
-timed in the same way.
+The file is submitted on its own, so it imports nothing from ``bench``. Each rank records its step times in
+``--stamps``, so all launchers are timed in the same way.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SAMPLES, BATCH, TOKENS, WORDS = 4096, 8, 128, 1024
 
 
 class Stamps(TrainerCallback):  # type: ignore[misc]
-    """Notes each completed step."""
+    """A callback that appends a timestamp to a file after each step."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -45,9 +45,9 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--output", type=Path, default=Path("out"))
-    given = parser.parse_args()
+    options = parser.parse_args()
     arguments = TrainingArguments(
-        str(given.output),
+        str(options.output),
         use_cpu=True,
         max_steps=STEPS,
         per_device_train_batch_size=BATCH,
@@ -62,13 +62,13 @@ def main() -> None:
     shape = {"hidden_size": 128, "intermediate_size": 384, "num_attention_heads": 4}
     model = LlamaForCausalLM(LlamaConfig(vocab_size=WORDS, num_hidden_layers=4, **shape))
     texts = torch.utils.data.TensorDataset(torch.randint(WORDS, (SAMPLES, TOKENS)))
-    callbacks: list[TrainerCallback] = [Stamps(given.stamps)]
+    callbacks: list[TrainerCallback] = [Stamps(options.stamps)]
     trainer = Trainer(model, arguments, _collate, texts, callbacks=callbacks)
-    trainer.train(get_last_checkpoint(str(given.output)) if given.output.is_dir() else None)
+    trainer.train(get_last_checkpoint(str(options.output)) if options.output.is_dir() else None)
 
 
 def _collate(samples: list[tuple[torch.Tensor]]) -> dict[str, torch.Tensor]:
-    tokens = torch.stack([one for (one,) in samples])
+    tokens = torch.stack([row for (row,) in samples])
     return {"input_ids": tokens, "labels": tokens}
 
 

@@ -1,1 +1,1 @@
-"""``python -m bench health``: what the checks for failures that do not crash cost, and what they find."""
+"""``python -m bench health``: the overhead and detection ability of the checks for silent failures."""

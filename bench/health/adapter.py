@@ -1,6 +1,6 @@
-"""The built-in adapter, for ranks that measure their time or sit on a node that flips bits.
+"""Variants of the built-in adapter that time the health checks or simulate a node that flips bits.
 
-``model_options.directory`` has their files.
+They exchange files with the benchmark in ``model_options.directory``.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 
 BIT = 18
-"""Of a float32: it changes the value by up to 3 %."""
+"""The float32 bit to flip, which changes a value by up to 3%."""
 AMONG_LARGEST = 32
-"""A small value might have no effect."""
+"""The number of largest values among which a flip picks its target. A flip in a small one might have no effect."""
 
 _random = random.SystemRandom()
 _node: list[str] = []
-"""Not in the adapter, whose attributes are part of the training state."""
+"""This worker's node name. It is global because the adapter's attributes are part of the training state."""
 
 
 class _Clock:
@@ -79,10 +79,10 @@ _clock = _Clock()
 
 
 class Timed(BuiltinAdapter):
-    """Appends its ``Times`` to the file ``TIMES``. A scheduler that keeps the learning rate serves as the hook after each step."""
+    """An adapter that appends its ``Times`` to the file ``TIMES``. A constant LR scheduler is its per-step hook."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
-        # It stands for a built-in model, so its clock must not count as a side effect of the user's.
+        # This adapter represents a built-in model, so its clock must not count as a side effect of user code.
         vars(permission)["users_adapter"] = lambda adapter: None
         for name in ("before_update", "between_steps", "before_handing_on"):
             setattr(HoldersCompare, name, _clock.timing(getattr(HoldersCompare, name)))
@@ -103,7 +103,7 @@ class Timed(BuiltinAdapter):
 
 
 class Flipping(BuiltinAdapter):
-    """The node that rank 1 starts on is faulty, in the way that the file ``FLIPS`` says."""
+    """An adapter that flips bits on the node where rank 1 starts, as the file ``FLIPS`` specifies."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         _node.append(plan.node)
@@ -122,7 +122,7 @@ class Flipping(BuiltinAdapter):
             return super().train_step(state, batch, dist)
         with (directory / STRUCK).open("a") as file:
             file.write(f"{step}\n")
-        first = next(one for one in state.model.modules() if isinstance(one, nn.Linear))
+        first = next(module for module in state.model.modules() if isinstance(module, nn.Linear))
         if flips.of == "weights":
             _flip(first.weight)
             return super().train_step(state, batch, dist)
@@ -135,7 +135,7 @@ def _directory(spec: JobSpec) -> Path:
 
 
 def _flip(tensor: Tensor) -> None:
-    """In memory, unknown to torch."""
+    """Flip a bit in one of the tensor's largest values, directly in memory so that torch does not notice."""
     values = tensor.detach().view(-1)
-    place = _random.choice(torch.topk(values, AMONG_LARGEST).indices.tolist())
-    values.numpy().view("int32")[place] ^= 1 << BIT
+    index = _random.choice(torch.topk(values, AMONG_LARGEST).indices.tolist())
+    values.numpy().view("int32")[index] ^= 1 << BIT

@@ -1,6 +1,6 @@
-"""What the default comparisons and audits cost.
+"""Measures the overhead of the default state comparisons and audits.
 
-Whole jobs differ by more than 1 % from minute to minute, so the ranks also time the checks within a job.
+Total job times vary by more than 1% from minute to minute, so the ranks also time the checks directly.
 """
 
 from __future__ import annotations
@@ -29,35 +29,35 @@ MODELS: dict[str, dict[str, int]] = {"default model": {}, "1 M": {"hidden": 960,
 
 
 class Times(Struct, frozen=True, kw_only=True):
-    """Of one rank's steps after ``WARM_STEPS``."""
+    """The timings of one rank's steps after ``WARM_STEPS``."""
 
     cpu_s: float
     all_s: float
     comparing_s: float
-    """In the hooks of the check that compares holders, with waits for other ranks."""
+    """The time in the hooks that compare state between holders, including waits for other ranks."""
     auditing_s: float
-    """What steps with several passes took beyond the median step."""
+    """The total time by which audited steps exceeded the median step."""
     audits: int
 
     def percent(self, spent_s: float) -> float:
-        """Of the time without both checks."""
+        """Return ``spent_s`` as a percentage of the step time without either check."""
         return 100 * spent_s / (self.all_s - self.comparing_s - self.auditing_s)
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """For each model, jobs with the defaults and with both checks off take turns."""
+    """Compare each model's jobs with the default checks and with both checks disabled."""
     rows, scale = [], bench.scale
     async with nodes_at(bench.directory / "nodes", WORKERS) as client:
         for (name, options), steps in zip(MODELS.items(), scale.timed_steps, strict=True):
-            found: dict[str, list[list[Times]]] = {side: [] for side in SIDES}
+            timings: dict[str, list[list[Times]]] = {side: [] for side in SIDES}
             for number in range(scale.rounds):
                 bench.say(f"{name}: round {number + 1}")
                 for side in in_turn(list(SIDES), number):
                     fields = {"health": SIDES[side], "seed": number}
-                    found[side].append(
+                    timings[side].append(
                         await _timed(client, bench.directory, options, steps, fields)
                     )
-            rows += _rows(name, steps, found["on"], found["off"])
+            rows += _rows(name, steps, timings["on"], timings["off"])
     return rows
 
 
@@ -83,10 +83,10 @@ async def _timed(
 
 def _rows(name: str, steps: int, on: list[list[Times]], off: list[list[Times]]) -> list[Row]:
     def cpu_ms(jobs: list[list[Times]]) -> list[float]:
-        return [1000 * statistics.mean(one.cpu_s for one in ranks) / steps for ranks in jobs]
+        return [1000 * statistics.mean(rank.cpu_s for rank in ranks) / steps for ranks in jobs]
 
-    comparing = [statistics.mean(one.percent(one.comparing_s) for one in ranks) for ranks in on]
-    auditing = [statistics.mean(one.percent(one.auditing_s) for one in ranks) for ranks in on]
+    comparing = [statistics.mean(rank.percent(rank.comparing_s) for rank in ranks) for ranks in on]
+    auditing = [statistics.mean(rank.percent(rank.auditing_s) for rank in ranks) for ranks in on]
     audits = f"{name}: {on[0][0].audits} of {steps:,} steps were audited"
     return [
         alone(f"{name}: time in comparisons", comparing, unit="%", aim=Aim("ours", "<=", 1)),

@@ -1,4 +1,4 @@
-"""A node that flips a bit in one step of ten: how soon it is named, and whether the run ends with the calm bits."""
+"""Measures how soon a node that flips a bit in one step of ten is blamed, and whether the result stays exact."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ FIRST_STEP = 30
 NAMED_WITHIN_STEPS = 200
 STEPS = 300
 OFTEN = 3
-"""The longest interval of audits with which such a node is named in time with 99.9 %, if it strikes activations."""
+"""The longest audit interval that detects flipped activations in time with a probability of 99.9%."""
 FLIPS, FAULTY, STRUCK = "flips.json", "faulty", "struck"
-"""Files: the ``Flips``, a link to the name of the node, and a line for each step that it struck."""
+"""The names of the files with the ``Flips``, a symlink to the faulty node's name, and the affected steps."""
 
 
 class Flips(Struct, frozen=True):
-    """What the faulty node does."""
+    """The pattern of bit flips on the faulty node."""
 
     of: Literal["weights", "activations"]
     is_periodic: bool
-    """In each tenth step; otherwise in each pass with a chance of a tenth."""
+    """Whether to flip in every tenth step, rather than in each pass with a probability of 0.1."""
 
     @property
     def audit_every(self) -> int:
@@ -53,18 +53,18 @@ CASES = (
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """Each case beside the calm run with the same seed."""
+    """Run each flip pattern, and compare its result with the undisturbed run of the same seed."""
     named: dict[Flips, list[float]] = {flips: [] for flips in CASES}
     wrong = 0
     async with nodes_at(bench.directory / "nodes", NODES) as client:
         for seed in range(bench.scale.flip_rounds):
-            calm = await completed(client, job_of(WORKERS, STEPS, seed=seed))
+            reference = await completed(client, job_of(WORKERS, STEPS, seed=seed))
             for number, flips in enumerate(CASES):
                 bench.say(f"flipped {flips}")
                 directory = bench.directory / f"{seed}-{number}"
                 steps, digest = await _struck(client, directory, flips, seed)
                 named[flips].append(steps)
-                wrong += digest != calm["result"]["state_digest"]
+                wrong += digest != reference["result"]["state_digest"]
     rows = [
         alone(
             f"{flips}: first flip to incident, worst",
@@ -87,7 +87,7 @@ def _prepare(directory: Path, flips: Flips) -> None:
 
 
 async def _struck(client: AsyncClient, directory: Path, flips: Flips, seed: int) -> tuple[int, str]:
-    """The steps from the first flip to the incident that names its node, and the digest of the result.
+    """Run a job with a faulty node. Return the steps from the first flip to its incident, and the result digest.
 
     Raises:
         Broken: no incident names the node, or one names another.
@@ -105,10 +105,12 @@ async def _struck(client: AsyncClient, directory: Path, flips: Flips, seed: int)
     faulty = os.readlink(directory / FAULTY)
     await client.drain(faulty, undo=True)
     incidents = (await client.incidents(job["job_id"]))["incidents"]
-    blaming = [one["cause"] for one in incidents if one["cause"]["kind"] in HOST_FAULTS]
-    blaming = [one for one in blaming if one["node"]]
-    if {one["node"] for one in blaming} != {faulty}:
-        reasons = [one["reason"] for one in incidents]
+    blaming = [
+        incident["cause"] for incident in incidents if incident["cause"]["kind"] in HOST_FAULTS
+    ]
+    blaming = [cause for cause in blaming if cause["node"]]
+    if {cause["node"] for cause in blaming} != {faulty}:
+        reasons = [incident["reason"] for incident in incidents]
         raise Broken(f"node {faulty} flipped {flips}, and the incidents are {reasons}")
     first = int((directory / STRUCK).read_text().split()[0])
     return max(0, (blaming[0]["step"] or 0) - first) + 1, str(job["result"]["state_digest"])

@@ -1,4 +1,4 @@
-"""The parts of the benchmark."""
+"""The parts of ``bench health``."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ PARTS: dict[str, Part[Scale]] = {
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -10,7 +10,10 @@ from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
 
 
 class Sleeping(BuiltinAdapter):
-    """A shard takes ``step_s``, and after ``onset`` steps ``factor`` times that on ``slow_node`` or if it is ``heavy_shard``."""
+    """An adapter that sleeps ``step_s`` per logical shard.
+
+    After ``onset`` steps it sleeps ``factor`` times as long on ``slow_node`` or for ``heavy_shard``.
+    """
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         self.node = plan.node

@@ -1,4 +1,4 @@
-"""One of four ranks becomes three times slower: by its host, with and without a free slot, or by its data."""
+"""Measures the response to one of four ranks becoming three times slower, because of its host or its data."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.client import AsyncClient
 WORKERS, FACTOR = 4, 3
 ONSET, STEPS = 10, 80
 SPEED, OVER_STEPS = 0.9, 10
-"""The speed is back once so many steps in a row have that share of the calm run's."""
+"""The recovery criterion: this fraction of the undisturbed speed, over this many consecutive steps."""
 SLOW_NODE, HEAVY_SHARD = "c", 2
 
 
@@ -27,39 +27,39 @@ class Trained(NamedTuple):
     job: dict[str, Any]
     incidents: list[dict[str, Any]]
     ended_at: list[float]
-    """Of each step."""
+    """The completion time of each step."""
 
     @property
     def kinds(self) -> list[str]:
-        return [one["cause"]["kind"] for one in self.incidents]
+        return [incident["cause"]["kind"] for incident in self.incidents]
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """Each round has nodes of its own, so that none is known to be slow."""
+    """Measure how soon a job recovers from a slow host. Each round gets new nodes, so none is known to be slow."""
     rows = []
     for step_s in bench.scale.slow_steps_s:
-        found = []
+        step_counts = []
         for number in range(bench.scale.rounds):
             bench.say(f"a slow host, steps of {step_s:g} s, round {number + 1}")
             async with nodes_at(bench.directory / f"slow-{step_s}-{number}", WORKERS + 1) as client:
-                calm = await _train(client, step_s)
+                reference = await _train(client, step_s)
                 slow = await _train(client, step_s, slow_node=SLOW_NODE)
-            _expect(slow, calm, "slow_host", generations=2)
-            found.append(steps_until_back(slow.ended_at, calm.ended_at))
+            _expect(slow, reference, "slow_host", generations=2)
+            step_counts.append(steps_until_back(slow.ended_at, reference.ended_at))
         rows.append(
             alone(
                 f"1 of {WORKERS} ranks {FACTOR} times slower, steps of {1000 * step_s:g} ms: until {SPEED:.0%} of the speed",
-                found,
+                step_counts,
                 unit="steps",
                 aim=Aim("ours", "<=", 30),
-                note=f"at most {max(found)}, with the calm digest; {slow.incidents[0]['reason']}",
+                note=f"at most {max(step_counts)}, with the calm digest; {slow.incidents[0]['reason']}",
             )
         )
     return rows + await _without_a_move(bench, bench.scale.slow_steps_s[0])
 
 
 def steps_until_back(ended_at: Sequence[float], calm_ended_at: Sequence[float]) -> int:
-    """How many steps after the onset came before the speed was back; all of them if it never was."""
+    """Return the number of steps from the onset until the speed recovered, or all remaining steps if it never did."""
     calm_s = (calm_ended_at[-1] - calm_ended_at[ONSET - 1]) / (STEPS - ONSET)
     for done in range(ONSET, STEPS - OVER_STEPS + 1):
         if SPEED * (ended_at[done + OVER_STEPS - 1] - ended_at[done - 1]) <= OVER_STEPS * calm_s:
@@ -70,23 +70,23 @@ def steps_until_back(ended_at: Sequence[float], calm_ended_at: Sequence[float]) 
 async def _without_a_move(bench: Bench[Scale], step_s: float) -> list[Row]:
     bench.say("heavy data, and a slow host without a free slot")
     async with nodes_at(bench.directory / "heavy", WORKERS + 1) as client:
-        calm = await _train(client, 0.0)
+        reference = await _train(client, 0.0)
         heavy = await _train(client, step_s, heavy_shard=HEAVY_SHARD)
     async with nodes_at(bench.directory / "full", WORKERS) as client:
         stuck = await _train(client, step_s, slow_node=SLOW_NODE)
-    _expect(heavy, calm, "heavy_data", generations=1)
-    _expect(stuck, calm, "slow_host", generations=1)
+    _expect(heavy, reference, "heavy_data", generations=1)
+    _expect(stuck, reference, "slow_host", generations=1)
     if "add a node" not in stuck.incidents[0]["reason"]:
         raise Broken(f"the incident does not say what to do: {stuck.incidents[0]['reason']}")
     return [
         alone(
             f"{name}: ranks moved",
-            [one.job["generation"] - 1],
+            [run.job["generation"] - 1],
             unit="1",
             aim=Aim("ours", "<=", 0),
-            note=one.incidents[0]["reason"],
+            note=run.incidents[0]["reason"],
         )
-        for name, one in (("heavy data", heavy), ("a slow host, no free slot", stuck))
+        for name, run in (("heavy data", heavy), ("a slow host, no free slot", stuck))
     ]
 
 
@@ -100,16 +100,16 @@ async def _train(client: AsyncClient, step_s: float, **hit: str | int) -> Traine
         within(ours.END_TIMEOUT_S, f"the recorded steps of job {job['job_id']}"),
         aclosing(ours.steps(client, job["job_id"])) as events,
     ):
-        ended_at = {one["step"]: ours.seconds_of(one["at"]) async for one in events}
+        ended_at = {event["step"]: ours.seconds_of(event["at"]) async for event in events}
     incidents = (await client.incidents(job["job_id"]))["incidents"]
-    return Trained(job, list(map(dict, incidents)), [ended_at[one + 1] for one in range(STEPS)])
+    return Trained(job, list(map(dict, incidents)), [ended_at[step + 1] for step in range(STEPS)])
 
 
-def _expect(run: Trained, calm: Trained, kind: str, *, generations: int) -> None:
-    if calm.kinds or run.kinds != [kind] or run.job["generation"] != generations:
-        reasons = [one["reason"] for one in calm.incidents + run.incidents]
+def _expect(run: Trained, reference: Trained, kind: str, *, generations: int) -> None:
+    if reference.kinds or run.kinds != [kind] or run.job["generation"] != generations:
+        reasons = [incident["reason"] for incident in reference.incidents + run.incidents]
         raise Broken(
             f"expected one {kind} and {generations} generations, but there were {run.job['generation']}: {reasons}"
         )
-    if run.job["result"]["state_digest"] != calm.job["result"]["state_digest"]:
+    if run.job["result"]["state_digest"] != reference.job["result"]["state_digest"]:
         raise Broken(f"the run with {kind} did not end with the calm digest")

@@ -1,4 +1,4 @@
-"""What the parts train, how much of it, and on which nodes."""
+"""The jobs, sizes and clusters of the health benchmark."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ SAMPLES = 1920
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     rounds: int
     timed_steps: tuple[int, int]
-    """Of a job of each model whose costs are measured."""
+    """The number of steps per job in the overhead measurement, for each model."""
     flip_rounds: int
     calm_steps: int
-    """Of a job in which nothing may be found."""
+    """The number of steps per job in the false alarm measurement."""
     slow_steps_s: tuple[float, ...] = (0.05, 0.2)
     """How long steps take before a rank becomes slow."""
 
@@ -36,7 +36,7 @@ QUICK = Scale(rounds=1, timed_steps=(200, 100), flip_rounds=1, calm_steps=300, s
 
 
 def job_of(workers: int, steps: int, **fields: Any) -> JobSpec:
-    """The default model on the synthetic dataset, unless ``fields`` say otherwise."""
+    """Return a spec for the default model on the synthetic dataset, with ``fields`` as overrides."""
     document = {"name": "bench-health", "resources": {"workers": workers}, "steps": steps}
     # Generating samples, which the first epoch does, and evaluating would hide what a step costs.
     document |= {"dataset_options": {"samples": SAMPLES}, "evaluate_every_n_steps": steps}
@@ -51,7 +51,7 @@ async def nodes_at(
     slots: int = 1,
     node_environ: Mapping[str, Mapping[str, str]] | None = None,
 ) -> AsyncIterator[AsyncClient]:
-    """A client of nodes a, b, … that are ready to fork workers."""
+    """Run nodes named a, b, …, and yield a client once they can fork workers."""
     cluster = LocalCluster(
         directory, nodes=nodes, slots=slots, environ=ENVIRON, node_environ=node_environ
     )

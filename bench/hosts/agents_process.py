@@ -1,7 +1,8 @@
-"""Simulated learners of ``bench hosts``, many in one process.
+"""A process that simulates many learners for ``bench hosts``.
 
-Each has the product's links with every voter, acknowledges the log, reports on the product's schedule, and has its ranks train once
-it was sent the keys of all the others. To leave the processor to the voters they share one replica, and decode equal frames once.
+Each learner has real links to every voter, acknowledges the log and reports on the real schedule. Its ranks start
+training once it has received the rendezvous keys of all others. To leave CPU for the voters, the learners share one
+replica and decode identical frames only once.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ PACE_S = 0.01
 PUBLISH_WITHIN_S = 0.2
 """The ranks of a host publish their keys at random moments within this time, each with a report of its own."""
 NICENESS = 5
-"""The agents stand for other machines, so the voters go first."""
+"""The niceness of this process. The agents represent other machines, so the voters get priority."""
 CONNECT_AT_ONCE = 25
 CONNECT_TIMEOUT_S = 60.0
 _DEFAULTS = NodeSettings()
@@ -60,13 +61,13 @@ def _keys_in(frame: bytes) -> tuple[tuple[str, int], tuple[str, ...]] | None:
 
 
 class SharedLog:
-    """The replica of all agents of the process, as far as the first of them was sent the log."""
+    """The replica that all agents in this process share. It follows whichever agent is furthest ahead."""
 
     def __init__(self) -> None:
         self.replica = Replica()
         self.replica.listen(self._applied)
         self.formed: defaultdict[str, list[tuple[int, Job]]] = defaultdict(list)
-        """By node: new generations with ranks there, each with its log index."""
+        """The jobs with a new generation on each node, each with its log index."""
         self._entries: dict[int, bytes] = {}
         self._applied_index = 1
         self._generations: dict[str, int] = {}
@@ -76,7 +77,7 @@ class SharedLog:
             self._entries.update((index, command) for command, index, _ in append.entries)
         due = range(self._applied_index + 1, commit_index + 1)
         commands = [(index, self._entries.pop(index)) for index in due]
-        regular = [(index, one[1:]) for index, one in commands if one[:1] == messages.REGULAR]
+        regular = [(index, data[1:]) for index, data in commands if data[:1] == messages.REGULAR]
         self.replica.announce(regular)
         for index, command in regular:
             self.replica.apply(index, command)
@@ -116,7 +117,7 @@ class Agent:
         self._meeting: dict[tuple[str, int], Job] = {}
 
     def report(self) -> None:
-        self.workers = {place: ranks.stepped(fact) for place, fact in self.workers.items()}
+        self.workers = {key: ranks.stepped(fact) for key, fact in self.workers.items()}
         self._report = replace(
             self._report,
             sequence=self._report.sequence + 1,
@@ -156,25 +157,25 @@ class Agent:
                 asyncio.get_running_loop().call_later(delay_s, self._publish, job, member.rank)
 
     def _publish(self, job: Job, rank: int) -> None:
-        place = (job.run_id, rank)
-        self.workers[place] = fact = ranks.connecting(job, rank, self.workers.get(place))
+        key = (job.run_id, rank)
+        self.workers[key] = fact = ranks.connecting(job, rank, self.workers.get(key))
         self.report()
         self._learn((job.run_id, job.generation_number), tuple(fact.rendezvous))
 
     def _take_keys(self, peer: str, frame: bytes) -> None:
         if self._meeting or self.workers or self.name in self._log.formed:
-            found = _keys_in(frame)
-            if found is not None:
-                self._learn(*found)
+            keys = _keys_in(frame)
+            if keys is not None:
+                self._learn(*keys)
 
     def _learn(self, generation: tuple[str, int], keys: tuple[str, ...]) -> None:
         known, job = self._keys[generation], self._meeting.get(generation)
         known.update(keys)
         if job and job.generation and len(known) == len(job.generation.members):
             del self._meeting[generation]
-            for place, fact in self.workers.items():
+            for key, fact in self.workers.items():
                 if (fact.run_id, fact.generation) == generation:
-                    self.workers[place] = ranks.training(fact)
+                    self.workers[key] = ranks.training(fact)
             self.report()
 
 
@@ -205,7 +206,7 @@ def _first_report(name: str, port: int, slots: int, labels: dict[str, str]) -> N
 
 
 class Orders:
-    """What the benchmark may ask of the agents."""
+    """The commands that the benchmark can send to the simulated agents."""
 
     def __init__(self) -> None:
         self._log = SharedLog()
@@ -229,17 +230,17 @@ class Orders:
                 await until(self._are_linked, "agents to connect", CONNECT_TIMEOUT_S)
 
     async def lose(self, name: str) -> None:
-        """A host dies: its connections close, and the collectives of all ranks break."""
+        """Simulate the loss of a host: close its connections and break the collectives of all ranks."""
         for agent in list(self._agents):
             if agent.name == name:
                 self._agents.remove(agent)
                 await agent.links.close()
             elif any(fact.phase is WorkerPhase.TRAINING for fact in agent.workers.values()):
-                agent.workers = {place: ranks.parked(one) for place, one in agent.workers.items()}
+                agent.workers = {key: ranks.parked(fact) for key, fact in agent.workers.items()}
                 agent.report()
 
     async def report_always(self) -> None:
-        """Each agent once per interval, evenly spread."""
+        """Send one report per agent and interval, evenly spaced, until cancelled."""
         due, turn, last_s = 0.0, 0, time.monotonic()
         while True:
             await asyncio.sleep(PACE_S)

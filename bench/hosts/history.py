@@ -1,4 +1,4 @@
-"""What history costs a voter while every host records a job, and afterwards; and what a learner pays for an answer."""
+"""Measures the cost of history replication for a voter, under load and at rest, and of a query at a learner."""
 
 from __future__ import annotations
 
@@ -78,11 +78,11 @@ async def _measure(stack: AsyncExitStack, directory: Path, scale: Scale, hosts: 
         for name in (names[0], LEARNER)
     ]
     size_bytes = await writers.ask("stored_bytes")
-    stored_bytes = sum([(await one.ask("counts"))["stored_bytes"] for one in nodes.values()])
+    stored_bytes = sum([(await keeper.ask("counts"))["stored_bytes"] for keeper in nodes.values()])
     what = f"history of {hosts:,} hosts"
     return [
         alone(f"{what}: copies", [1 + stored_bytes / size_bytes], unit="", aim=Aim("ours", "<", len(voters) + 1.5)),
-        alone(f"{what}: through a voter, over its size", [max(one["size_bytes"] for one in busy) / size_bytes], unit=""),
+        alone(f"{what}: through a voter, over its size", [max(usage["size_bytes"] for usage in busy) / size_bytes], unit=""),
         alone(f"{what}: through a voter at rest", [_most_per_s(rest, "size_bytes") / 1000], unit="kB/s", aim=Aim("ours", "<", 20)),
         compare(
             f"{what}: a voter while each records {STEPS_PER_S} steps a second", "cores", "lower",
@@ -98,8 +98,8 @@ async def _measure(stack: AsyncExitStack, directory: Path, scale: Scale, hosts: 
 async def _plot(url: str, jobs: int, seconds: int) -> None:
     async with AsyncClient([url]) as client:
         for number in range(QUERIES):
-            found = await client.metrics(job_id(number % jobs), name="loss")
-            if len(found["series"][0]["steps"]) != seconds * STEPS_PER_S:
+            response = await client.metrics(job_id(number % jobs), name="loss")
+            if len(response["series"][0]["steps"]) != seconds * STEPS_PER_S:
                 raise Broken(f"{url} lacks steps of {job_id(number % jobs)}")
 
 
@@ -111,8 +111,8 @@ async def _spent(nodes: Sequence[Player], work: Awaitable[object]) -> list[Spent
 
 
 def _most_per_s(spent: Sequence[Spent], name: str) -> float:
-    return max(one[name] / one["wall_s"] for one in spent)
+    return max(usage[name] / usage["wall_s"] for usage in spent)
 
 
 def _ms_per_query(spent: Sequence[Spent]) -> float:
-    return 1000 * sum(one["cpu_s"] for one in spent) / QUERIES
+    return 1000 * sum(usage["cpu_s"] for usage in spent) / QUERIES

@@ -1,4 +1,4 @@
-"""A whole ``distroml-node`` that is filled with jobs and their history, and counts the bytes that history costs it."""
+"""A real ``distroml-node`` that can be filled with jobs and their history, and counts its history traffic."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from distroml.spec import JobSpec
 WAIT_S = 120.0
 JOBS_AT_ONCE = 200
 RECORDS = 20
-"""Of each stream of a finished job."""
+"""The number of records in each stream of a finished job."""
 _CHANNELS = (Channel.STORE, Channel.HISTORY_QUERIES)
 _SPEC = msgspec.convert(
     {"name": "sweep", "resources": {"workers": 1}, "checkpointing": {"enabled": False}}, JobSpec
@@ -37,7 +37,10 @@ _SPEC = msgspec.convert(
 
 
 class Orders:
-    """What the benchmark may ask of the node. Its coordinator rests: it would wait for workers that do not exist."""
+    """The commands that the benchmark can send to the node.
+
+    The coordinator is disabled, because it would wait for workers that do not exist.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node, self._size_bytes = node, 0
@@ -63,12 +66,12 @@ class Orders:
         await until(lambda: node.registration.done and bool(node.raft.leader), "a leader", WAIT_S)
 
     async def start_jobs(self, hosts: list[str]) -> None:
-        """One on each of these new hosts."""
+        """Register the hosts and start one job on each."""
         await self._register(hosts)
         await asyncio.gather(*(self._start(number, host) for number, host in enumerate(hosts)))
 
     async def run_jobs(self, first: int, end: int) -> None:
-        """Let jobs run to their end, each with metrics and logs."""
+        """Run the jobs numbered from ``first`` up to ``end`` to completion, each with metrics and logs."""
         hosts = [f"host-{number}" for number in range(JOBS_AT_ONCE)]
         await self._register([host for host in hosts if host not in self._node.replica.state.nodes])
         for start in range(first, end, JOBS_AT_ONCE):
@@ -76,7 +79,10 @@ class Orders:
             await self._node.history.settled()
 
     async def copy_first_job(self, first: int, end: int) -> None:
-        """As ``run_jobs``, but past the log and into a snapshot, which is many times faster. For an only node."""
+        """Clone the first job directly into the state and a Raft snapshot.
+
+        This bypasses the log, so it is much faster than ``run_jobs`` but works only in a single-node cluster.
+        """
         node, jobs = self._node, {}
         model = msgspec.msgpack.encode(node.replica.state.jobs[job_id(0)])
         for number in range(first, end):
@@ -90,7 +96,7 @@ class Orders:
         node.raft.core.raft.compact()
 
     async def until_stored(self, jobs: int, records: int) -> None:
-        """Until the first so many jobs have so many records here, in all."""
+        """Wait until each of the first ``jobs`` jobs has ``records`` records on this node."""
         heads = self._node.history.heads
 
         def has_all() -> bool:

@@ -1,4 +1,4 @@
-"""What simulated hosts and their jobs cost the leader."""
+"""Measures the load that simulated hosts and their jobs put on the leader."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ SWEEP = 500
 """Jobs that are submitted at once; the hosts then catch up."""
 CLIENTS = 16
 SETTLE_S = 6.0
-"""After its start a job gets the coordinator's attention in each turn for 5 s."""
+"""The wait before measuring. The coordinator examines a new job in every turn for its first 5 s."""
 
 
 async def rest(bench: Bench[Scale]) -> list[Row]:
-    """Idle hosts, and a full queue of jobs that wait for others."""
+    """Measure the leader with idle hosts and a full queue of jobs that match none of them."""
     scale, rows = bench.scale, []
     for hosts in scale.hosts:
         bench.say(f"rest: {hosts:,} hosts")
-        place = bench.directory / str(hosts)
-        place.mkdir()
-        async with simulated(place, voters=scale.voters, hosts=hosts) as cluster:
+        directory = bench.directory / str(hosts)
+        directory.mkdir()
+        async with simulated(directory, voters=scale.voters, hosts=hosts) as cluster:
             for first in range(0, scale.queued_jobs, SWEEP):
                 await cluster.ask(
                     "submit", spec=WAITING, count=min(SWEEP, scale.queued_jobs - first)
@@ -42,15 +42,15 @@ async def rest(bench: Bench[Scale]) -> list[Row]:
             ]
         what = f"at rest, {hosts:,} hosts, {scale.queued_jobs:,} queued jobs"
         rows += [
-            alone(f"{what}: leader", [one.cpu_s / one.wall_s for one in windows], unit="cores", aim=Aim("ours", "<", 0.5)),
-            alone(f"{what}: through the leader", [_mb(one) / one.wall_s for one in windows], unit="MB/s"),
-            alone(f"{what}: elections", [sum(one.term for one in windows)], unit="", aim=Aim("ours", "<", 1)),
+            alone(f"{what}: leader", [window.cpu_s / window.wall_s for window in windows], unit="cores", aim=Aim("ours", "<", 0.5)),
+            alone(f"{what}: through the leader", [_mb(window) / window.wall_s for window in windows], unit="MB/s"),
+            alone(f"{what}: elections", [sum(window.term for window in windows)], unit="", aim=Aim("ours", "<", 1)),
         ]  # fmt: skip
     return rows
 
 
 async def large(bench: Bench[Scale]) -> list[Row]:
-    """One large job forms, loses a host, and forms again. All that the leader does meanwhile counts."""
+    """Measure the leader's total work while a large job starts, and while it recovers from a lost host."""
     scale, hosts = bench.scale, bench.scale.hosts[-1]
     bench.say(f"large: {scale.ranks:,} ranks among {hosts:,} hosts")
     filled = scale.ranks // SLOTS + 1
@@ -82,7 +82,7 @@ async def large(bench: Bench[Scale]) -> list[Row]:
 
 
 async def turn(bench: Bench[Scale]) -> list[Row]:
-    """Each host is full with one job that trains."""
+    """Measure the coordinator's turn while every host is fully occupied by one training job."""
     scale, jobs = bench.scale, bench.scale.running_jobs
     bench.say(f"turn: {jobs:,} running jobs")
     async with simulated(bench.directory, voters=scale.voters, hosts=jobs) as cluster:
@@ -91,7 +91,7 @@ async def turn(bench: Bench[Scale]) -> list[Row]:
         spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
     what, turns_ms = (
         f"{jobs:,} running jobs of {SLOTS} ranks",
-        [1000 * one for one in spent.turns_s],
+        [1000 * seconds for seconds in spent.turns_s],
     )
     note = f"the longest took {percentile(turns_ms, 1.0):.0f} ms"
     return [
@@ -102,7 +102,7 @@ async def turn(bench: Bench[Scale]) -> list[Row]:
 
 
 async def submits(bench: Bench[Scale]) -> list[Row]:
-    """Over HTTP, to one voter on which very many jobs have ended, in turns with new ones."""
+    """Compare the HTTP submit rate of a single voter after many finished jobs with that of a new node."""
     scale = bench.scale
     bench.say(f"submits: after {scale.finished_jobs:,} finished jobs")
     async with simulated(bench.directory, voters=1, hosts=0) as cluster:
@@ -114,8 +114,8 @@ async def submits(bench: Bench[Scale]) -> list[Row]:
         used, new = [], []
         for number in range(scale.submit_rounds):
             used.append(await _submit_rate(cluster, scale.submits))
-            (place := bench.directory / f"new-{number}").mkdir()
-            async with simulated(place, voters=1, hosts=0) as empty:
+            (directory := bench.directory / f"new-{number}").mkdir()
+            async with simulated(directory, voters=1, hosts=0) as empty:
                 new.append(await _submit_rate(empty, scale.submits))
     return [
         compare(

@@ -1,4 +1,4 @@
-"""What the workers of a simulated host report. Keys and facts have the sizes of real ones; nothing trains."""
+"""Simulated worker reports, whose keys and facts have realistic sizes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _ADDRESS_BYTES = 150
 
 
 def gloo_key(ranks: int) -> bytes:
-    """As Gloo publishes it: host, port and some pointers in an address structure, and a number for each rank."""
+    """Return a mock Gloo rendezvous value: an address structure (host, port, pointers) and a number per rank."""
     return random.randbytes(32).ljust(_ADDRESS_BYTES, b"\0") + _sequence_numbers(ranks)
 
 
@@ -27,7 +27,7 @@ def _sequence_numbers(ranks: int) -> bytes:
 
 
 def connecting(job: Job, rank: int, before: WorkerFact | None) -> WorkerFact:
-    """A rank of the job's newest generation that has published its key."""
+    """Return the fact of a rank in the job's newest generation that has published its rendezvous key."""
     assert job.generation is not None
     number, ranks = job.generation.number, len(job.generation.members)
     return WorkerFact(
@@ -68,7 +68,7 @@ def stepped(fact: WorkerFact) -> WorkerFact:
 
 
 def parked(fact: WorkerFact) -> WorkerFact:
-    """A survivor whose collective broke."""
+    """Return the fact of a surviving rank whose collective has failed."""
     return replace(
         fact,
         phase=WorkerPhase.PARKED,

@@ -1,4 +1,4 @@
-"""Many real nodes on this machine, and a job that loses a worker, a host and the leader."""
+"""Measures many real nodes on this machine, with a job that loses a worker, a host and the leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.local_cluster import LocalCluster
 
 VOTERS = 3
 WITH_SLOTS = 5
-"""Learners with one slot each. Every such node loads torch."""
+"""The number of learners that have a slot. Each of them loads torch."""
 START_AT_ONCE = 4
 STEPS = 600
 RUN_TIMEOUT_S = 240.0
@@ -36,20 +36,20 @@ async def real(bench: Bench[Scale]) -> list[Row]:
     bench.say(f"real: {count} nodes")
     slots = [0] * (count - WITH_SLOTS) + [1] * WITH_SLOTS
     cluster = LocalCluster(bench.directory, nodes=VOTERS, learners=count - VOTERS, slots=slots)
-    # All at once they would leave the voters no CPU time.
+    # Start the learners in batches, or they would starve the voters of CPU.
     waiting = [cluster.nodes.pop(name) for name in list(cluster.nodes)[VOTERS:]]
     async with cluster, cluster.client() as client:
         while waiting:
-            some = [waiting.pop() for _ in waiting[:START_AT_ONCE]]
-            for node in some:
+            batch = [waiting.pop() for _ in waiting[:START_AT_ONCE]]
+            for node in batch:
                 cluster.nodes[node.name] = node
                 node.start(cluster.environ)
-            await cluster.wait_ready(*(node.name for node in some))
-        calm = await _digest(client, (await client.submit(SPEC))["job_id"])
+            await cluster.wait_ready(*(node.name for node in batch))
+        reference = await _digest(client, (await client.submit(SPEC))["job_id"])
         cores = await _cores(cluster, bench.scale.window_s / 2)
         job = LiveJob(cluster, client, (await client.submit(SPEC))["job_id"])
         lost = await _disturb(job)
-        differs = await _digest(client, job.job_id) != calm
+        differs = await _digest(client, job.job_id) != reference
     what = f"{count} real nodes"
     return [
         alone(f"{what} at rest: all together", [cores], unit="cores"),

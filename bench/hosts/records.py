@@ -1,4 +1,4 @@
-"""The history of the jobs in the parts ``history`` and ``restart``."""
+"""Synthetic metric and log records for the parts ``history`` and ``restart``."""
 
 from __future__ import annotations
 

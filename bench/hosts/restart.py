@@ -1,4 +1,4 @@
-"""A node with all the jobs that it keeps and their history starts, just before its next snapshot was due."""
+"""Measures the restart of a node full of jobs and history, just before its next Raft snapshot is due."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from distroml.node.config.settings import NodeSettings
 
 ENTRIES_PER_JOB, CHANGES_PER_JOB = 4, 3
 SHARE_REPLAYED = 0.96
-"""Of the entries between two snapshots."""
+"""The log length to replay, as a fraction of the interval between Raft snapshots."""
 ROUNDS = 3
 FILL_TIMEOUT_S, START_TIMEOUT_S = 600.0, 120.0
 POLL_S = 0.05
-"""Each refusal costs the node CPU time."""
+"""The interval between readiness polls, each of which costs the node CPU time."""
 EMPTY = "an empty node"
 
 
@@ -30,13 +30,13 @@ async def restart(bench: Bench[Scale]) -> list[Row]:
     replayed = await _fill(bench.directory / "full", port, jobs)
     costs: dict[str, list[Cost]] = {"full": [], "empty": []}
     for _ in range(1 if bench.scale.quick else ROUNDS):
-        for name, found in costs.items():
+        for name, results in costs.items():
             directory = bench.directory / name
             argv, log = (
                 ["-m", "distroml.node", *_flags(directory, port)],
                 directory.with_suffix(".log"),
             )
-            found.append(
+            results.append(
                 await asyncio.to_thread(
                     start_cost, argv, port, "/ready", log, START_TIMEOUT_S, POLL_S
                 )
@@ -60,7 +60,7 @@ async def restart(bench: Bench[Scale]) -> list[Row]:
 
 
 async def _fill(directory: Path, port: int, jobs: int) -> int:
-    """Returns how many entries a start has to apply."""
+    """Fill a data directory with jobs, and return the number of log entries that a restart must replay."""
     by_count = NodeSettings().snapshot_entries / ENTRIES_PER_JOB
     by_work = MAX_REPLAY_WORK / jobs / CHANGES_PER_JOB
     late = min(jobs // 2, round(SHARE_REPLAYED * min(by_count, by_work)))

@@ -8,21 +8,21 @@ from msgspec import Struct
 class Scale(Struct, frozen=True, kw_only=True):
     voters: int
     hosts: tuple[int, ...]
-    """Of the clusters at rest; the large job runs in the last one."""
+    """The sizes of the idle clusters. The large job runs in a cluster of the last size."""
     queued_jobs: int
     rounds: int
-    """Windows at rest."""
+    """The number of measurement windows on an idle cluster."""
     window_s: float
     ranks: int
     running_jobs: int
-    """Each on a host of its own."""
+    """The number of running jobs, each on its own host."""
     finished_jobs: int
     submits: int
     submit_rounds: int
     writing_hosts: tuple[int, ...]
-    """Each records the history of a job."""
+    """The numbers of hosts that each record the history of one job."""
     stored_jobs: int
-    """Of the node that restarts."""
+    """The number of jobs on the node that restarts."""
     real_nodes: int
     quick: bool = False
 

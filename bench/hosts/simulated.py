@@ -1,4 +1,4 @@
-"""Real voters and simulated learners on loopback, and what the leader spends on them."""
+"""A cluster of real voters and simulated learners on loopback, with measurements of the leader's resource use."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ ORDER_TIMEOUT_S = 300.0
 
 
 class Spent(Struct, frozen=True, kw_only=True):
-    """By the leader, between two moments."""
+    """The resources that the leader used during an interval."""
 
     wall_s: float
     cpu_s: float
     size_bytes: int
-    """Received and sent over its links."""
+    """The bytes sent and received over the leader's peer links."""
     term: int
-    """Elections."""
+    """The increase of the Raft term, which is the number of elections."""
     entries: int
     turns_s: list[float]
     """CPU time of each turn of the coordinator."""
@@ -36,7 +36,7 @@ class Spent(Struct, frozen=True, kw_only=True):
 class Simulated(Struct, frozen=True):
     voters: dict[str, Player]
     crowd: list[Player]
-    """Each plays some of the learners."""
+    """The processes that simulate the learners."""
     http_ports: dict[str, int]
 
     async def leader(self) -> str:
@@ -44,7 +44,7 @@ class Simulated(Struct, frozen=True):
         return name
 
     async def ask(self, order: str, **arguments: Any) -> Any:
-        """An order to the leader."""
+        """Send a command to the current leader and return its result."""
         return await self.voters[await self.leader()].ask(order, ORDER_TIMEOUT_S, **arguments)
 
     async def lose(self, node: str) -> None:
@@ -63,9 +63,9 @@ class Simulated(Struct, frozen=True):
 async def simulated(
     directory: Path, *, voters: int, hosts: int, chosen: int = 0
 ) -> AsyncIterator[Simulated]:
-    """A cluster with default settings in which all hosts are registered, linked and idle.
+    """Run a cluster with default settings, and yield it once all hosts are registered, connected and idle.
 
-    The first ``chosen`` of them match the selector ``CHOSEN``.
+    The first ``chosen`` hosts match the selector ``CHOSEN``.
     """
     names = [chr(ord("a") + number) for number in range(voters)]
     free = iter(free_ports(2 * voters))
@@ -84,10 +84,10 @@ async def simulated(
         for first in range(0, hosts, AGENTS_PER_PROCESS):
             agents = playing("hosts.agents_process", [], directory / f"agents-{first}.log")
             cluster.crowd.append(await stack.enter_async_context(agents))
-            some = learners[first : first + AGENTS_PER_PROCESS]
+            batch = learners[first : first + AGENTS_PER_PROCESS]
             await cluster.crowd[-1].ask(
-                "connect", ORDER_TIMEOUT_S, voters=peers, names=some, slots=SLOTS, labels=labels
+                "connect", ORDER_TIMEOUT_S, voters=peers, names=batch, slots=SLOTS, labels=labels
             )
-            await cluster.ask("register", names=some, slots=SLOTS)
+            await cluster.ask("register", names=batch, slots=SLOTS)
         await cluster.ask("until_settled")
         yield cluster

@@ -28,7 +28,7 @@ WAIT_S = 120.0
 
 
 class Orders:
-    """What the benchmark may ask of a voter."""
+    """The commands that the benchmark can send to a voter."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -48,18 +48,18 @@ class Orders:
         return node.raft.leader
 
     async def register(self, names: list[str], slots: int) -> None:
-        """Make hosts known to the log, as their own proposals would."""
+        """Register the simulated hosts in the log on their behalf."""
         url = "http://127.0.0.1:1"
         await self._propose(
             RegisterNode(name=name, incarnation=1, http=url, slots=slots) for name in names
         )
 
     async def submit(self, spec: dict[str, Any], count: int) -> list[str]:
-        """The ids of so many new jobs."""
+        """Submit ``count`` jobs with this spec and return their ids."""
         parsed = msgspec.convert(spec, JobSpec)
         job_ids = [f"job-{secrets.token_hex(8)}" for _ in range(count)]
         await self._propose(
-            SubmitJob(job_id=one, run_id=f"run{one[3:]}", spec=parsed) for one in job_ids
+            SubmitJob(job_id=job_id, run_id=f"run{job_id[3:]}", spec=parsed) for job_id in job_ids
         )
         return job_ids
 
@@ -82,7 +82,7 @@ class Orders:
         await until(all_run, f"all ranks to train in generation {generation}", WAIT_S)
 
     async def until_settled(self) -> None:
-        """Until every node is alive, and has reported the end of the log."""
+        """Wait until every node is alive and has applied the whole log."""
         node = self._node
 
         def has_all(name: str) -> bool:
@@ -91,7 +91,9 @@ class Orders:
 
         def is_settled() -> bool:
             nodes = node.replica.state.nodes.values()
-            return all(one.status is NodeStatus.ALIVE and has_all(one.name) for one in nodes)
+            return all(
+                member.status is NodeStatus.ALIVE and has_all(member.name) for member in nodes
+            )
 
         await until(is_settled, "all hosts to follow the log", WAIT_S / 2)
 
@@ -101,7 +103,7 @@ class Orders:
         return generation.members[rank].node
 
     async def counts(self) -> dict[str, Any]:
-        """Totals since the start, and the turns since the last call."""
+        """Return the cumulative counters, and the CPU time of each coordinator turn since the last call."""
         node, turns_s, self._turns_s = self._node, self._turns_s, []
         counters = node.links.counters
         return {
@@ -114,10 +116,12 @@ class Orders:
         }
 
     async def _propose(self, commands: Iterable[AnyCommand]) -> None:
-        every = list(commands)
-        for first in range(0, len(every), AT_ONCE):
-            batch = every[first : first + AT_ONCE]
-            proposing = (self._node.proposer.propose(one, PROPOSE_TIMEOUT_S) for one in batch)
+        pending = list(commands)
+        for first in range(0, len(pending), AT_ONCE):
+            batch = pending[first : first + AT_ONCE]
+            proposing = (
+                self._node.proposer.propose(command, PROPOSE_TIMEOUT_S) for command in batch
+            )
             for outcome in await asyncio.gather(*proposing):
                 if outcome.error:
                     raise Broken(outcome.detail)
@@ -134,7 +138,7 @@ async def _obey(argv: Sequence[str], orders_for: Callable[[Node], object]) -> No
 
 
 def main(orders_for: Callable[[Node], object]) -> None:
-    """Run a node, and take the public methods of an object as orders."""
+    """Run a node, and serve the public methods of ``orders_for(node)`` as commands."""
     open_files.raise_limit()
     gc.set_threshold(GC_OBJECTS)
     asyncio.run(_obey(sys.argv[1:], orders_for))

@@ -1,4 +1,4 @@
-"""Simulated learners of the part ``history``: each has the links, the store and the replication of a real one, and no log."""
+"""Simulated learners for the ``history`` part, with real links, history stores and replication, but no Raft log."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Orders:
         return all(links.connected(voter) for links in self._links for voter in links.peers)
 
     async def write(self, seconds: int, steps_per_s: int) -> None:
-        """Once a second, each host records the metrics and a line for each of so many steps."""
+        """Make each host record the metrics and log lines of ``steps_per_s`` steps, once a second."""
         for first in range(0, seconds * steps_per_s, steps_per_s):
             pause = asyncio.create_task(asyncio.sleep(1.0))
             end = first + steps_per_s

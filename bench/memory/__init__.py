@@ -1,5 +1,5 @@
-"""``python -m bench memory``: what a worker needs, beside the manual's formula and beside torch's FSDP2.
+"""``python -m bench memory``: a worker's memory use, compared with the manual's formulas and with FSDP2.
 
-``parts`` runs the jobs, ``formulas`` are the manual's, and ``gauge`` measures within a rank. Workload, adapter and peer are those of
-``bench.strategies``.
+``parts`` runs the jobs, ``formulas`` encodes the manual, and ``gauge`` measures inside a rank. The workload, adapter
+and baseline come from ``bench.strategies``.
 """

@@ -1,4 +1,4 @@
-"""What docs/guides/strategies.md says that a worker needs, for four workers on one host."""
+"""The per-worker memory formulas of docs/guides/strategies.md, for four workers on one host."""
 
 from __future__ import annotations
 
@@ -29,4 +29,4 @@ SIDES = {
     "data_parallel": Side({}, 4 + 1 + 1 / WORKERS),
 }
 ONE_COPY = Side({"strategy": "fsdp", "copies": 1}, 4 / WORKERS, 2)
-"""Holds what torch's FSDP2 does."""
+"""The configuration that holds the same state as torch's FSDP2."""

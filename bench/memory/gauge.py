@@ -12,17 +12,22 @@ from bench.strategies.probe import counters, reset_peak
 
 
 class Reading(Struct, frozen=True):
-    """Of one process, beyond its libraries and what it had before it built the model. Shared memory is divided among those who
-    use it."""
+    """The peak memory of one process, excluding its libraries and its usage before it built the model.
+
+    Shared memory is divided among the processes that use it.
+    """
 
     step: int
-    """Steps done."""
+    """The number of completed steps."""
     peak_bytes: int
-    """The most since its reading before: with the start, a recovery or a checkpoint in between."""
+    """The peak since the previous reading, including any startup, recovery or checkpoint in between."""
 
 
 class Gauge:
-    """Made before the model. Leaves its readings in ``directory`` at once, since the process may be killed."""
+    """A recorder of a rank's peak memory in each step. Create it before the model.
+
+    It writes each reading to ``directory`` immediately, since the process may be killed.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / f"{os.getpid()}.memory"
@@ -41,9 +46,9 @@ class Gauge:
 
 
 def collect(directory: Path) -> list[Reading]:
-    """Take the readings that the processes have left."""
-    found = []
+    """Read and delete the readings of all processes."""
+    readings = []
     for file in sorted(directory.glob("*.memory")):
-        found += msgspec.json.Decoder(Reading).decode_lines(file.read_bytes())
+        readings += msgspec.json.Decoder(Reading).decode_lines(file.read_bytes())
         file.unlink()
-    return found
+    return readings

@@ -1,4 +1,4 @@
-"""One part for each strategy, and one beside torch."""
+"""The parts of ``bench memory``: one per strategy, and a comparison with FSDP2."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ from distroml.spec import JobSpec
 
 
 class Scale(Struct, frozen=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     model: Gpt
-    """With few tokens, since the formulas leave out activations. Its first step is not steady: it makes the optimizer's state."""
+    """The model, with a short context because the formulas exclude activations.
+
+    Its first step creates the optimizer state, and so does not count as steady.
+    """
     rounds: int
 
 
 class Found(NamedTuple):
-    """The most that a rank had, in MiB."""
+    """The peak memory of any rank in each scenario, in MiB."""
 
     steady: float
     peak: float
@@ -45,7 +48,7 @@ FULL = Scale(Gpt(1024, 8, steps=3, context=8), rounds=2)
 QUICK = Scale(Gpt(384, 4, steps=3, context=8), rounds=1)
 KILLS = 2
 STEPS_AFTER = 3
-"""From the step of the last kill to the one that shows what lasts."""
+"""The number of steps after the last kill at which lasting memory use is measured."""
 MIB = 2**20
 WEIGHT_BYTES = 4
 TOLERANCE = 1.15
@@ -53,26 +56,28 @@ CHECKPOINT_LIMIT = 1.25
 
 
 async def measure(name: str, bench: Bench[Scale]) -> list[Row]:
-    """One strategy beside its formula."""
+    """Compare one strategy's memory use with its formula."""
     model = bench.scale.model
     async with cluster_of(bench.directory / "ours", nodes=1, slots=WORKERS) as client:
-        found = [await _three_jobs(name, bench, client) for _ in range(bench.scale.rounds)]
+        results = [await _three_jobs(name, bench, client) for _ in range(bench.scale.rounds)]
     formula = _formula_mib(SIDES[name], model)
     beside = partial(_beside_formula, formula)
     note = f"the formula gives {formula:.0f} MiB for {model}"
     return [
-        beside(f"{name}: steady", [one.steady for one in found], note),
-        beside(f"{name}: peak of start and {KILLS} recoveries", [one.peak for one in found]),
-        beside(f"{name}: after them", [one.lasting for one in found]),
-        beside(f"{name}: start from a checkpoint", [one.resumed for one in found]),
+        beside(f"{name}: steady", [result.steady for result in results], note),
+        beside(
+            f"{name}: peak of start and {KILLS} recoveries", [result.peak for result in results]
+        ),
+        beside(f"{name}: after them", [result.lasting for result in results]),
+        beside(f"{name}: start from a checkpoint", [result.resumed for result in results]),
         alone(
             f"{name}: after recoveries",
-            [one.lasting / one.steady for one in found],
+            [result.lasting / result.steady for result in results],
             unit="x steady",
         ),
         alone(
             f"{name}: with checkpoints",
-            [one.saving / one.steady for one in found],
+            [result.saving / result.steady for result in results],
             unit="x steady",
             aim=Aim("ours", "<=", CHECKPOINT_LIMIT),
         ),
@@ -80,7 +85,7 @@ async def measure(name: str, bench: Bench[Scale]) -> list[Row]:
 
 
 async def _three_jobs(name: str, bench: Bench[Scale], client: AsyncClient) -> Found:
-    """One that loses workers, one that saves whenever it can, and one that resumes from that."""
+    """Measure a job that loses workers, one that saves as often as possible, and one that resumes from its save."""
     steps, directory = bench.scale.model.steps, bench.directory
     spec, last = partial(_spec, bench, SIDES[name]), steps + KILLS - 1 + STEPS_AFTER
     bench.say(f"{name}: recoveries")
@@ -104,11 +109,11 @@ async def _three_jobs(name: str, bench: Bench[Scale], client: AsyncClient) -> Fo
 
 
 async def beside_torch(bench: Bench[Scale]) -> list[Row]:
-    """With one copy, which is all that FSDP2 has."""
+    """Compare ``fsdp`` with FSDP2, using a single copy of the state as FSDP2 does."""
     model, directory = bench.scale.model, bench.directory
     spec, steady = _spec(bench, ONE_COPY), range(2, model.steps + 1)
-    told = {"spec_json": msgspec.json.encode(spec).decode(), "directory": str(directory)}
-    ours, theirs = [], []
+    arguments = {"spec_json": msgspec.json.encode(spec).decode(), "directory": str(directory)}
+    ours, baseline = [], []
     async with (
         playing("strategies.torch_process", [], directory / "torch.log") as peer,
         cluster_of(directory / "ours", nodes=1, slots=WORKERS) as client,
@@ -117,12 +122,12 @@ async def beside_torch(bench: Bench[Scale]) -> list[Row]:
             bench.say("fsdp with one copy, and FSDP2")
             await completed(client, spec)
             ours.append(_most_mib(collect(directory), steady))
-            await peer.ask("train", RUN_TIMEOUT_S, side="FSDP2", gauged=True, **told)
-            theirs.append(_most_mib(collect(directory), steady))
+            await peer.ask("train", RUN_TIMEOUT_S, side="FSDP2", gauged=True, **arguments)
+            baseline.append(_most_mib(collect(directory), steady))
     quantity = "fsdp, 1 copy: steady"
     return [
         _beside_formula(_formula_mib(ONE_COPY, model), quantity, ours),
-        compare(quantity, "MiB", "lower", ours=ours, peer_name="FSDP2", peer=theirs),
+        compare(quantity, "MiB", "lower", ours=ours, peer_name="FSDP2", peer=baseline),
     ]
 
 
@@ -133,7 +138,7 @@ PARTS["torch"] = beside_torch
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)
 
@@ -150,10 +155,13 @@ def _formula_mib(side: Side, model: Gpt) -> float:
 
 
 def _most_mib(readings: list[Reading], steps: Collection[int] | None = None) -> float:
-    """Of any rank in these steps; None: in all."""
-    return max(one.peak_bytes for one in readings if steps is None or one.step in steps) / MIB
+    """Return the peak memory of any rank in MiB, in the given steps or by default in all."""
+    return (
+        max(reading.peak_bytes for reading in readings if steps is None or reading.step in steps)
+        / MIB
+    )
 
 
 def _beside_formula(formula_mib: float, quantity: str, mib: list[float], note: str = "") -> Row:
-    ratios, aim = [one / formula_mib for one in mib], Aim("ours", "<=", TOLERANCE)
+    ratios, aim = [value / formula_mib for value in mib], Aim("ours", "<=", TOLERANCE)
     return alone(quantity, ratios, unit="x formula", aim=aim, note=note)

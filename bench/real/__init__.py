@@ -1,1 +1,1 @@
-"""A pretrained model, and hosts with a slow link between them: the figures of the README."""
+"""The benchmarks behind the README's numbers: a pretrained model, and hosts connected by a slow link."""

@@ -23,11 +23,11 @@ WEIGHTS = "model.safetensors"
 RANKS, TOKENS, SAMPLES, WORDS = 2, 64, 1024, 40_000
 SCRIPT = Path(__file__).parent / "programs/trainer.py"
 LIGHTHOUSE = {"quorum_tick_ms": 10, "heartbeat_timeout_ms": 500, "join_timeout_ms": 5000}
-"""Groups may end a step seconds apart, and must not leave each other out for that."""
+"""The lighthouse settings. Groups may finish a step seconds apart, which must not drop them from the quorum."""
 
 
 class Finetune:
-    """The fine-tune of so many of the model's layers. Each way to start it is a context that ends it."""
+    """A fine-tune of the model's first ``layers`` layers, with one context manager per launcher."""
 
     def __init__(self, cluster: LocalCluster, folder: Path, layers: int) -> None:
         self._cluster, self._folder, self._runs = cluster, folder, 0
@@ -65,7 +65,7 @@ class Finetune:
 
     @asynccontextmanager
     async def huggingface(self) -> AsyncIterator[Run]:
-        """Run it as a job of ``framework: huggingface`` with one spare."""
+        """Run the fine-tune as a ``framework: huggingface`` job with one spare."""
         async with self._cluster.client() as client:
             task = await client.add_dataset("tokens", self._data, workers=1)
             await client.wait_for_dataset(task["job_id"], TIMEOUT_S)
@@ -96,7 +96,7 @@ class Finetune:
 
 
 def model_folder(layers: int, folder: Path) -> Path:
-    """Copy the pretrained model with only its first layers. From a folder, no start waits for the hub."""
+    """Copy the pretrained model's first layers into a local folder, so that no start waits for the hub."""
     from huggingface_hub import snapshot_download
     from safetensors.torch import load_file, save_file
 

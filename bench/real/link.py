@@ -14,7 +14,7 @@ from distroml.local_cluster import LocalCluster
 
 NODES, RATE_KBIT, LAYERS = 4, 500_000, 12
 FULL_WIDTH, FULL_FORWARD_S = 2048, 0.25
-"""A narrower layer sleeps less, in proportion to its parameters."""
+"""The full layer width and its sleep per forward pass. Narrower layers sleep in proportion to their parameters."""
 STRATEGIES = ("data_parallel", "zero", "fsdp")
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -23,7 +23,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 async def linked_cluster(
     folder: Path, environ: Mapping[str, str] = {}
 ) -> AsyncIterator[LocalCluster]:
-    """Start the nodes, with one slot each."""
+    """Run a cluster with rate-limited links and one slot per node."""
     async with distant_cluster(folder, 0, (), learners=NODES - 3, slots=1, environ=environ) as (
         cluster,
         network,
@@ -34,7 +34,7 @@ async def linked_cluster(
 
 
 async def step_s(cluster: LocalCluster, folder: Path, way: str, width: int, steps: int) -> float:
-    """Return the median step of one of ``STRATEGIES``, or of a way that the script knows."""
+    """Return the median step time for ``way``, which is one of ``STRATEGIES`` or a mode of ``sleeping.py``."""
     run, forward_s = Run(folder), FULL_FORWARD_S * (width / FULL_WIDTH) ** 2
     variables = {"LAYERS": LAYERS, "WIDTH": width, "FORWARD_S": forward_s, "STAMPS": run.stamps}
     spec: dict[str, object] = {

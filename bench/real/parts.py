@@ -1,4 +1,4 @@
-"""The parts of ``bench real``, and the aims of their rows."""
+"""The parts of ``bench real`` and their targets."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ LINK_AIMS = {
     ("zero", "FSDP2"): 1.0,
     ("fsdp", "FSDP2"): 1.0,
 }
-"""How many times a peer's step ours may take."""
+"""The target for DistroML's step time, as a multiple of the baseline's."""
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     rounds: int
     layers: int
@@ -62,16 +62,16 @@ class Series:
         self._say(f"{way}: {self._quantity}: {value:.2f} {self._unit}")
 
     def row(self, way: str, peer: str, at_most: float | None = None) -> Row:
-        """Return a way beside a peer, with the aim of ``at_most`` so many times the peer's value."""
+        """Return a row that compares ``way`` with a baseline. The target is ``at_most`` times the baseline's value."""
         aim = None if at_most is None else Aim("ratio", ">=", round(1 / at_most, 3))
-        ours, theirs, what = self._values[way], self._values[peer], f"{way}: {self._quantity}"
+        ours, baseline, what = self._values[way], self._values[peer], f"{way}: {self._quantity}"
         return compare(
-            what, self._unit, self._better, ours=ours, peer_name=peer, peer=theirs, aim=aim
+            what, self._unit, self._better, ours=ours, peer_name=peer, peer=baseline, aim=aim
         )
 
 
 async def kill(bench: Bench[Scale]) -> list[Row]:
-    """Measure a calm step, the memory, and one kill. Nothing is saved, so torchrun's time is only its cold start."""
+    """Measure step time, memory and the cost of a kill. Nothing is saved, so torchrun pays only its cold start."""
     step = Series(bench.say, "a calm step", "s")
     memory = Series(bench.say, "peak memory before the kill", "GiB")
     lost = Series(bench.say, "time lost to a kill, beyond the step", "s")
@@ -120,7 +120,7 @@ async def goodput(bench: Bench[Scale]) -> list[Row]:
 
 
 async def like_trainer(task: str, model: str, peer: str, bench: Bench[Scale]) -> list[Row]:
-    """Measure a step beside a library's trainer. Fails if the losses differ, or if a kill changes the result."""
+    """Compare step times with a library's trainer. Fail if the losses differ or a kill changes the result."""
     scale, step = bench.scale, Series(bench.say, f"a step of {model}", "s")
     async with cluster_at(bench.directory) as cluster:
         workload = trainers.Workload(cluster, bench.directory, task, scale.layers, scale.steps)
@@ -137,7 +137,7 @@ async def like_trainer(task: str, model: str, peer: str, bench: Bench[Scale]) ->
 
 
 async def slow_link(bench: Bench[Scale]) -> list[Row]:
-    """Measure a step between hosts, beside torch's DDP and FSDP2 as plain scripts on the same nodes."""
+    """Compare step times on a slow link with plain DDP and FSDP2 scripts on the same nodes."""
     width, steps = bench.scale.link_width, bench.scale.link_steps
     size = f"{link.LAYERS * width**2 / 1e6:.0f} M parameters at {link.RATE_KBIT // 1000} Mbit/s"
     step = Series(bench.say, f"a step of {size}", "s")

@@ -20,7 +20,7 @@ TIMEOUT_S = 900.0
 
 
 class Run:
-    """One run of a program, which begins now in a new folder."""
+    """The timing and memory measurements of one program run, in a new folder."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -30,7 +30,7 @@ class Run:
 
     @property
     def peak_gib(self) -> float:
-        """The most memory that the host has lost since the run began, shared memory included."""
+        """The largest drop in the host's available memory since the run started, including shared memory."""
         return (self._free_bytes - self._least_free_bytes) / 2**30
 
     @property
@@ -60,9 +60,9 @@ class Run:
         return next(filter(counts, stamps[stamps.index(victim) :])).at_s - killed_s
 
     async def goodput(self, window_s: float, save_every: int) -> float:
-        """Kill a rank, and return the new steps per minute of the time that follows.
+        """Kill a rank and return the new steps per minute over the following ``window_s``.
 
-        The kill comes halfway between two of the peer's saves, where it costs what it does on average.
+        The kill comes halfway between two of the baseline's saves, where it has its average cost.
         """
         newest = (await self.until(lambda _: True))[-1].step
         halfway = (newest // save_every + 1) * save_every + save_every // 2
@@ -73,7 +73,7 @@ class Run:
         return 60 * (last.step - victim.step) / (last.at_s - victim.at_s)
 
     async def until(self, fits: Callable[[Stamp], bool]) -> list[Stamp]:
-        """Return the stamps of the victim's rank once the last one fits, and watch the host's memory meanwhile."""
+        """Wait until the victim rank's newest stamp satisfies ``fits`` and return its stamps, tracking peak memory."""
 
         def look(stamp: Stamp) -> bool:
             self._least_free_bytes = min(self._least_free_bytes, meminfo()["MemAvailable"])

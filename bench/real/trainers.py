@@ -66,7 +66,7 @@ class Workload:
         self._ordered = _write([row for batch in batches for row in batch], folder / "order.jsonl")
 
     async def by_trainer(self) -> Outcome:
-        """Run it under torchrun, on the rows in the order in which a job reads them."""
+        """Run the library's trainer under torchrun, with the rows in the order in which a job reads them."""
         output = self._folder / "steps.json"
         output.unlink(missing_ok=True)
         arguments = [json.dumps(self._section), str(self._ordered), str(output)]
@@ -81,7 +81,7 @@ class Workload:
         return Outcome(list(losses), list(times_s))
 
     async def as_job(self, *, kills: bool = False) -> Outcome:
-        """Run it as a job. With ``kills``, a rank is killed after the first step."""
+        """Run the workload as a DistroML job. With ``kills``, kill a rank after the first step."""
         async with self._cluster.client() as client:
             added = await client.add_dataset(self._task, self._data, workers=1)
             await client.wait_for_dataset(added["job_id"], TIMEOUT_S)

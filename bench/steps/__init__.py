@@ -1,1 +1,1 @@
-"""``distroml.steps`` with a pretrained model under FSDP2, beside torchrun with ``async_save``: a calm step, memory, and a kill."""
+"""Benchmark of ``distroml.steps`` on a pretrained model under FSDP2, compared with torchrun and ``async_save``."""

@@ -1,7 +1,7 @@
-"""Fine-tunes SmolLM2-135M with FSDP2. It is protected by ``distroml.steps``, by ``async_save``, or not at all.
+"""Fine-tunes SmolLM2-135M with FSDP2, protected by ``distroml.steps``, by ``async_save``, or not at all.
 
-It imports nothing of the benchmark, since it is submitted alone. Each rank notes in ``--stamps`` when it ends a step, and in
-``--begins`` when it begins one.
+The file is submitted on its own, so it imports nothing from ``bench``. Each rank records the start of a step in
+``--begins`` and its end in ``--stamps``.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ STEPS, TOKENS = 100_000, 128
 
 
 def main() -> None:
-    """Train until the process is ended."""
+    """Train until the process is killed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--begins", type=Path, required=True)
     parser.add_argument("--saves", type=Path)
     parser.add_argument("--save-every", type=int)
     parser.add_argument("--steps", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     dist.init_process_group("gloo")
     group = dist.new_group(backend="gloo")
     model: Any = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
@@ -41,27 +41,27 @@ def main() -> None:
     for module in (*model.train().model.layers, model):
         fully_shard(module, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
-    first = _resume(given.saves, model, optimizer) if given.saves else 0
+    first = _resume(args.saves, model, optimizer) if args.saves else 0
     numbers: Iterable[int] = range(first, STEPS)
-    if given.steps:
+    if args.steps:
         import distroml
 
         numbers = distroml.steps(first, STEPS, model=model, optimizer=optimizer)
     saving: Any = None
     for step in numbers:
-        _note(given.begins, step + 1)
+        _note(args.begins, step + 1)
         tokens = torch.randint(40_000, (1, TOKENS), generator=torch.Generator().manual_seed(step))
         model(tokens, labels=tokens).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        if given.saves and (step + 1) % given.save_every == 0:
+        if args.saves and (step + 1) % args.save_every == 0:
             if saving:
                 saving.result()
-            folder = given.saves / str(step + 1)
+            folder = args.saves / str(step + 1)
             saving = dcp.async_save(
                 _state(model, optimizer), checkpoint_id=folder, process_group=group
             )
-        _note(given.stamps, step + 1)
+        _note(args.stamps, step + 1)
 
 
 def _state(model: Any, optimizer: Any) -> dict[str, Any]:
@@ -69,7 +69,7 @@ def _state(model: Any, optimizer: Any) -> dict[str, Any]:
 
 
 def _resume(saves: Path, model: Any, optimizer: Any) -> int:
-    step = max((int(one.parent.name) for one in saves.glob("*/.metadata")), default=0)
+    step = max((int(path.parent.name) for path in saves.glob("*/.metadata")), default=0)
     if step:
         dcp.load(state := _state(model, optimizer), checkpoint_id=saves / str(step))
         set_state_dict(

@@ -1,4 +1,4 @@
-"""Runs ``fsdp_script`` on two ranks under torchrun and as a job of ours, and compares what its ranks note."""
+"""Runs ``fsdp_script`` on two ranks under torchrun and DistroML, and compares the recorded timestamps."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ from distroml.local_cluster import LocalCluster
 SCRIPT = Path(__file__).with_name("fsdp_script.py")
 RANKS = 2
 WARM_UP_STEPS = 4
-"""The interval is chosen with the third snapshot."""
+"""The untimed initial steps. The job chooses its memory snapshot interval at the third snapshot."""
 SHARE_AIM = Aim("ours", "<=", 0.03)
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     rounds: int
     save_every: int
-    """The steps between two of the peer's saves. So many are timed, and the kill comes halfway between two saves."""
+    """The baseline's save interval, and the number of timed steps. The kill comes halfway between two saves."""
     steps: int
-    """For the share of the chosen interval."""
+    """The number of steps over which the overhead at the automatic interval is measured."""
 
 
 FULL, QUICK = Scale(rounds=3, save_every=10, steps=40), Scale(rounds=1, save_every=4, steps=10)
 
 
 class Measured(NamedTuple):
-    """Of one run."""
+    """The step time, peak memory and time lost to a kill in one run."""
 
     step_s: float
     memory_gib: float
@@ -49,7 +49,7 @@ class Measured(NamedTuple):
 
 
 class Launch(Run):
-    """One run of the script, which also notes when its steps begin."""
+    """One run of the script, which also records when each step starts."""
 
     def __init__(self, place: Path) -> None:
         super().__init__(place)
@@ -60,36 +60,42 @@ class Launch(Run):
         """Time the steps from one save to the next, and then kill a rank."""
         first, last = WARM_UP_STEPS, WARM_UP_STEPS + save_every
         reached = save_every * -(-last // save_every) + save_every // 2
-        stamps = await self.until(lambda one: one.step >= reached)
-        ends = {one.step: one.at_s for one in stamps}
+        stamps = await self.until(lambda stamp: stamp.step >= reached)
+        ends = {stamp.step: stamp.at_s for stamp in stamps}
         step_s = (ends[last] - ends[first]) / save_every
         memory_gib = self.peak_gib
         victim, killed_s = stamps[-1], time.monotonic()
         os.kill(victim.pid, signal.SIGKILL)
-        stamps = await self.until(lambda one: one.pid != victim.pid and one.step > victim.step)
-        if next(one.step for one in stamps if one.pid != victim.pid) == 1:
+        stamps = await self.until(
+            lambda stamp: stamp.pid != victim.pid and stamp.step > victim.step
+        )
+        if next(stamp.step for stamp in stamps if stamp.pid != victim.pid) == 1:
             raise Broken("the script began again at its first step")
         return Measured(step_s, memory_gib, stamps[-1].at_s - killed_s - step_s)
 
     async def share_between_steps(self, steps: int) -> float:
-        """Return the part of the time that passes between the end of a step and the beginning of the next."""
+        """Return the fraction of time spent between the end of one step and the start of the next."""
         last = WARM_UP_STEPS + steps
-        ends = {one.step: one.at_s for one in await self.until(lambda one: one.step >= last)}
-        begins = {one.step: one.at_s for one in stamps_in(self._begins) if one.rank == VICTIM_RANK}
+        ends = {
+            stamp.step: stamp.at_s for stamp in await self.until(lambda stamp: stamp.step >= last)
+        }
+        begins = {
+            stamp.step: stamp.at_s for stamp in stamps_in(self._begins) if stamp.rank == VICTIM_RANK
+        }
         between_s = sum(begins[step + 1] - ends[step] for step in range(WARM_UP_STEPS, last))
         return between_s / (ends[last] - ends[WARM_UP_STEPS])
 
 
 async def every_step(bench: Bench[Scale]) -> list[Row]:
-    """A snapshot after each step, beside a save in the background now and then."""
-    ours, theirs, every = list[Measured](), list[Measured](), bench.scale.save_every
+    """Compare a memory snapshot after every step with a periodic ``async_save``."""
+    ours, baseline, every = list[Measured](), list[Measured](), bench.scale.save_every
     async with cluster_at(bench.directory) as cluster:
         for number in range(bench.scale.rounds):
             async with _by_torchrun(bench.directory / f"torchrun-{number}", every) as launch:
-                theirs.append(await launch.measure(every))
+                baseline.append(await launch.measure(every))
             async with _by_us(cluster, bench.directory / f"ours-{number}", every="1") as launch:
                 ours.append(await launch.measure(every))
-            bench.say(f"ours: {ours[-1]}; torchrun: {theirs[-1]}")
+            bench.say(f"ours: {ours[-1]}; torchrun: {baseline[-1]}")
     peer = f"torchrun, async_save every {every} steps"
     quantities = (
         ("a calm step, with a snapshot after each", "s"),
@@ -99,13 +105,13 @@ async def every_step(bench: Bench[Scale]) -> list[Row]:
     return [
         compare(what, unit, "lower", ours=own, peer_name=peer, peer=other)
         for (what, unit), own, other in zip(
-            quantities, zip(*ours, strict=True), zip(*theirs, strict=True), strict=True
+            quantities, zip(*ours, strict=True), zip(*baseline, strict=True), strict=True
         )
     ]
 
 
 async def interval(bench: Bench[Scale]) -> list[Row]:
-    """What snapshots cost at the interval that the job chooses."""
+    """Measure the overhead of memory snapshots at the interval that the job chooses."""
     shares = []
     async with cluster_at(bench.directory) as cluster:
         for number in range(bench.scale.rounds):
@@ -126,7 +132,7 @@ async def _by_torchrun(place: Path, save_every: int) -> AsyncIterator[Launch]:
 
 @asynccontextmanager
 async def _by_us(cluster: LocalCluster, place: Path, *, every: str) -> AsyncIterator[Launch]:
-    """No standby process is started, as torchrun has none."""
+    """Run the script as a DistroML job, without standby processes because torchrun has none."""
     launch = Launch(place)
     fields = {"env": {"DISTROML_SNAPSHOT_EVERY": every}, "standby": False}
     async with submitted(cluster, SCRIPT, [*launch.arguments, "--steps"], RANKS, place, **fields):
@@ -140,6 +146,6 @@ PARTS: dict[str, Part[Scale]] = {"every-step": every_step, "interval": interval}
 async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
-    """All parts, or those named: rows, and one line for each part that failed."""
+    """Run all parts, or those in ``only``. Return the result rows and a message for each failed part."""
     scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -1,5 +1,6 @@
-"""``python -m bench strategies``: what sharding and compression cost and save, beside torch's own and torchft.
+"""``python -m bench strategies``: the costs and savings of sharding and compression, against torch and torchft.
 
-``costs``, ``kills``, ``link`` and ``gpt`` are the ``parts``, and ``workload`` is what they train. ``probe`` measures within a rank: in
-ours through ``adapter``, in torch's through ``torch_process``. ``torchrun_fsdp`` is the peer that goes back to a checkpoint.
+``costs``, ``kills``, ``link`` and ``gpt`` implement the ``parts``, and ``workload`` defines what they train. ``probe``
+measures inside a rank: through ``adapter`` for DistroML, and through ``torch_process`` for torch. ``torchrun_fsdp`` is
+the baseline that rolls back to a checkpoint.
 """

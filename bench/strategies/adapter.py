@@ -1,6 +1,6 @@
-"""The built-in adapter, for ranks that measure or kill themselves.
+"""Variants of the built-in adapter whose ranks measure or kill themselves.
 
-A scheduler is stepped after each step under any strategy; so one that keeps the learning rate serves as the hook.
+Every strategy steps the LR scheduler after each step, so a constant scheduler serves as the per-step hook.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 
 _after_step: list[Callable[[int], None]] = []
-"""Not in the adapter, whose attributes are part of the training state."""
+"""The per-step hooks. They are global because the adapter's attributes are part of the training state."""
 
 
 class _Hooked(BuiltinAdapter):
@@ -48,7 +48,7 @@ class _Hooked(BuiltinAdapter):
 
 
 class Measured(_Hooked):
-    """Has a ``Probe``, and shares no memory with other ranks, as if each had a host of its own."""
+    """An adapter that records step costs with a ``Probe``. Shared memory is disabled, as between separate hosts."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         mock.patch.object(shared_memory, "_make", return_value=None).start()
@@ -56,14 +56,17 @@ class Measured(_Hooked):
 
 
 class Mortal(_Hooked):
-    """For each file ``STEP.kill``, the first rank to finish that step gets SIGKILL."""
+    """An adapter that kills the first rank to finish a step for which a file ``STEP.kill`` exists."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         _after_step.append(self._die_if_due)
 
 
 class Gauged(_Hooked):
-    """Has a ``Gauge``. For each file ``STEP.kill`` the last rank gets SIGKILL after that step, between forward and backward pass."""
+    """An adapter that records memory use with a ``Gauge``.
+
+    For each file ``STEP.kill``, the last rank is killed between the forward and backward pass that follow that step.
+    """
 
     _is_victim = False
 

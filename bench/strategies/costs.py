@@ -1,4 +1,4 @@
-"""Memory, bytes and CPU time of a step, beside torch's own on the same model. All sides send through Gloo."""
+"""Compares a step's memory, traffic and CPU time with torch's own implementations. All sides use Gloo."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ QUANTITIES = (
     ("cpu_s", "CPU time per rank and step", "ms", 1e3),
 )
 AIMS = {("cpu_s", "zero", "DDP"): Aim("ratio", ">=", 0.87)}
-"""At most 15 % more."""
+"""The targets: ``zero`` may use at most 15% more CPU time than DDP."""
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """Each of our ranks has a node of its own."""
+    """Measure the step costs of each strategy and baseline. Each DistroML rank has its own node."""
     scale, directory = bench.scale, bench.directory
     sides = list(dict.fromkeys(side for pair in PAIRS for side in pair))
     costs: dict[str, list[StepCost]] = defaultdict(list)
@@ -59,9 +59,13 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
                 if side in OURS:
                     losses[side] = (await completed(client, spec))["result"]["metrics"]["loss"]
                 else:
-                    told = msgspec.json.encode(spec).decode()
+                    spec_json = msgspec.json.encode(spec).decode()
                     losses[side] = await peer.ask(
-                        "train", RUN_TIMEOUT_S, side=side, spec_json=told, directory=str(directory)
+                        "train",
+                        RUN_TIMEOUT_S,
+                        side=side,
+                        spec_json=spec_json,
+                        directory=str(directory),
                     )
                 costs[side].append(collect(directory, scale.ranks))
     if max(losses.values()) > (1 + LOSS_TOLERANCE) * min(losses.values()):
@@ -76,9 +80,9 @@ def _rows(costs: Mapping[str, Sequence[StepCost]]) -> list[Row]:
             f"{quantity}: {ours}",
             unit,
             "lower",
-            ours=[getattr(one, field) * factor for one in costs[ours]],
+            ours=[getattr(cost, field) * factor for cost in costs[ours]],
             peer_name=peer,
-            peer=[getattr(one, field) * factor for one in costs[peer]],
+            peer=[getattr(cost, field) * factor for cost in costs[peer]],
             aim=AIMS.get((field, ours, peer)),
         )
         for field, quantity, unit, factor in QUANTITIES

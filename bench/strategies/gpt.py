@@ -1,4 +1,4 @@
-"""A sharded GPT loses two ranks, one after the other, and has no checkpoint. It must end where one process does."""
+"""Checks that a sharded GPT without checkpoints survives two successive kills and matches a single process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SIDES: dict[str, dict[str, Any]] = {
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """The one process computes all logical shards itself, so its bits can be compared too."""
+    """Compare each sharded run with one process, which computes all logical shards and so is bitwise comparable."""
     model, directory = bench.scale.large_model, bench.directory
     kill_steps = (model.steps // 3, 2 * model.steps // 3)
     bench.say("gpt: one process")
@@ -39,7 +39,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
             incidents = (await client.incidents(job["job_id"]))["incidents"]
             if len(incidents) != len(kill_steps):
                 raise Broken(f"{side} had {len(incidents)} incidents for {len(kill_steps)} kills")
-            lost = sum(cast(int, one["steps_lost"]) for one in incidents)
+            lost = sum(cast(int, incident["steps_lost"]) for incident in incidents)
             rows += [
                 _loss_row(side, str(model), job["result"], reference["result"]),
                 alone(

@@ -1,4 +1,4 @@
-"""From SIGKILL of a rank with sharded state to the next step, on the job and the nodes of ``bench.recovery``."""
+"""Measures recovery from a killed rank with sharded state, using the job and cluster of ``bench.recovery``."""
 
 from __future__ import annotations
 
@@ -24,38 +24,40 @@ SIDES = (
     Distributed(strategy="hsdp", mesh=MeshShape(replica=REPLICAS, shard=WORKERS // REPLICAS)),
 )
 AIM = Aim("ratio", ">=", 0.667)
-"""At most 1.5 times as long as with data parallel."""
+"""The target: recovery takes at most 1.5 times as long as with data parallelism."""
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """Beside our data parallel, and beside one kill of torchft's HSDP or else of torchrun with FSDP2 and DCP."""
-    found: dict[str, list[Recovery]] = {}
+    """Compare each strategy's recovery with data parallelism, and with torchft's HSDP or else torchrun's FSDP2."""
+    by_strategy: dict[str, list[Recovery]] = {}
     async with live_job.cluster_at(bench.directory) as cluster:
         for side in SIDES:
             bench.say(f"kill: {side.strategy}")
             harm = signalling(random.Random(1), signal.SIGKILL)
             async with live_job.training(cluster, replace(endless(), distributed=side)) as job:
-                found[side.strategy] = [
+                by_strategy[side.strategy] = [
                     await job.recover_from(harm) for _ in range(bench.scale.kills)
                 ]
-    unsharded = found.pop("data_parallel")
+    unsharded = by_strategy.pop("data_parallel")
     rows = [
         compare(
             f"{strategy}: kill to the next step",
             "s",
             "lower",
-            ours=[one.first_step_s for one in recoveries],
+            ours=[recovery.first_step_s for recovery in recoveries],
             peer_name="our data_parallel",
-            peer=[one.first_step_s for one in unsharded],
+            peer=[recovery.first_step_s for recovery in unsharded],
             aim=AIM,
         )
-        for strategy, recoveries in found.items()
+        for strategy, recoveries in by_strategy.items()
     ]
-    lost = sum(one.steps_lost for recoveries in found.values() for one in recoveries)
+    lost = sum(
+        recovery.steps_lost for recoveries in by_strategy.values() for recovery in recoveries
+    )
     rows.append(alone("steps lost in all these kills", [lost], unit="1", aim=Aim("ours", "<=", 0)))
     if torchft.installed():
-        return rows + await _beside_torchft(bench, found["hsdp"])
-    return [*rows, await _beside_torchrun(bench, found["fsdp"])]
+        return rows + await _beside_torchft(bench, by_strategy["hsdp"])
+    return [*rows, await _beside_torchrun(bench, by_strategy["fsdp"])]
 
 
 async def _beside_torchft(bench: Bench[Scale], ours: list[Recovery]) -> list[Row]:
@@ -71,7 +73,7 @@ async def _beside_torchrun(bench: Bench[Scale], ours: list[Recovery]) -> Row:
         "fsdp: kill to the next step, as seen outside",
         "s",
         "lower",
-        ours=[one.seen_s for one in ours],
+        ours=[recovery.seen_s for recovery in ours],
         peer_name="torchrun, FSDP2, DCP",
         peer=[
             await torchrun.time_to_recover(spec, bench.directory, "bench.strategies.torchrun_fsdp")

@@ -1,4 +1,4 @@
-"""Gradients as bf16 beside fp32, between two nodes in network namespaces with 1 Gbit/s in each direction. Needs root."""
+"""Compares bf16 and fp32 gradients between two nodes with 1 Gbit/s in each direction. Namespaces require root."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RATE_KBIT = 1_000_000
 
 
 async def measure(bench: Bench[Scale]) -> list[Row]:
-    """Data parallel, one rank on each node."""
+    """Measure the step rate and traffic of data parallel training with one rank per node."""
     if missing := missing_for_namespaces():
         raise Broken(missing)
     model, directory = bench.scale.model, bench.directory
@@ -33,15 +33,15 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
                     client, model.spec("Measured", directory, NODES, compression=method)
                 )
                 costs[method].append(collect(directory, NODES))
-    used_mbit = median([8e-6 * one.sent_bytes / one.wall_s for one in costs["none"]])
+    used_mbit = median([8e-6 * cost.sent_bytes / cost.wall_s for cost in costs["none"]])
     return [
         compare(
             "steps on 1 Gbit/s: bf16",
             "1/s",
             "higher",
-            ours=[1 / one.wall_s for one in costs["bf16"]],
+            ours=[1 / cost.wall_s for cost in costs["bf16"]],
             peer_name="our fp32",
-            peer=[1 / one.wall_s for one in costs["none"]],
+            peer=[1 / cost.wall_s for cost in costs["none"]],
             aim=Aim("ratio", ">=", 1.5),
             note=f"{NODES} ranks, {model}; fp32 used {used_mbit:.0f} Mbit/s in each direction",
         ),
@@ -49,8 +49,8 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
             "sent per rank and step: bf16",
             "MB",
             "lower",
-            ours=[one.sent_bytes / 1e6 for one in costs["bf16"]],
+            ours=[cost.sent_bytes / 1e6 for cost in costs["bf16"]],
             peer_name="our fp32",
-            peer=[one.sent_bytes / 1e6 for one in costs["none"]],
+            peer=[cost.sent_bytes / 1e6 for cost in costs["none"]],
         ),
     ]

@@ -1,4 +1,4 @@
-"""What steady steps cost one rank, by the kernel's counters (proc(5)): so all sides are measured alike."""
+"""Measures one rank's cost per step from the kernel's counters (proc(5)), identically for all sides."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from msgspec import Struct
 from bench.processes import Broken
 
 WARM_STEPS = 3
-"""Not counted: they make buffers and the optimizer's state."""
+"""The unmeasured initial steps, which allocate buffers and the optimizer state."""
 _RESET_PEAK = "5"
 
 
 class StepCost(Struct, frozen=True):
-    """Of one rank and step."""
+    """The cost of one step on one rank."""
 
     wall_s: float
     cpu_s: float
     sent_bytes: float
     peak_bytes: float
-    """Most resident memory, beyond mapped files and what the process had before it built the model."""
+    """The peak resident memory, excluding mapped files and the usage before the model was built."""
 
 
 class Probe:
-    """Made before the model. After the last step it leaves a file in ``directory``."""
+    """A recorder that writes a rank's ``StepCost`` to ``directory`` after the last step. Create it before the model."""
 
     def __init__(self, directory: Path, steps: int) -> None:
         self._directory, self._steps = directory, steps
@@ -51,22 +51,22 @@ class Probe:
 
 
 def collect(directory: Path, ranks: int) -> StepCost:
-    """Take the files that the ranks have left: the means of their costs, and the greatest peak.
+    """Read and delete the ranks' cost files. Return the mean costs and the highest peak memory.
 
     Raises:
-        Broken: there are more or fewer than ``ranks``.
+        Broken: the number of files is not ``ranks``.
     """
-    found = []
+    costs = []
     for file in sorted(directory.glob("*.cost")):
-        found.append(msgspec.json.decode(file.read_bytes(), type=StepCost))
+        costs.append(msgspec.json.decode(file.read_bytes(), type=StepCost))
         file.unlink()
-    if len(found) != ranks:
-        raise Broken(f"{len(found)} processes were measured, not {ranks}")
+    if len(costs) != ranks:
+        raise Broken(f"{len(costs)} processes were measured, not {ranks}")
     return StepCost(
-        wall_s=sum(one.wall_s for one in found) / ranks,
-        cpu_s=sum(one.cpu_s for one in found) / ranks,
-        sent_bytes=sum(one.sent_bytes for one in found) / ranks,
-        peak_bytes=max(one.peak_bytes for one in found),
+        wall_s=sum(cost.wall_s for cost in costs) / ranks,
+        cpu_s=sum(cost.cpu_s for cost in costs) / ranks,
+        sent_bytes=sum(cost.sent_bytes for cost in costs) / ranks,
+        peak_bytes=max(cost.peak_bytes for cost in costs),
     )
 
 
@@ -76,11 +76,11 @@ def _totals() -> tuple[float, float, float]:
 
 
 def reset_peak() -> None:
-    """Let ``VmHWM`` begin again with what is resident now."""
+    """Reset ``VmHWM`` to the current resident memory."""
     Path("/proc/self/clear_refs").write_text(_RESET_PEAK)
 
 
 def counters(file: str) -> dict[str, int]:
-    """The numbers in a file of ``/proc/self``, by name."""
+    """Parse the named numbers in a file under ``/proc/self``."""
     text = Path("/proc/self", file).read_text()
     return {name: int(value) for name, value in re.findall(r"(?m)^(\w+):\s+(\d+)", text)}

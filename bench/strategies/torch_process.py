@@ -22,7 +22,7 @@ from distroml.spec import JobSpec, parse_spec
 
 
 async def train(side: str, spec_json: str, directory: str, gauged: bool = False) -> float:
-    """Train to the end, with probes or gauges that write to ``directory``; returns the last loss."""
+    """Train to completion, with probes or gauges that write to ``directory``, and return the last loss."""
     spec = parse_spec(spec_json.encode())
     losses: multiprocessing.SimpleQueue[float] = multiprocessing.SimpleQueue()
     with tempfile.TemporaryDirectory(dir=directory) as place:
@@ -59,5 +59,5 @@ def _train(side: str, spec: JobSpec, directory: Path, gauged: bool) -> float:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    torch.optim.AdamW([torch.zeros(1)])  # what it imports is then no part of a rank's memory
+    torch.optim.AdamW([torch.zeros(1)])  # keep its lazy imports out of the ranks' memory
     asyncio.run(take_orders({"train": train}))

@@ -1,4 +1,4 @@
-"""What ``bench.torchrun_ddp`` trains and tells, with FSDP2; a restarted attempt resumes from a checkpoint of DCP."""
+"""The FSDP2 version of ``bench.torchrun_ddp``. A restarted attempt resumes from a DCP checkpoint."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.spec import parse_spec
 
 
 def shard(model: nn.Module) -> None:
-    """Over all ranks: each block of a transformer, then the rest."""
+    """Shard a model over all ranks with FSDP2: first each transformer block, then the root."""
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     for unit in (*getattr(model, "blocks", ()), model):
         fully_shard(unit, mesh=mesh)

@@ -1,4 +1,4 @@
-"""What the parts train, how much of it, and on which nodes."""
+"""The models, sizes and clusters of the strategies benchmark."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from distroml.spec import JobSpec, convert_spec
 
 BATCH, CONTEXT, VOCABULARY = 8, 32, 256
 LOSS_TOLERANCE = 0.001
-"""Relative; sides that train the same end with the same loss but for rounding."""
+"""The relative tolerance for final losses, which should differ only by rounding."""
 ENVIRON = {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
 
 
 class Gpt(Struct, frozen=True):
-    """The built-in transformer under AdamW. Its batches are small, so that exchanges weigh much."""
+    """The built-in transformer with AdamW. Its batches are small, so communication is a large part of a step."""
 
     width: int
     layers: int
@@ -43,7 +43,7 @@ class Gpt(Struct, frozen=True):
         return f"a GPT of {self.parameters / 1e6:.3g} million parameters, {BATCH * self.context} tokens a step"
 
     def spec(self, adapter: str, directory: Path, workers: int, **fields: Any) -> JobSpec:
-        """A job without checkpoints for a class of ``bench.strategies.adapter``, whose files are in ``directory``."""
+        """Return a spec without checkpoints for a class in ``bench.strategies.adapter`` that uses ``directory``."""
         model = {"width": self.width, "layers": self.layers, "context": self.context}
         document = {
             "entrypoint": f"bench.strategies.adapter:{adapter}",
@@ -60,16 +60,16 @@ class Gpt(Struct, frozen=True):
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured."""
+    """The sizes and repetitions of this benchmark."""
 
     model: Gpt
-    """Of ``costs`` and ``link``."""
+    """The model of the ``costs`` and ``link`` parts."""
     ranks: int = 4
-    """Of ``costs``."""
+    """The number of ranks in the ``costs`` part."""
     rounds: int
     kills: int
     large_model: Gpt
-    """Of ``gpt``."""
+    """The model of the ``gpt`` part."""
 
 
 FULL = Scale(model=Gpt(384, 6, steps=11), rounds=3, kills=7, large_model=Gpt(768, 7, steps=9))
@@ -78,7 +78,7 @@ QUICK = Scale(model=Gpt(128, 2, steps=6), rounds=1, kills=1, large_model=Gpt(64,
 
 @asynccontextmanager
 async def cluster_of(directory: Path, *, nodes: int, slots: int) -> AsyncIterator[AsyncClient]:
-    """A client of nodes that are ready to fork workers."""
+    """Run a local cluster, and yield a client once the nodes can fork workers."""
     cluster = LocalCluster(directory, nodes=nodes, slots=slots, environ=ENVIRON)
     async with cluster, cluster.client() as client:
         await until_warm(cluster)
@@ -86,10 +86,10 @@ async def cluster_of(directory: Path, *, nodes: int, slots: int) -> AsyncIterato
 
 
 async def completed(client: AsyncClient, spec: JobSpec) -> dict[str, Any]:
-    """The job, once it has trained to its end.
+    """Submit a job, wait for it to complete, and return its view.
 
     Raises:
-        Broken: it did not.
+        Broken: the job finished in another state.
     """
     submitted = await client.submit(spec)
     job: dict[str, Any] = dict(await client.wait(submitted["job_id"], RUN_TIMEOUT_S))
@@ -101,5 +101,5 @@ async def completed(client: AsyncClient, spec: JobSpec) -> dict[str, Any]:
 
 
 def in_turn(sides: Sequence[str], round_number: int) -> Sequence[str]:
-    """Who goes first changes from round to round."""
+    """Return the order of the sides in a round, reversed in every other round."""
     return sides[::-1] if round_number % 2 else sides

@@ -1,6 +1,6 @@
-"""Judges a history: each module is one promise, and a pure function that finds where it was broken.
+"""Checkers of a run's history. Each is a pure function that finds the violations of one guarantee.
 
-The history alone decides, so a run on disk can be judged again, by the checkers of a later day too.
+They depend only on the history, so a saved run can be checked again, even by newer checkers.
 """
 
 from __future__ import annotations
@@ -61,21 +61,21 @@ _MODULES = (
     counts,
 )
 CHECKERS: dict[str, Checker] = {module.NAME: module.check for module in _MODULES}
-"""By name, in the order in which they are reported."""
+"""The checkers by name, in reporting order."""
 
 
 def judge(history: History, limits: Limits | None = None) -> list[Violation]:
-    """All broken promises; none where the history holds them all.
+    """Run all checkers and return the violations, listing at most ``MAX_VIOLATIONS`` per checker.
 
     Args:
-        limits: what the cluster may take; by default that of a machine with a core per node.
+        limits: the time and resource limits. The default suits a machine with one core per node.
     """
     allowed = limits or Limits()
-    found: list[Violation] = []
+    violations: list[Violation] = []
     for name, check in CHECKERS.items():
         broken = check(history, allowed)
-        found += broken[:MAX_VIOLATIONS]
+        violations += broken[:MAX_VIOLATIONS]
         if len(broken) > MAX_VIOLATIONS:
             what = f"and {len(broken) - MAX_VIOLATIONS} more of the kind"
-            found.append(Violation(checker=name, what=what))
-    return found
+            violations.append(Violation(checker=name, what=what))
+    return violations

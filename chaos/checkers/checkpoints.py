@@ -1,8 +1,8 @@
-"""Promise: a checkpoint that is listed is whole, and damage by others is found out where it matters.
+"""Guarantee: every listed checkpoint is intact, and external damage is detected before it matters.
 
-Judged by the verification of every byte at the end of the run, when the harness has given back what its faults took:
-a committed checkpoint must verify, and the newest one whose commit anybody was told of must be listed. The cluster may have taken one out of use as corrupt only if a fault damaged a file of
-it. (That a damaged one was used unnoticed would show in the result, see ``same_result``.)
+Every byte is verified at the end of the run, after the harness has undone its faults. A committed checkpoint must pass,
+and the newest one whose commit was announced must be listed. The cluster may mark a checkpoint as corrupt only if a
+fault damaged one of its files. ``same_result`` catches the undetected use of a damaged checkpoint.
 """
 
 from __future__ import annotations
@@ -14,44 +14,44 @@ NAME = "checkpoints"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All checkpoints that are not what they should be."""
+    """Find checkpoints that are missing, or corrupt without a fault to explain it."""
     faults = of(history, FaultBegan)
-    healed = {one.fault for one in of(history, FaultEnded)}
-    found = []
+    healed = {record.fault for record in of(history, FaultEnded)}
+    violations = []
     for ended in of(history, JobEnded):
-        for step, wrong in ended.checkpoints.items():
+        for step, problem in ended.checkpoints.items():
             damage = _damage(faults, ended.job_id, step)
-            if wrong and (damage is None or damage.fault in healed):
-                what = f"checkpoint {step} of job {ended.job_id} is committed and does not verify: {wrong}"
-                found.append(violation(NAME, what, [ended], job_id=ended.job_id))
+            if problem and (damage is None or damage.fault in healed):
+                what = f"checkpoint {step} of job {ended.job_id} is committed and does not verify: {problem}"
+                violations.append(violation(NAME, what, [ended], job_id=ended.job_id))
         for step, reason in ended.corrupt.items():
             if _damage(faults, ended.job_id, step) is None:
                 what = f"checkpoint {step} of job {ended.job_id} was found to be corrupt, and nobody damaged it: {reason}"
-                found.append(violation(NAME, what, [ended], job_id=ended.job_id))
-    return found + _forgotten(history)
+                violations.append(violation(NAME, what, [ended], job_id=ended.job_id))
+    return violations + _forgotten(history)
 
 
 def _forgotten(history: History) -> list[Violation]:
-    """Retention takes old checkpoints, never the newest."""
+    """Find jobs whose newest committed checkpoint is not listed. Retention may remove only older ones."""
     newest: dict[str, EventSeen] = {}
     for event in of(history, EventSeen):
         if event.name == "checkpoint_committed" and event.job_id is not None:
             before = newest.get(event.job_id)
             if before is None or event.data["step"] > before.data["step"]:
                 newest[event.job_id] = event
-    found = []
+    violations = []
     for ended in of(history, JobEnded):
-        told = newest.get(ended.job_id)
-        if told is None or not ended.state or ended.error:
+        commit = newest.get(ended.job_id)
+        if commit is None or not ended.state or ended.error:
             continue
-        if told.data["step"] not in ended.checkpoints:
-            what = f"checkpoint {told.data['step']} of job {ended.job_id} was committed, the newest, and is not listed"
-            found.append(violation(NAME, what, [told, ended], job_id=ended.job_id))
-    return found
+        if commit.data["step"] not in ended.checkpoints:
+            what = f"checkpoint {commit.data['step']} of job {ended.job_id} was committed, the newest, and is not listed"
+            violations.append(violation(NAME, what, [commit, ended], job_id=ended.job_id))
+    return violations
 
 
 def _damage(faults: list[FaultBegan], job_id: str, step: int) -> FaultBegan | None:
-    """The fault that damaged a file of a checkpoint, by the path in its detail."""
+    """Return the fault that damaged a file of this checkpoint, if any."""
     directory = f"/ckpt_step_{step:08d}/"
     for fault in faults:
         path = str(fault.detail.get("file", ""))

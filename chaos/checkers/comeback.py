@@ -1,8 +1,7 @@
-"""Promise: when the faults are over the cluster leads again within 2 s, every job trains on within 10 s and ends well.
+"""Guarantee: once the faults stop, there is a leader within 2 s, and every job resumes within 10 s and completes.
 
-Judged by what was measured when the last fault had been taken back; the limits are multiplied by the factor of the machine.
-In the end every training job is COMPLETED: it has as many restarts as it needs, so no fault may make it fail, and none
-that was not cancelled may be.
+Times are measured after the last fault is healed, and the limits scale with the machine factor. Jobs have enough
+restarts, so no fault may make one fail. A job may be CANCELLED only if a client requested it.
 """
 
 from __future__ import annotations
@@ -17,25 +16,25 @@ ENDS = frozenset({"cancel", "stop"})
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """What took too long, or never came back."""
+    """Find slow recoveries and jobs that did not complete."""
     return [*_times(history, limits), *_ends(history)]
 
 
 def _times(history: History, limits: Limits) -> list[Violation]:
-    found = []
+    violations = []
     leader_s = limits.leader_s * limits.machine_factor
-    importing = {one.job_id for one in of(history, JobEnded) if one.spec_name in WITH_TORCH}
-    for one in of(history, Settled):
-        if one.leader_s is None or one.leader_s > leader_s:
-            what = f"a leader was to be there within {leader_s:g} s and {_took(one.leader_s)}"
-            found.append(violation(NAME, what, [one]))
-        for job_id, took_s in one.progress_s.items():
+    importing = {job.job_id for job in of(history, JobEnded) if job.spec_name in WITH_TORCH}
+    for settled in of(history, Settled):
+        if settled.leader_s is None or settled.leader_s > leader_s:
+            what = f"a leader was to be there within {leader_s:g} s and {_took(settled.leader_s)}"
+            violations.append(violation(NAME, what, [settled]))
+        for job_id, took_s in settled.progress_s.items():
             import_s = limits.import_s if job_id in importing else 0.0
             progress_s = (limits.progress_s + import_s) * limits.machine_factor
             if took_s is None or took_s > progress_s:
                 what = f"job {job_id} was to complete a step within {progress_s:g} s and {_took(took_s)}"
-                found.append(violation(NAME, what, [one], job_id=job_id))
-    return found
+                violations.append(violation(NAME, what, [settled], job_id=job_id))
+    return violations
 
 
 def _took(took_s: float | None) -> str:
@@ -43,22 +42,22 @@ def _took(took_s: float | None) -> str:
 
 
 def _ends(history: History) -> list[Violation]:
-    wanted = {
-        one.job_id
-        for one in of(history, Operation)
-        if one.kind in ENDS and one.outcome is not Outcome.FAILED
+    cancelled = {
+        operation.job_id
+        for operation in of(history, Operation)
+        if operation.kind in ENDS and operation.outcome is not Outcome.FAILED
     }
-    found = []
-    for one in of(history, JobEnded):
-        if not one.state or one.state == "COMPLETED" or one.undisturbed:
+    violations = []
+    for job in of(history, JobEnded):
+        if not job.state or job.state == "COMPLETED" or job.undisturbed:
             continue
-        if one.state == "CANCELLED" and one.job_id in wanted:
+        if job.state == "CANCELLED" and job.job_id in cancelled:
             continue
-        told = "has not ended" if one.state not in TERMINAL else f"ended as {one.state}"
-        what = f"job {one.job_id} ({one.spec_name}) {told}: {one.reason}"
-        found.append(violation(NAME, what, [one], job_id=one.job_id))
-    for one in of(history, JobEnded):
-        if one.error:
-            what = f"what remains of job {one.job_id} could not be read: {one.error}"
-            found.append(violation(NAME, what, [one], job_id=one.job_id))
-    return found
+        outcome = "has not ended" if job.state not in TERMINAL else f"ended as {job.state}"
+        what = f"job {job.job_id} ({job.spec_name}) {outcome}: {job.reason}"
+        violations.append(violation(NAME, what, [job], job_id=job.job_id))
+    for job in of(history, JobEnded):
+        if job.error:
+            what = f"what remains of job {job.job_id} could not be read: {job.error}"
+            violations.append(violation(NAME, what, [job], job_id=job.job_id))
+    return violations

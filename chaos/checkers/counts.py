@@ -1,7 +1,7 @@
-"""Not a promise of the product, but of the harness: a run that did too little proves nothing, and must not pass.
+"""A check on the harness itself: a run that did too little proves nothing and must not pass.
 
-Judged by the numbers of faults that struck and of operations that ended well, for the length of the run; by that some job
-was compared with its undisturbed run, by that scripts wrote down their starts, and by that the run came to its own end.
+A run needs enough injected faults and successful operations for its duration. At least one job besides the undisturbed
+ones must complete, scripts must have recorded their starts, and the run must have finished normally.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ NAME = "counts"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """Everything of which there was too little."""
+    """Find the counts that are too low for the run to be conclusive."""
     began = of(history, Began)
     if not began:
         return [violation(NAME, "the history has no beginning", at_s=0.0)]
     duration_s = began[0].duration_s
-    undisturbed = {one.job_id for one in of(history, JobEnded) if one.undisturbed}
-    wanted = [
+    undisturbed = {job.job_id for job in of(history, JobEnded) if job.undisturbed}
+    requirements = [
         ("end", len(of(history, Ended)), 1.0),
         (
             "operations that ended well",
-            sum(one.outcome is Outcome.OK for one in of(history, Operation)),
+            sum(operation.outcome is Outcome.OK for operation in of(history, Operation)),
             limits.operations_per_s * duration_s / limits.machine_factor,
         ),
         (
             "jobs that completed beside the undisturbed ones",
             sum(
-                one.job_id not in undisturbed and one.state == "COMPLETED"
-                for one in of(history, JobEnded)
+                job.job_id not in undisturbed and job.state == "COMPLETED"
+                for job in of(history, JobEnded)
             ),
             1.0,
         ),
     ]
     scripts = {
-        one.job_id
-        for one in of(history, JobEnded)
-        if one.spec_name in SCRIPTS and one.state == "COMPLETED" and not one.undisturbed
+        job.job_id
+        for job in of(history, JobEnded)
+        if job.spec_name in SCRIPTS and job.state == "COMPLETED" and not job.undisturbed
     }
     witnessed = scripts & starts_by_job(history).keys()
-    wanted.append(("script jobs that wrote down a start", len(witnessed), len(scripts)))
+    requirements.append(("script jobs that wrote down a start", len(witnessed), len(scripts)))
     if began[0].faults:
         least = max(1.0, limits.faults_per_minute * duration_s / 60 / limits.machine_factor)
-        wanted.append(("faults", len(of(history, FaultBegan)), least))
+        requirements.append(("faults", len(of(history, FaultBegan)), least))
     return [
         violation(
             NAME,
@@ -53,6 +53,6 @@ def check(history: History, limits: Limits) -> list[Violation]:
             began,
             at_s=duration_s,
         )
-        for what, count, least in wanted
+        for what, count, least in requirements
         if count < int(least)
     ]

@@ -1,8 +1,9 @@
-"""Promise: a node that flips bits, gives NaN or is slow is named in an incident, and no other node is.
+"""Guarantee: incidents blame every node that flips bits, produces NaN or is slow, and no other node.
 
-Judged against what the workers wrote down before each harm. A fault must be named if it is the only thing that happened to
-its generation, and struck often enough for its check. Any incident for wrong bits or a slow host needs such a
-harm, or for the latter a fault that holds up the node's processes. No job of chaos has a spike.
+Workers record each injection before they perform it. A fault must be attributed if it was the only event in its
+generation and hit enough steps for the relevant health check. Conversely, every incident about corruption or a slow
+host needs a matching injection. A fault that stalls the node's processes also explains a slow host. No chaos job has a
+loss spike.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from distroml.model.jobs.incidents import ANOMALIES, HOST_FAULTS, FailureKind
 
 NAME = "culprits"
 SLOW_STEPS = 60
-"""A host that is slow in so many steps of one generation must be named."""
+"""The number of slow steps in one generation after which a host must be blamed."""
 NO_VERDICTS = frozenset({FailureKind.SLOW_RANK, FailureKind.HEAVY_DATA})
-"""They blame no host, and a busy machine may cause them."""
+"""Incident kinds that are ignored, because they blame no host and a busy machine can cause them."""
 SLOWING = frozenset({"worker-stop", "agent-stop", "leader-stop", "sync-slow", "crash-loop"})
-"""Kinds that hold up or load the processes of a node."""
+"""Fault kinds that stall or load the processes of a node."""
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All faults that went unnamed, and all false alarms."""
+    """Find faults that no incident attributes to their node, and false alarms."""
     return [*_unnamed(history), *_false_alarms(history)]
 
 
@@ -34,33 +35,40 @@ def _unnamed(history: History) -> list[Violation]:
     damage = Damage(history)
     by_generation: dict[tuple[str, int], list[Harmed]] = defaultdict(list)
     began_in: dict[tuple[int, str], int] = {}
-    for one in of(history, Harmed):
-        by_generation[one.job_id, one.generation].append(one)
-        began_in.setdefault((one.fault, one.job_id), one.generation)
-    found = []
+    for harm in of(history, Harmed):
+        by_generation[harm.job_id, harm.generation].append(harm)
+        began_in.setdefault((harm.fault, harm.job_id), harm.generation)
+    violations = []
     for (job_id, generation), harms in by_generation.items():
-        # The passes that time a slow host are not compared, so only a damaged state is sure to be found beside it.
-        if any(one.hurts in OF_STATE for one in harms):
-            harms[:] = [one for one in harms if one.hurts is not Hurts.SPEED]
+        # The passes that time a slow host are not compared, so during a slowdown only damage to the state is certain to
+        # be detected.
+        if any(harm.hurts in OF_STATE for harm in harms):
+            harms[:] = [harm for harm in harms if harm.hurts is not Hurts.SPEED]
         first, incidents = harms[0], damage.incidents[job_id]
         crashed = any(
-            one.generation == generation and one.kind not in ANOMALIES for one in incidents
+            incident.generation == generation and incident.kind not in ANOMALIES
+            for incident in incidents
         )
-        if crashed or len({one.fault for one in harms}) > 1:
+        if crashed or len({harm.fault for harm in harms}) > 1:
             continue
-        if len({one.step for one in harms}) < _least_steps(first, damage.names.get(job_id, "")):
+        if len({harm.step for harm in harms}) < _least_steps(first, damage.names.get(job_id, "")):
             continue
-        if not any(_names(one, first, began_in[first.fault, job_id]) for one in incidents):
+        if not any(
+            _names(incident, first, began_in[first.fault, job_id]) for incident in incidents
+        ):
             what = (
                 f"node {first.node} harmed the {first.hurts} of job {job_id} in step {first.step} of generation "
                 f"{generation}, and no incident names it"
             )
-            found.append(violation(NAME, what, [*incidents[-3:], first], job_id=job_id))
-    return found
+            violations.append(violation(NAME, what, [*incidents[-3:], first], job_id=job_id))
+    return violations
 
 
 def _names(incident: Incident, harm: Harmed, since_generation: int) -> bool:
-    """Slowness is reported once in a run, and a rank that has moved is not tested again."""
+    """Return whether the incident attributes this injection to its node.
+
+    Slowness matches in any generation: it is reported once per run, and a rank that has moved is not tested again.
+    """
     if incident.blamed != harm.node:
         return False
     if harm.hurts is Hurts.SPEED:
@@ -76,32 +84,32 @@ def _least_steps(harm: Harmed, spec_name: str) -> int:
 
 
 def _false_alarms(history: History) -> list[Violation]:
-    found = []
-    for one in of(history, Incident):
-        if one.kind not in ANOMALIES - NO_VERDICTS:
+    violations = []
+    for incident in of(history, Incident):
+        if incident.kind not in ANOMALIES - NO_VERDICTS:
             continue
-        guilty = _guilty(history, one)
-        if one.blamed and one.blamed not in guilty:
-            what = f"job {one.job_id} blames node {one.blamed}, which did nothing: {one.reason}"
+        guilty = _guilty(history, incident)
+        if incident.blamed and incident.blamed not in guilty:
+            what = f"job {incident.job_id} blames node {incident.blamed}, which did nothing: {incident.reason}"
         elif not guilty:
-            what = f"job {one.job_id} has an incident without a cause: {one.reason}"
+            what = f"job {incident.job_id} has an incident without a cause: {incident.reason}"
         else:
             continue
-        found.append(violation(NAME, what, [one], job_id=one.job_id))
-    return found
+        violations.append(violation(NAME, what, [incident], job_id=incident.job_id))
+    return violations
 
 
 def _guilty(history: History, incident: Incident) -> set[str]:
-    """The nodes that may have caused it."""
+    """Return the nodes that may have caused the incident."""
     if incident.kind == FailureKind.SPIKE:
         return set()
     is_slow = incident.kind == FailureKind.SLOW_HOST
     nodes = {
-        one.node
-        for one in of(history, Harmed)
-        if one.job_id == incident.job_id
-        and one.generation <= incident.generation
-        and (one.hurts is Hurts.SPEED) == is_slow
+        harm.node
+        for harm in of(history, Harmed)
+        if harm.job_id == incident.job_id
+        and harm.generation <= incident.generation
+        and (harm.hurts is Hurts.SPEED) == is_slow
     }
-    slowing = (one for one in of(history, FaultBegan) if is_slow and one.kind in SLOWING)
-    return nodes.union(*(one.nodes for one in slowing))
+    slowing = (fault for fault in of(history, FaultBegan) if is_slow and fault.kind in SLOWING)
+    return nodes.union(*(fault.nodes for fault in slowing))

@@ -1,4 +1,4 @@
-"""What silent faults did to jobs, and which of that the product cannot know of; several checkers need it."""
+"""Shared analysis of the damage that silent faults did to jobs, and of which damage DistroML cannot detect."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ OF_RESULTS = frozenset({Hurts.ACTIVATION, Hurts.GRADIENT})
 
 
 class Damage:
-    """Of one history."""
+    """The effects of the silent faults in one history."""
 
     def __init__(self, history: History) -> None:
-        self.names = {one.job_id: one.spec_name for one in of(history, JobEnded)}
+        self.names = {job.job_id: job.spec_name for job in of(history, JobEnded)}
         self.incidents: dict[str, list[Incident]] = defaultdict(list)
         for incident in of(history, Incident):
             self.incidents[incident.job_id].append(incident)
         self._pids: dict[str, dict[int, set[int]]] = defaultdict(lambda: defaultdict(set))
-        for one in of(history, Trained):
-            self._pids[one.job_id][one.generation].add(one.pid)
-        self.lasting = [one for one in of(history, Harmed) if self._lasts(one)]
-        """Those that reach the state even if the product does all that it promises."""
-        self.unknowable = {one.job_id for one in self.lasting if self._is_unknowable(one)}
-        """Jobs that need not end with the reference's bits."""
+        for record in of(history, Trained):
+            self._pids[record.job_id][record.generation].add(record.pid)
+        self.lasting = [harm for harm in of(history, Harmed) if self._lasts(harm)]
+        """The injections that reach the training state even if DistroML meets all its guarantees."""
+        self.unknowable = {harm.job_id for harm in self.lasting if self._is_unknowable(harm)}
+        """The jobs with undetectable damage, whose results may differ from the reference."""
 
     def affects(self, job_id: str, generation: int, step: int) -> bool:
-        """Whether that generation may have computed the step from a damaged state."""
+        """Return whether the generation may have computed this step from a damaged state."""
         return any(
-            one.job_id == job_id
-            and one.step <= step
-            and one.generation <= generation <= (self.found_in(one) or generation)
-            for one in self.lasting
+            harm.job_id == job_id
+            and harm.step <= step
+            and harm.generation <= generation <= (self.found_in(harm) or generation)
+            for harm in self.lasting
         )
 
     def _lasts(self, harm: Harmed) -> bool:
@@ -45,38 +45,43 @@ class Damage:
         return self.names.get(harm.job_id) == SAMPLED and harm.hurts in OF_RESULTS
 
     def _is_repaired(self, harm: Harmed) -> bool:
-        """Ranks that compare before each update need no rollback."""
+        """Return whether the damage was repaired without a rollback, by ranks that compare before each update."""
         return any(
-            (one.kind, one.generation) == (FailureKind.CORRUPT_STATE, harm.generation)
-            and one.step in (harm.step - 1, harm.step)
-            and not one.rolls_back
-            for one in self.incidents[harm.job_id]
+            (incident.kind, incident.generation) == (FailureKind.CORRUPT_STATE, harm.generation)
+            and incident.step in (harm.step - 1, harm.step)
+            and not incident.rolls_back
+            for incident in self.incidents[harm.job_id]
         )
 
     def found_in(self, harm: Harmed) -> int | None:
-        """The generation that was rolled back for it."""
-        found = (
-            one.generation
-            for one in self.incidents[harm.job_id]
-            if one.rolls_back
-            and one.generation >= harm.generation
-            and (one.resume_step is None or one.resume_step < harm.step)
+        """Return the first generation that was rolled back to before the injection, or None."""
+        generations = (
+            incident.generation
+            for incident in self.incidents[harm.job_id]
+            if incident.rolls_back
+            and incident.generation >= harm.generation
+            and (incident.resume_step is None or incident.resume_step < harm.step)
         )
-        return min(found, default=None)
+        return min(generations, default=None)
 
     def _is_unknowable(self, harm: Harmed) -> bool:
-        """No audit sampled it, or a kill took the damaged copy or all that it could be compared with."""
+        """Return whether DistroML had no way to detect the injection.
+
+        That is so if no audit sampled it, or if a kill removed the damaged replica or all replicas to compare it with.
+        """
         if self.found_in(harm) is not None:
             return False
         if harm.hurts not in OF_STATE:
             return not any(
-                one.generation >= harm.generation and one.blamed == harm.node
-                for one in self.incidents[harm.job_id]
-                if one.kind == FailureKind.MISCALCULATION
+                incident.generation >= harm.generation and incident.blamed == harm.node
+                for incident in self.incidents[harm.job_id]
+                if incident.kind == FailureKind.MISCALCULATION
             )
         pids = self._pids[harm.job_id]
         ranks = pids[harm.generation]
-        survivors = ranks.intersection(*(pids[one] for one in pids if one > harm.generation))
+        survivors = ranks.intersection(
+            *(pids[generation] for generation in pids if generation > harm.generation)
+        )
         if self.names.get(harm.job_id) == SHARDED_STATE:
             return survivors != ranks
         return harm.pid not in survivors or len(survivors) < 2

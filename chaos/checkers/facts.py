@@ -1,4 +1,4 @@
-"""What checkers share: picking records out of a history, limits, and how a violation shows its evidence."""
+"""Helpers that the checkers share: record filters, limits, and violations with evidence."""
 
 from __future__ import annotations
 
@@ -15,47 +15,47 @@ History = Sequence[Record]
 MAX_EVIDENCE = 6
 MAX_LINE_CHARACTERS = 2000
 MAX_VIOLATIONS = 25
-"""Of one checker; the rest is counted."""
+"""The maximum number of violations listed per checker. The rest are only counted."""
 
 _R = TypeVar("_R", bound=Struct)
 
 
 class Limits(Struct, frozen=True, kw_only=True):
-    """What a cluster is allowed; times and counts scale with the machine and the length of the run."""
+    """The limits that the checkers enforce. Times and counts scale with the machine and the run's duration."""
 
     machine_factor: float = 1.0
     """How many times slower than a machine with a core per node this one may be."""
     leader_s: float = 2.0
     progress_s: float = 10.0
     import_s: float = 20.0
-    """What a script may take besides, if it imports torch at each start."""
+    """The extra time allowed for a script that imports torch at every start."""
     rss_bytes: int = 400 * 1024**2
-    """Of one agent."""
+    """The maximum resident memory of one agent."""
     rss_growth_bytes_per_hour: float = 64 * 1024**2
     files: int = 1024
     files_growth: int = 48
-    """Open files more at the end than after the warm-up."""
+    """The maximum growth in open files between the warm-up and the end of the run."""
     warm_up_s: float = 60.0
     operations_per_s: float = 1.0
-    """Fewest that ended well, for a run to say anything."""
+    """The minimum rate of successful operations for a run to be conclusive."""
     faults_per_minute: float = 2.0
 
 
 def of(history: History, kind: type[_R]) -> list[_R]:
-    """All records of one kind, in order."""
+    """Return all records of one type, in order."""
     return [record for record in history if isinstance(record, kind)]
 
 
 def starts_by_job(history: History) -> dict[str, list[ScriptRan]]:
-    """The starts of each script job, in the order of generations and ranks."""
-    found: dict[str, list[ScriptRan]] = {}
-    for one in sorted(of(history, ScriptRan), key=lambda one: (one.generation, one.rank)):
-        found.setdefault(one.job_id, []).append(one)
-    return found
+    """Return the starts of each script job, sorted by generation and rank."""
+    starts: dict[str, list[ScriptRan]] = {}
+    for start in sorted(of(history, ScriptRan), key=lambda start: (start.generation, start.rank)):
+        starts.setdefault(start.job_id, []).append(start)
+    return starts
 
 
 def line(record: Struct) -> str:
-    """A record as it stands in the history, cut where it is very long."""
+    """Serialize a record as in the history file, truncated to ``MAX_LINE_CHARACTERS``."""
     text = msgspec.json.encode(record).decode()
     return text if len(text) <= MAX_LINE_CHARACTERS else text[:MAX_LINE_CHARACTERS] + "…"
 
@@ -68,14 +68,14 @@ def violation(
     at_s: float | None = None,
     job_id: str | None = None,
 ) -> Violation:
-    """A broken promise with the records that show it; ``at_s`` is by default that of the last of them."""
-    shown = list(evidence)
-    if at_s is None and shown:
-        at_s = getattr(shown[-1], "at_s", None)
+    """Create a violation with records as evidence. ``at_s`` defaults to the time of the last record."""
+    records = list(evidence)
+    if at_s is None and records:
+        at_s = getattr(records[-1], "at_s", None)
     return Violation(
         checker=checker,
         what=what,
         at_s=at_s,
         job_id=job_id,
-        evidence=tuple(line(one) for one in shown[:MAX_EVIDENCE]),
+        evidence=tuple(line(record) for record in records[:MAX_EVIDENCE]),
     )

@@ -1,4 +1,4 @@
-"""Reads the items of recorded streams back; see ``following.item_of``."""
+"""Parsers for the items of recorded streams, which ``following.item_of`` produces."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ class MetricItem(NamedTuple):
     rank: int
     step: int
     evaluated: bool
-    """It tells an evaluation after the step, not the step itself."""
+    """Whether the record is for an evaluation after the step, rather than for the step itself."""
     loss: str
 
 
 def metric(item: str) -> MetricItem:
-    """``generation.rank.step=loss``, or ``~`` in place of ``=``."""
+    """Parse ``generation.rank.step=loss``. An evaluation has ``~`` instead of ``=``."""
     evaluated = "~" in item
     place, _, loss = item.partition("~" if evaluated else "=")
     generation, rank, step = place.split(".")
@@ -25,6 +25,6 @@ def metric(item: str) -> MetricItem:
 
 
 def source(stream: str, item: str) -> tuple[str, str]:
-    """Generation and rank that wrote an item of a metrics or logs stream."""
+    """Return the generation and rank that wrote an item of a metric or log stream."""
     generation, rank = item.partition("=" if stream == "metrics" else ":")[0].split(".")[:2]
     return generation, rank

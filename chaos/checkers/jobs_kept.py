@@ -1,8 +1,7 @@
-"""Promise: a job that was acknowledged is there for good, and a request makes one job however often it is repeated.
+"""Guarantee: an acknowledged job is never lost, and a repeated request creates only one job.
 
-Judged by: all answers to one idempotency key name the same job. Every job that was acknowledged is among those that
-remain. What remains beyond that was asked for: for each name there are at most as many jobs as keys that may have had
-an effect (acknowledged, or of unknown outcome), and as many at least as were acknowledged.
+All responses for one idempotency key must name the same job, and every acknowledged job must exist at the end. For each
+job name, there may be no more jobs than keys that were acknowledged or have an unknown outcome.
 """
 
 from __future__ import annotations
@@ -16,44 +15,44 @@ NAME = "jobs_kept"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All jobs that were lost, doubled or invented."""
+    """Find jobs that were lost, duplicated or never submitted."""
     tries: dict[str, list[Operation]] = defaultdict(list)
-    for one in of(history, Operation):
-        if one.kind == "submit" and one.key is not None:
-            tries[one.key].append(one)
-    found = []
-    for key, made in tries.items():
-        ids = {one.job_id for one in made if one.outcome is Outcome.OK}
+    for operation in of(history, Operation):
+        if operation.kind == "submit" and operation.key is not None:
+            tries[operation.key].append(operation)
+    violations = []
+    for key, attempts in tries.items():
+        ids = {operation.job_id for operation in attempts if operation.outcome is Outcome.OK}
         if len(ids) > 1:
             what = f"one idempotency key ({key}) made {len(ids)} jobs: {', '.join(map(str, sorted(map(str, ids))))}"
-            found.append(violation(NAME, what, made))
-    remains = {one.job_id: one for one in of(history, JobEnded) if not one.undisturbed}
+            violations.append(violation(NAME, what, attempts))
+    remains = {job.job_id: job for job in of(history, JobEnded) if not job.undisturbed}
     if not remains:
-        return found  # the run was cut off before it was read what remains
-    for made in tries.values():
-        acknowledged = [one for one in made if one.outcome is Outcome.OK]
-        for one in acknowledged[:1]:
-            if one.job_id not in remains or not remains[one.job_id].state:
-                what = f"job {one.job_id} was acknowledged and is not there at the end"
-                found.append(violation(NAME, what, [one], job_id=one.job_id))
-    return found + _invented(tries, list(remains.values()))
+        return violations  # the run was interrupted before the final jobs were read
+    for attempts in tries.values():
+        acknowledged = [operation for operation in attempts if operation.outcome is Outcome.OK]
+        for operation in acknowledged[:1]:
+            if operation.job_id not in remains or not remains[operation.job_id].state:
+                what = f"job {operation.job_id} was acknowledged and is not there at the end"
+                violations.append(violation(NAME, what, [operation], job_id=operation.job_id))
+    return violations + _invented(tries, list(remains.values()))
 
 
 def _invented(tries: dict[str, list[Operation]], remains: list[JobEnded]) -> list[Violation]:
-    perhaps: dict[str, int] = defaultdict(int)
-    for made in tries.values():
-        if any(one.outcome is not Outcome.FAILED for one in made):
-            perhaps[made[0].result.get("name", "")] += 1
-    there: dict[str, list[JobEnded]] = defaultdict(list)
-    for one in remains:
-        if one.state:
-            there[one.spec_name].append(one)
+    max_jobs: dict[str, int] = defaultdict(int)
+    for attempts in tries.values():
+        if any(operation.outcome is not Outcome.FAILED for operation in attempts):
+            max_jobs[attempts[0].result.get("name", "")] += 1
+    jobs_by_name: dict[str, list[JobEnded]] = defaultdict(list)
+    for job in remains:
+        if job.state:
+            jobs_by_name[job.spec_name].append(job)
     return [
         violation(
             NAME,
-            f"there are {len(jobs)} jobs named {name}, and {perhaps[name]} requests that may have made one",
+            f"there are {len(jobs)} jobs named {name}, and {max_jobs[name]} requests that may have made one",
             jobs,
         )
-        for name, jobs in there.items()
-        if len(jobs) > perhaps[name]
+        for name, jobs in jobs_by_name.items()
+        if len(jobs) > max_jobs[name]
     ]

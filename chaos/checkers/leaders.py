@@ -1,7 +1,7 @@
-"""Promise: a term has one leader at most, and no node goes back to an earlier term.
+"""Guarantee: each term has at most one leader, and a node's term never decreases.
 
-Judged by what nodes say of themselves: two that say they lead in the same term break it, and so does a node whose term
-falls, its restarts included. A node that came back without its data has forgotten its term, and may say any.
+The check uses what nodes report about themselves, and applies across restarts. A node that may have lost its data is
+exempt, since it has also lost its term.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from chaos.records import FaultBegan, LeaderSeen, NodeSeen, Violation
 
 NAME = "leaders"
 FORGETFUL = "disk"
-"""Family of the faults that may take a node's data."""
+"""The family of faults that can destroy a node's data."""
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All second leaders and all terms that fell."""
-    found: list[Violation] = []
+    """Find terms with two leaders, and nodes whose term decreased."""
+    violations: list[Violation] = []
     leaders: dict[int, LeaderSeen] = {}
     terms: dict[str, NodeSeen] = {}
     for record in history:
@@ -25,16 +25,16 @@ def check(history: History, limits: Limits) -> list[Violation]:
                 first = leaders.setdefault(record.term, record)
                 if first.node != record.node:
                     what = f"both {first.node} and {record.node} led in term {record.term}"
-                    found.append(violation(NAME, what, [first, record]))
+                    violations.append(violation(NAME, what, [first, record]))
             case NodeSeen(answers=True):
                 before = terms.get(record.node)
                 if before is not None and record.term < before.term:
                     what = (
                         f"node {record.node} was in term {before.term} and is now in {record.term}"
                     )
-                    found.append(violation(NAME, what, [before, record]))
+                    violations.append(violation(NAME, what, [before, record]))
                 terms[record.node] = record
             case FaultBegan(family=family) if family == FORGETFUL:
                 for node in record.nodes:
                     terms.pop(node, None)
-    return found
+    return violations

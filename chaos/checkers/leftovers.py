@@ -1,4 +1,4 @@
-"""Promise: nothing outlives a cluster that was stopped: no process, port, shared memory, temporary file or descriptor."""
+"""Guarantee: a stopped cluster leaks no process, port, shared memory, temporary file or file descriptor."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ NAME = "leftovers"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """Everything that was found when all was over."""
+    """Return a violation for each resource that was left after shutdown."""
     return [
-        violation(NAME, f"{one.kind.replace('_', ' ')} left over: {one.what}", [one])
-        for one in of(history, Leftover)
+        violation(NAME, f"{leftover.kind.replace('_', ' ')} left over: {leftover.what}", [leftover])
+        for leftover in of(history, Leftover)
     ]

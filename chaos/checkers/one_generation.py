@@ -1,8 +1,8 @@
-"""Promise: nothing of two generations ever runs at once in one folder.
+"""Guarantee: processes of two generations never run in the same directory at the same time.
 
-Judged by the signs of life that scripts and their children leave: none comes after a script of a later generation has begun in the
-same folder. A node that is cut off may still run an old generation, but in a folder of its own. Survivors of
-``distroml.elastic`` become part of the next generation, so only their starts count.
+Scripts and their children write heartbeats. None may appear after a later generation has started in the same directory.
+A partitioned node may still run an old generation, but in its own directory. Survivors under ``distroml.elastic`` join
+the next generation, so only their start times count.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ NAME = "one_generation"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All scripts that ran beside their successors, or after them."""
-    found = []
+    """Find scripts that still ran after a later generation had started in their directory."""
+    violations = []
     for job_id, starts in starts_by_job(history).items():
         for old in starts:
             later = [
-                one
-                for one in starts
-                if one.folder == old.folder and one.generation > old.generation
+                start
+                for start in starts
+                if start.folder == old.folder and start.generation > old.generation
             ]
-            new = min(later, key=lambda one: one.at_s, default=None)
+            new = min(later, key=lambda start: start.at_s, default=None)
             if new is not None and new.at_s < old.until_s:
                 what = (
                     f"{old.who}, or its child, still ran {old.until_s - new.at_s:.3f} s after generation "
                     f"{new.generation} had begun in {old.folder}"
                 )
-                found.append(violation(NAME, what, [old, new], job_id=job_id))
-    return found
+                violations.append(violation(NAME, what, [old, new], job_id=job_id))
+    return violations

@@ -1,11 +1,12 @@
-"""Promise: all nodes apply one log, so a job is at each log index in one state only, and goes through it once.
+"""Guarantee: all nodes apply the same log, so each job has a single, consistent history.
 
-Every answer and every look at a job is a fact: at this index it has this state, generation and so on. Judged by:
+Every response and observation yields a fact: a job's state, generation and so on at one log index. The checks are:
 
-- equal index means equal facts, whichever node told them;
-- by rising index the generation and the number of restarts never fall, and the generation never falls to an older one;
-- the state changes along the table of transitions only (several at once between two looks), and what has ended stays;
-- a job that was acknowledged is known to every later state.
+- Facts at the same index agree, whichever node reported them.
+- The generation and the restart count never decrease as the index grows.
+- The state follows the transition table, possibly by several transitions between observations. Terminal states are
+  final.
+- An acknowledged job exists at every later index.
 """
 
 from __future__ import annotations
@@ -26,29 +27,31 @@ UNTOLD = -1
 
 
 class Fact(Struct, frozen=True):
-    """What a job was at a log index, as one record tells it; None where that does not say."""
+    """A job's state at one log index, according to one record. Fields that the record omits are None."""
 
     index: int
     state: str | None
     generation: int | None
     restarts: int | None
     checkpoint: int | None
-    """Step of the newest checkpoint; ``UNTOLD`` where the record does not say, None where there is none."""
+    """The step of the newest checkpoint, None if there is none, or ``UNTOLD`` if the record omits it."""
     source: Any
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All facts that contradict each other."""
-    found = []
-    paused = {one.detail["job_id"] for one in of(history, FaultBegan) if one.kind == "job-pause"}
+    """Find facts that contradict each other."""
+    violations = []
+    paused = {
+        fault.detail["job_id"] for fault in of(history, FaultBegan) if fault.kind == "job-pause"
+    }
     for job_id, facts in facts_of(history).items():
-        found += _contradictions(job_id, facts)
-        found += _ways(job_id, facts, was_paused=job_id in paused)
-    return found + _forgotten(history)
+        violations += _contradictions(job_id, facts)
+        violations += _ways(job_id, facts, was_paused=job_id in paused)
+    return violations + _forgotten(history)
 
 
 def facts_of(history: History) -> dict[str, list[Fact]]:
-    """All facts by job, in order of the log."""
+    """Return the facts about each job, sorted by log index."""
     by_job: dict[str, list[Fact]] = defaultdict(list)
     for record in history:
         for job_id, fact in _told(record):
@@ -59,6 +62,7 @@ def facts_of(history: History) -> dict[str, list[Fact]]:
 
 
 def _told(record: Any) -> list[tuple[str, Fact]]:
+    """Extract the (job id, fact) pairs from a record."""
     match record:
         case JobSeen(log_index=int(index)):
             return [
@@ -98,7 +102,7 @@ def _told(record: Any) -> list[tuple[str, Fact]]:
 
 
 def _contradictions(job_id: str, facts: list[Fact]) -> list[Violation]:
-    found: list[Violation] = []
+    violations: list[Violation] = []
     known: dict[tuple[int, str], Fact] = {}
     for fact in facts:
         for name, untold in _FIELDS.items():
@@ -111,16 +115,17 @@ def _contradictions(job_id: str, facts: list[Fact]) -> list[Violation]:
                     f"at index {fact.index} the {name} of job {job_id} is {getattr(other, name)} by one "
                     f"account and {value} by another"
                 )
-                found.append(violation(NAME, what, [other.source, fact.source], job_id=job_id))
-    return found
+                violations.append(violation(NAME, what, [other.source, fact.source], job_id=job_id))
+    return violations
 
 
 _FIELDS = {"state": None, "generation": None, "restarts": None, "checkpoint": UNTOLD}
-"""What the log alone decides, with the value that says nothing."""
+"""The fields that the log alone determines, each with the value that means "not reported"."""
 
 
 def _ways(job_id: str, facts: list[Fact], *, was_paused: bool) -> list[Violation]:
-    found: list[Violation] = []
+    """Find counters that decreased and state transitions that are not allowed."""
+    violations: list[Violation] = []
     newest: dict[str, Fact] = {}
     for fact in facts:
         for name in ("generation", "restarts"):
@@ -132,26 +137,28 @@ def _ways(job_id: str, facts: list[Fact], *, was_paused: bool) -> list[Violation
                     f"the {name} of job {job_id} fell from {getattr(before, name)} (index {before.index}) "
                     f"to {value} (index {fact.index})"
                 )
-                found.append(violation(NAME, what, [before.source, fact.source], job_id=job_id))
+                violations.append(
+                    violation(NAME, what, [before.source, fact.source], job_id=job_id)
+                )
             newest[name] = fact
         if fact.state is None:
             continue
         last = newest.get("state")
         if last is not None and not _may_become(str(last.state), fact.state, was_paused):
-            told = "ended" if last.state in TERMINAL else "was"
-            what = f"job {job_id} {told} {last.state} at index {last.index} and is {fact.state} at index {fact.index}"
-            found.append(violation(NAME, what, [last.source, fact.source], job_id=job_id))
+            verb = "ended" if last.state in TERMINAL else "was"
+            what = f"job {job_id} {verb} {last.state} at index {last.index} and is {fact.state} at index {fact.index}"
+            violations.append(violation(NAME, what, [last.source, fact.source], job_id=job_id))
         newest["state"] = fact
-    return found
+    return violations
 
 
 def _closure() -> dict[str, frozenset[str]]:
-    """Which states can follow a state, in any number of transitions."""
-    reach = {one.value: {other.value for other in after} for one, after in TRANSITIONS.items()}
+    """Return the states that are reachable from each state by any number of transitions."""
+    reach = {state.value: {other.value for other in after} for state, after in TRANSITIONS.items()}
     for _ in reach:
         for after in reach.values():
-            after |= {more for one in list(after) for more in reach[one]}
-    return {one: frozenset(after | {one}) for one, after in reach.items()}
+            after |= {more for state in list(after) for more in reach[state]}
+    return {state: frozenset(after | {state}) for state, after in reach.items()}
 
 
 _FOLLOWING = _closure()
@@ -164,20 +171,31 @@ def _may_become(before: str, after: str, was_paused: bool) -> bool:
 
 
 def _forgotten(history: History) -> list[Violation]:
-    """404 for a job at an index at which it exists."""
-    born: dict[str, Operation] = {}
-    for one in of(history, Operation):
-        if one.kind == "submit" and one.outcome is Outcome.OK and one.job_id is not None:
-            born.setdefault(one.job_id, one)
-    found = []
-    for one in of(history, Operation):
-        birth = born.get(one.job_id or "")
-        if one.status != 404 or birth is None or one.log_index is None or birth.log_index is None:
+    """Find 404 responses for a job at a log index at which it existed."""
+    submissions: dict[str, Operation] = {}
+    for operation in of(history, Operation):
+        if (
+            operation.kind == "submit"
+            and operation.outcome is Outcome.OK
+            and operation.job_id is not None
+        ):
+            submissions.setdefault(operation.job_id, operation)
+    violations = []
+    for operation in of(history, Operation):
+        submission = submissions.get(operation.job_id or "")
+        if (
+            operation.status != 404
+            or submission is None
+            or operation.log_index is None
+            or submission.log_index is None
+        ):
             continue
-        if one.log_index >= birth.log_index:
+        if operation.log_index >= submission.log_index:
             what = (
-                f"node {one.node} does not know job {one.job_id} at index {one.log_index}; it was acknowledged "
-                f"at index {birth.log_index}"
+                f"node {operation.node} does not know job {operation.job_id} at index {operation.log_index}; it was acknowledged "
+                f"at index {submission.log_index}"
             )
-            found.append(violation(NAME, what, [birth, one], job_id=one.job_id))
-    return found
+            violations.append(
+                violation(NAME, what, [submission, operation], job_id=operation.job_id)
+            )
+    return violations

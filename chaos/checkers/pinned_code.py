@@ -1,7 +1,7 @@
-"""Promise: each rank runs the bytes that were submitted, wherever and however often it starts.
+"""Guarantee: every start of every rank runs exactly the code that was submitted.
 
-Each job has code of its own, whose directory is gone when the job is submitted. Judged by the digest that a script takes of the
-files that it was loaded from.
+Each job has unique code, whose source directory is deleted by the time of submission. A script records the digest of
+the files that it was loaded from.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ NAME = "pinned_code"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All starts of other code."""
+    """Find script starts whose code differs from the submitted code."""
     return [
-        violation(NAME, f"{one.who} ran other code than was submitted", [one], job_id=one.job_id)
-        for one in of(history, ScriptRan)
-        if one.code != one.submitted
+        violation(
+            NAME, f"{start.who} ran other code than was submitted", [start], job_id=start.job_id
+        )
+        for start in of(history, ScriptRan)
+        if start.code != start.submitted
     ]

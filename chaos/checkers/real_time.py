@@ -1,12 +1,12 @@
-"""Promise: the log has an order that agrees with time, and a linearizable read is as new as anything known before it.
+"""Guarantee: the log order is consistent with real time, and linearizable reads are never stale.
 
-Each answer tells the log index of the state that it shows. Judged by:
+Each response carries the log index of the state that it reflects. The checks are:
 
-- a linearizable read, and a write that was acknowledged, shows no older state than any answer that had returned before
-  it was invoked, whoever got that one from whom;
-- the answers of one node, one after the other, never go back, its restarts included.
+- A linearizable read or an acknowledged write is at least as new as every response that any client received before the
+  request was sent.
+- The index in successive responses from one node never decreases, even across restarts.
 
-Requests without an answer say nothing of the order, so they constrain nothing.
+Requests without a response impose no constraint.
 """
 
 from __future__ import annotations
@@ -21,54 +21,54 @@ NAME = "real_time"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All answers that are older than they may be."""
+    """Find responses that are staler than their consistency level allows."""
     answered = [
-        one
-        for one in of(history, Operation)
-        if one.outcome is Outcome.OK and one.log_index is not None
+        operation
+        for operation in of(history, Operation)
+        if operation.outcome is Outcome.OK and operation.log_index is not None
     ]
     everywhere = _Newest(answered)
-    found = []
-    for one in answered:
-        if _is_fresh(one) and (known := everywhere.before(one)) is not None:
-            kind = "write" if one.key is not None else "linearizable read"
+    violations = []
+    for operation in answered:
+        if _is_fresh(operation) and (known := everywhere.before(operation)) is not None:
+            kind = "write" if operation.key is not None else "linearizable read"
             what = (
-                f"a {kind} of {one.client} at {one.node} shows index {one.log_index}, and index "
-                f"{known.log_index} had been told {one.invoked_s - known.at_s:.3f} s before it was asked"
+                f"a {kind} of {operation.client} at {operation.node} shows index {operation.log_index}, and index "
+                f"{known.log_index} had been told {operation.invoked_s - known.at_s:.3f} s before it was asked"
             )
-            found.append(violation(NAME, what, [known, one], job_id=one.job_id))
-    for node in sorted({one.node for one in answered}):
-        own = [one for one in answered if one.node == node]
+            violations.append(violation(NAME, what, [known, operation], job_id=operation.job_id))
+    for node in sorted({operation.node for operation in answered}):
+        own = [operation for operation in answered if operation.node == node]
         newest = _Newest(own)
-        for one in own:
-            if not _is_fresh(one) and (known := newest.before(one)) is not None:
-                what = f"node {node} showed index {known.log_index} and later {one.log_index}: its state went back"
-                found.append(violation(NAME, what, [known, one]))
-    return found
+        for operation in own:
+            if not _is_fresh(operation) and (known := newest.before(operation)) is not None:
+                what = f"node {node} showed index {known.log_index} and later {operation.log_index}: its state went back"
+                violations.append(violation(NAME, what, [known, operation]))
+    return violations
 
 
-def _is_fresh(one: Operation) -> bool:
-    return one.linearizable or one.key is not None
+def _is_fresh(operation: Operation) -> bool:
+    return operation.linearizable or operation.key is not None
 
 
 class _Newest:
-    """Finds the newest answer that had returned when another was invoked."""
+    """An index of the newest response that had been received at any point in time."""
 
     def __init__(self, answered: list[Operation]) -> None:
-        self._returned = sorted(answered, key=lambda one: one.at_s)
-        self._times = [one.at_s for one in self._returned]
+        self._returned = sorted(answered, key=lambda operation: operation.at_s)
+        self._times = [operation.at_s for operation in self._returned]
         self._best = list(accumulate(self._returned, _newer))
 
-    def before(self, one: Operation) -> Operation | None:
-        """The answer that proves ``one`` too old; None where there is none."""
-        count = bisect_left(self._times, one.invoked_s)
+    def before(self, operation: Operation) -> Operation | None:
+        """Return an earlier response with a higher log index, which proves ``operation`` stale, or None."""
+        count = bisect_left(self._times, operation.invoked_s)
         best = self._best[count - 1] if count else None
-        return best if best is not None and _index(best) > _index(one) else None
+        return best if best is not None and _index(best) > _index(operation) else None
 
 
-def _index(one: Operation) -> int:
-    return one.log_index if one.log_index is not None else -1
+def _index(operation: Operation) -> int:
+    return operation.log_index if operation.log_index is not None else -1
 
 
-def _newer(one: Operation, other: Operation) -> Operation:
-    return one if _index(one) >= _index(other) else other
+def _newer(operation: Operation, other: Operation) -> Operation:
+    return operation if _index(operation) >= _index(other) else other

@@ -1,7 +1,7 @@
-"""Promise: all nodes have applied the same log to the same state.
+"""Guarantee: applying the log produces the same state on all nodes.
 
-Judged by the digests of their states when the cluster had come to rest: at equal index they are equal, and with all nodes
-up they come to an equal index.
+Once the cluster is idle and all nodes are up, they must reach the same log index. State digests at the same index must
+be equal.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ NAME = "replicas"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All nodes that disagree or never caught up."""
-    found = []
+    """Find nodes that diverged or never caught up."""
+    violations = []
     by_index: dict[int, StateDigest] = {}
     last: dict[str, StateDigest] = {}
-    for one in of(history, StateDigest):
-        first = by_index.setdefault(one.log_index, one)
-        if first.sha256 != one.sha256:
-            what = (
-                f"at index {one.log_index} nodes {first.node} and {one.node} have different states"
-            )
-            found.append(violation(NAME, what, [first, one]))
-        last[one.node] = one
+    for digest in of(history, StateDigest):
+        first = by_index.setdefault(digest.log_index, digest)
+        if first.sha256 != digest.sha256:
+            what = f"at index {digest.log_index} nodes {first.node} and {digest.node} have different states"
+            violations.append(violation(NAME, what, [first, digest]))
+        last[digest.node] = digest
     began, settled = of(history, Began), of(history, Settled)
     if began and settled and len(last) < began[0].nodes:
         what = (
             f"only {len(last)} of {began[0].nodes} nodes told the digest of their state in the end"
         )
-        found.append(violation(NAME, what, list(last.values()), at_s=settled[-1].at_s))
-    if len({one.log_index for one in last.values()}) > 1:
-        told = ", ".join(f"{one.node} at {one.log_index}" for one in last.values())
-        found.append(
-            violation(NAME, f"the nodes never came to one log index: {told}", list(last.values()))
+        violations.append(violation(NAME, what, list(last.values()), at_s=settled[-1].at_s))
+    if len({digest.log_index for digest in last.values()}) > 1:
+        positions = ", ".join(f"{digest.node} at {digest.log_index}" for digest in last.values())
+        violations.append(
+            violation(
+                NAME, f"the nodes never came to one log index: {positions}", list(last.values())
+            )
         )
-    return found
+    return violations

@@ -1,7 +1,7 @@
-"""Promise: every acknowledged result can be read, every stored byte is counted, and every host at the provider is known.
+"""Guarantee: acknowledged results are readable, stored bytes are counted, and the provider has no unmanaged host.
 
-Judged by audits (``chaos.pools.audit``), which search all disks and the shared store for the contents that jobs wrote, and list the
-provider's hosts themselves. What the cluster says is only compared with that.
+The ground truth comes from ``chaos.pools.audit``, which searches all disks and the shared store for the jobs' output
+and lists the provider's hosts directly. The cluster's own reports are compared with it.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ _OWNED = (Stage.ENDED, Stage.REMOVED)
 def check(history: History, limits: Limits) -> list[Violation]:
     """Return the problems of all audits."""
     audits = of(history, Audited)
-    return [violation(NAME, what, [one]) for one in audits for what in problems(one)]
+    return [violation(NAME, what, [audit]) for audit in audits for what in problems(audit)]
 
 
 def problems(audit: Audited) -> list[str]:
-    """Return a sentence for each broken promise that an audit shows."""
+    """Return a message for each violation in an audit."""
     return [*losses(audit), *audit.unfinished, *_files(audit), *_bytes(audit), *_hosts(audit)]
 
 
 def losses(audit: Audited) -> Iterator[str]:
-    """Yield the problems that no waiting excuses: an acknowledged file is not where it was promised to be."""
+    """Yield the problems that waiting cannot fix: acknowledged files that are lost or missing from their store."""
     for file in audit.files:
         if file.stage in (*_OWNED, Stage.UNDONE) and not file.copies:
             yield f"{file} is lost: no disk has it"
@@ -57,14 +57,14 @@ def _bytes(audit: Audited) -> Iterator[str]:
     for file in audit.files:
         if file.is_loose and file.copies and not file.listed_as:
             yield f"{file} is not in the inventory: it is in {_places(file)}"
-        # A job that a restore has taken back writes its files anew, once it gets a host.
+        # A job that a restore has rolled back writes its files again once it gets a host.
         is_pending = file.stage is Stage.SUBMITTED and not audit.restored
         if file.copies and (file.stage in _OWNED or is_pending):
             stored[file.project] += file.size_bytes
     for project, size_bytes in stored.items():
         if (counted := audit.counted.get(project, 0)) < size_bytes:
             yield f"project {project} stores {size_bytes} bytes, and {counted} are counted"
-    for project in sorted({one.project for one in audit.files if one.stage is Stage.FREED}):
+    for project in sorted({file.project for file in audit.files if file.stage is Stage.FREED}):
         if (counted := audit.counted.get(project, 0)) and not audit.restored:
             yield f"project {project} has freed everything, and {counted} bytes are still counted"
 
@@ -77,8 +77,8 @@ def _hosts(audit: Audited) -> Iterator[str]:
     for name in sorted(set(audit.hosts) - audit.managed.keys()):
         yield f"host {name} exists at the provider, and its pool does not manage it"
     for name in sorted(audit.managed.keys() & set(audit.unwanted) & set(audit.hosts)):
-        has_only_copy = any(one.is_loose and name in one.disks for one in audit.files)
-        # Otherwise nothing keeps a host from handing its files over.
+        has_only_copy = any(file.is_loose and name in file.disks for file in audit.files)
+        # A host may stay only if it holds the only copy of a file and the store is unavailable.
         if not (has_only_copy and audit.store_away):
             yield f"host {name} is idle, and is not terminated ({audit.managed[name]})"
         elif name not in audit.reported:
@@ -86,9 +86,12 @@ def _hosts(audit: Audited) -> Iterator[str]:
 
 
 def _may_stay(copy: Copy) -> bool:
-    """Whether a copy outlasts the freeing of its job: a blob does by up to an hour, and what a restore did not list has its own record."""
+    """Return whether a copy may remain after its job's storage is freed.
+
+    Blobs remain for up to an hour. Files that a restore did not list are tracked by a separate record.
+    """
     return copy.path.startswith("store/blobs/") or "unlisted" in copy.path
 
 
 def _places(file: ResultFile) -> str:
-    return ", ".join(f"{one.disk}:{one.path}" for one in file.copies)
+    return ", ".join(f"{copy.disk}:{copy.path}" for copy in file.copies)

@@ -1,13 +1,13 @@
-"""Promise: each sample counts exactly once per epoch, whatever fails.
+"""Guarantee: each sample is used exactly once per epoch, despite failures.
 
-The runtime keeps a rolling digest over the sample ids that each step consumed; it is part of the state, so every checkpoint
-and the result carry it. Judged by:
+The runtime maintains a rolling digest of the sample ids that each step consumed. The digest is part of the state, so
+every checkpoint and the result include it. The checks are:
 
-- at every step of which a digest is known it is that of the undisturbed run: the steps up to there have consumed the same
-  samples in the same order, none twice and none left out;
-- a step that was done again after a restore, and each rank that told of a step, told the loss of the undisturbed run,
-  unless a silent fault had damaged the state;
-- a job that completed, and is no script, did all its steps: each from the first to the last has its loss, once.
+- Every known digest equals that of the undisturbed run at the same step, so both used the same samples in the same
+  order.
+- Every loss that a rank reported, including for repeated steps, equals that of the undisturbed run, unless a silent
+  fault had damaged the state.
+- A completed job that is not a script has a loss for every step.
 """
 
 from __future__ import annotations
@@ -22,54 +22,56 @@ NAME = "samples"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All steps that consumed something else."""
+    """Find steps that were skipped or used different samples than the undisturbed run."""
     ends = of(history, JobEnded)
-    references = {one.spec_name: one for one in ends if one.undisturbed}
-    disturbed = {one.job_id: one for one in ends if not one.undisturbed}
-    found, damage = [], Damage(history)
-    for one in disturbed.values():
-        reference = references.get(one.spec_name)
+    references = {job.spec_name: job for job in ends if job.undisturbed}
+    disturbed = {job.job_id: job for job in ends if not job.undisturbed}
+    violations, damage = [], Damage(history)
+    for job in disturbed.values():
+        reference = references.get(job.spec_name)
         if reference is not None:
-            found += _digests(reference, one)
-        found += _whole(one)
+            violations += _digests(reference, job)
+        violations += _whole(job)
     for stream in of(history, Streamed):
         ended = disturbed.get(stream.job_id)
         reference = references.get(ended.spec_name) if ended is not None else None
         if reference is not None and stream.stream == "metrics":
-            found += _told(reference, stream, damage)
-    return found
+            violations += _told(reference, stream, damage)
+    return violations
 
 
-def _digests(reference: JobEnded, one: JobEnded) -> list[Violation]:
+def _digests(reference: JobEnded, job: JobEnded) -> list[Violation]:
     wrong = [
         step
-        for step, digest in sorted(one.samples.items())
+        for step, digest in sorted(job.samples.items())
         if reference.samples.get(step, digest) != digest
     ]
     if not wrong:
         return []
     what = (
-        f"job {one.job_id} ({one.spec_name}) consumed other samples than its undisturbed run: the digests differ "
+        f"job {job.job_id} ({job.spec_name}) consumed other samples than its undisturbed run: the digests differ "
         f"at {len(wrong)} steps, first at step {wrong[0]}"
     )
-    return [violation(NAME, what, [one, reference], job_id=one.job_id)]
+    return [violation(NAME, what, [job, reference], job_id=job.job_id)]
 
 
-def _whole(one: JobEnded) -> list[Violation]:
-    if one.state != "COMPLETED" or one.total_steps is None or one.spec_name in SCRIPTS:
+def _whole(job: JobEnded) -> list[Violation]:
+    """Check that a completed job has a loss for every step."""
+    if job.state != "COMPLETED" or job.total_steps is None or job.spec_name in SCRIPTS:
         return []
-    missing = set(range(1, one.total_steps + 1)) - one.losses.keys()
+    missing = set(range(1, job.total_steps + 1)) - job.losses.keys()
     if not missing:
         return []
     what = (
-        f"job {one.job_id} completed {one.total_steps} steps, and {len(missing)} of them have no loss, first "
+        f"job {job.job_id} completed {job.total_steps} steps, and {len(missing)} of them have no loss, first "
         f"step {min(missing)}"
     )
-    return [violation(NAME, what, [one], job_id=one.job_id)]
+    return [violation(NAME, what, [job], job_id=job.job_id)]
 
 
 def _told(reference: JobEnded, stream: Streamed, damage: Damage) -> list[Violation]:
-    found = []
+    """Check the losses in a metric stream against the undisturbed run."""
+    violations = []
     for item in stream.items:
         generation, rank, step, _, loss = metric(item)
         expected = reference.losses.get(step)
@@ -80,6 +82,6 @@ def _told(reference: JobEnded, stream: Streamed, damage: Damage) -> list[Violati
                 f"rank {rank} of generation {generation} of job {stream.job_id} told another loss of step {step} "
                 "than the undisturbed run"
             )
-            found.append(violation(NAME, what, job_id=stream.job_id, at_s=stream.at_s))
-            break  # the rest follows from it
-    return found
+            violations.append(violation(NAME, what, job_id=stream.job_id, at_s=stream.at_s))
+            break  # later differences follow from this one
+    return violations

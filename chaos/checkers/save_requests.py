@@ -1,9 +1,9 @@
-"""Promise: a request for a checkpoint counts once, however often it is repeated, and is never forgotten.
+"""Guarantee: a checkpoint request is never lost, and counts once however often it is retried.
 
-The number of requests of a job is a counter in the log. Judged by:
+The log counts each job's requests. The checks are:
 
-- at one index it has one value, and at a later index it is at no time smaller;
-- in the end it is at least the number of acknowledged keys, and at most that of keys that may have had an effect.
+- The counter has one value at each log index and never decreases.
+- Its final value lies between the number of acknowledged idempotency keys and the number that may have taken effect.
 """
 
 from __future__ import annotations
@@ -18,29 +18,31 @@ NAME = "save_requests"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All requests that were counted twice or forgotten."""
-    operations = [one for one in of(history, Operation) if one.job_id is not None]
+    """Find checkpoint requests that were lost or counted twice."""
+    operations = [operation for operation in of(history, Operation) if operation.job_id is not None]
     by_job: dict[str, list[Operation]] = defaultdict(list)
-    for one in operations:
-        if one.kind in ("checkpoint_now", "read_checkpoints"):
-            by_job[str(one.job_id)].append(one)
-    ends = {one.job_id: one for one in of(history, JobEnded)}
-    found = []
-    for job_id, made in by_job.items():
-        found += _order(job_id, made)
-        found += _count(job_id, made, ends.get(job_id))
-    return found
+    for operation in operations:
+        if operation.kind in ("checkpoint_now", "read_checkpoints"):
+            by_job[str(operation.job_id)].append(operation)
+    ends = {job.job_id: job for job in of(history, JobEnded)}
+    violations = []
+    for job_id, job_operations in by_job.items():
+        violations += _order(job_id, job_operations)
+        violations += _count(job_id, job_operations, ends.get(job_id))
+    return violations
 
 
-def _order(job_id: str, made: list[Operation]) -> list[Violation]:
-    told = [
-        one
-        for one in made
-        if one.outcome is Outcome.OK and one.log_index is not None and "save_request" in one.result
+def _order(job_id: str, operations: list[Operation]) -> list[Violation]:
+    responses = [
+        operation
+        for operation in operations
+        if operation.outcome is Outcome.OK
+        and operation.log_index is not None
+        and "save_request" in operation.result
     ]
-    told.sort(key=lambda one: one.log_index or 0)
-    found = []
-    for before, after in itertools.pairwise(told):
+    responses.sort(key=lambda operation: operation.log_index or 0)
+    violations = []
+    for before, after in itertools.pairwise(responses):
         numbers = before.result["save_request"], after.result["save_request"]
         same = before.log_index == after.log_index
         if numbers[1] < numbers[0] or (same and numbers[1] != numbers[0]):
@@ -48,30 +50,32 @@ def _order(job_id: str, made: list[Operation]) -> list[Violation]:
                 f"job {job_id} had {before.result['save_request']} requests for a checkpoint at index "
                 f"{before.log_index} and {after.result['save_request']} at {after.log_index}"
             )
-            found.append(violation(NAME, what, [before, after], job_id=job_id))
-    return found
+            violations.append(violation(NAME, what, [before, after], job_id=job_id))
+    return violations
 
 
-def _count(job_id: str, made: list[Operation], ended: JobEnded | None) -> list[Violation]:
+def _count(job_id: str, operations: list[Operation], ended: JobEnded | None) -> list[Violation]:
     requests: dict[str, list[Operation]] = defaultdict(list)
-    for one in made:
-        if one.kind == "checkpoint_now" and one.key is not None:
-            requests[one.key].append(one)
+    for operation in operations:
+        if operation.kind == "checkpoint_now" and operation.key is not None:
+            requests[operation.key].append(operation)
     acknowledged = [
-        tries for tries in requests.values() if any(one.outcome is Outcome.OK for one in tries)
-    ]
-    perhaps = [
         tries
         for tries in requests.values()
-        if any(one.outcome is not Outcome.FAILED for one in tries)
+        if any(operation.outcome is Outcome.OK for operation in tries)
+    ]
+    possibly_applied = [
+        tries
+        for tries in requests.values()
+        if any(operation.outcome is not Outcome.FAILED for operation in tries)
     ]
     if ended is None or not ended.state:
         return []
-    if not len(acknowledged) <= ended.save_request <= len(perhaps):
+    if not len(acknowledged) <= ended.save_request <= len(possibly_applied):
         what = (
             f"job {job_id} counts {ended.save_request} requests for a checkpoint; {len(acknowledged)} were "
-            f"acknowledged and {len(perhaps)} may have had an effect"
+            f"acknowledged and {len(possibly_applied)} may have had an effect"
         )
-        shown = [one for tries in perhaps for one in tries]
+        shown = [operation for tries in possibly_applied for operation in tries]
         return [violation(NAME, what, [*shown[:3], ended], job_id=job_id)]
     return []

@@ -1,7 +1,8 @@
-"""Promise: no checkpoint is committed from a damaged state.
+"""Guarantee: no checkpoint is committed from a damaged state.
 
-After a bit of a weight or of the optimizer has flipped, its generation commits nothing from that step on. Sampled audits
-find errors later, so of those only the end counts: no checkpoint from after an error that was found is still in use.
+After a bit flips in a weight or in the optimizer, the generation must commit no checkpoint from that step on. Sampled
+audits detect errors late, so for them only the final state counts: no checkpoint taken after a detected error may still
+be in use.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ NAME = "sound_checkpoints"
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All checkpoints that have a harm in them."""
+    """Find checkpoints that contain injected damage."""
     damage = Damage(history)
     in_use = {
-        (one.job_id, generation, step)
-        for one in of(history, JobEnded)
-        for step, generation in one.checkpoint_generations.items()
-        if step not in one.corrupt and one.job_id not in damage.unknowable
+        (job.job_id, generation, step)
+        for job in of(history, JobEnded)
+        for step, generation in job.checkpoint_generations.items()
+        if step not in job.corrupt and job.job_id not in damage.unknowable
     }
     committed = in_use | set(_commits(history))
-    found = {}
+    violations = {}
     for harm in damage.lasting:
         if harm.hurts not in OF_STATE and damage.found_in(harm) is None:
             continue
@@ -35,15 +36,15 @@ def check(history: History, limits: Limits) -> list[Violation]:
                     f"checkpoint {step} of job {job_id} is of generation {generation}, whose {harm.hurts} node "
                     f"{harm.node} had harmed in step {harm.step}"
                 )
-                found[job_id, step] = violation(NAME, what, [harm], job_id=job_id)
-    return [found[key] for key in sorted(found)]
+                violations[job_id, step] = violation(NAME, what, [harm], job_id=job_id)
+    return [violations[key] for key in sorted(violations)]
 
 
 def _commits(history: History) -> Iterator[tuple[str, int, int]]:
-    """Job, generation and step of each commit that a follower was told of."""
+    """Yield the job, generation and step of each commit seen in an event stream."""
     generations: dict[str, int] = {}
-    for one in sorted(of(history, EventSeen), key=lambda one: one.log_index):
-        if one.job_id and one.name == "state":
-            generations[one.job_id] = int(one.data["generation"])
-        elif one.job_id in generations and one.name == "checkpoint_committed":
-            yield one.job_id, generations[one.job_id], int(one.data["step"])
+    for event in sorted(of(history, EventSeen), key=lambda event: event.log_index):
+        if event.job_id and event.name == "state":
+            generations[event.job_id] = int(event.data["generation"])
+        elif event.job_id in generations and event.name == "checkpoint_committed":
+            yield event.job_id, generations[event.job_id], int(event.data["step"])

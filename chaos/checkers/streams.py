@@ -1,11 +1,11 @@
-"""Promise: a stream that is resumed, at whichever node, delivers everything once and in order.
+"""Guarantee: a stream delivers every item once and in order, even when it is resumed at another node.
 
-Judged against the same stream as it was read in one go when all was over. Of metrics and logs, what each rank of each
-generation wrote is one sequence, and what a follower got of it must be a beginning of that sequence: nothing left out,
-nothing twice, nothing in another order. Its end may be missing, where the node that had it was away when the stream ended;
-where no fault struck while the follower followed, it may not. More than there is in the end is a loss of history.
+Each stream is compared with an uninterrupted read after the run. The metrics or logs of one rank in one generation form
+a sequence, and a follower must have received a prefix of it. The tail may be missing only after a fault, since the node
+that held it may have been down when the stream closed. Receiving more than the final read contains means that data was
+lost.
 
-Events have their log index: they never go back, and none comes twice.
+Events must not repeat, and their log indexes must not decrease.
 """
 
 from __future__ import annotations
@@ -18,86 +18,90 @@ from chaos.records import FaultBegan, Operation, Streamed, Violation
 
 NAME = "streams"
 FORGETFUL = "disk"
-"""Family of the faults that may take what only one node had."""
+"""The family of faults that can destroy data held by only one node."""
 
 
 def check(history: History, limits: Limits) -> list[Violation]:
-    """All items that were lost, repeated or mixed up."""
+    """Find stream items that were lost, duplicated or reordered."""
     faults = of(history, FaultBegan)
     forgetful = any(fault.family == FORGETFUL for fault in faults)
     submitted = {
-        one.job_id: one.invoked_s
-        for one in reversed(of(history, Operation))
-        if one.kind == "submit"
+        operation.job_id: operation.invoked_s
+        for operation in reversed(of(history, Operation))
+        if operation.kind == "submit"
     }
     streams = of(history, Streamed)
-    whole = {(one.job_id, one.stream): one for one in streams if one.reference and one.ended}
-    found = []
-    for one in streams:
-        if one.error:
-            what = f"the {one.stream} of job {one.job_id} could not be followed on: {one.error}"
-            found.append(violation(NAME, what, [one], job_id=one.job_id))
-        if one.reference:
+    whole = {
+        (stream.job_id, stream.stream): stream
+        for stream in streams
+        if stream.reference and stream.ended
+    }
+    violations = []
+    for stream in streams:
+        if stream.error:
+            what = f"the {stream.stream} of job {stream.job_id} could not be followed on: {stream.error}"
+            violations.append(violation(NAME, what, [stream], job_id=stream.job_id))
+        if stream.reference:
             continue
-        if one.stream == "events":
-            found += _events(one)
-        elif (reference := whole.get((one.job_id, one.stream))) is not None:
-            began_s = submitted.get(one.job_id, 0.0)
-            calm = not any(began_s <= fault.at_s <= one.at_s for fault in faults) and not any(
-                fault.at_s < began_s for fault in faults
+        if stream.stream == "events":
+            violations += _events(stream)
+        elif (reference := whole.get((stream.job_id, stream.stream))) is not None:
+            began_s = submitted.get(stream.job_id, 0.0)
+            undisturbed = not any(
+                began_s <= fault.at_s <= stream.at_s for fault in faults
+            ) and not any(fault.at_s < began_s for fault in faults)
+            problem = _compared(
+                stream, reference, forgetful=forgetful, to_the_end=undisturbed and stream.ended
             )
-            wrong = _compared(one, reference, forgetful=forgetful, to_the_end=calm and one.ended)
-            if wrong:
-                what = f"the {one.stream} of job {one.job_id} as {one.client} got them: {wrong}"
-                found.append(violation(NAME, what, at_s=one.at_s, job_id=one.job_id))
-    return found
+            if problem:
+                what = f"the {stream.stream} of job {stream.job_id} as {stream.client} got them: {problem}"
+                violations.append(violation(NAME, what, at_s=stream.at_s, job_id=stream.job_id))
+    return violations
 
 
-def _events(one: Streamed) -> list[Violation]:
+def _events(stream: Streamed) -> list[Violation]:
     last = -1
     seen: set[str] = set()
-    for item in one.items:
+    for item in stream.items:
         index = int(item.partition(":")[0])
-        wrong = f"came again: {item}" if item in seen else ""
+        problem = f"came again: {item}" if item in seen else ""
         if index < last:
-            wrong = f"went back from index {last} to {index}: {item}"
-        if wrong:
-            what = f"an event of job {one.job_id} as {one.client} got it {wrong}"
-            return [violation(NAME, what, at_s=one.at_s, job_id=one.job_id)]
+            problem = f"went back from index {last} to {index}: {item}"
+        if problem:
+            what = f"an event of job {stream.job_id} as {stream.client} got it {problem}"
+            return [violation(NAME, what, at_s=stream.at_s, job_id=stream.job_id)]
         last = index
         seen.add(item)
     return []
 
 
-def _compared(one: Streamed, reference: Streamed, *, forgetful: bool, to_the_end: bool) -> str:
-    """What is wrong, in a few words; empty where nothing is."""
-    expected, got = _by_source(reference), _by_source(one)
-    for place, items in got.items():
-        there = expected.get(place, [])
-        where = f"rank {place[1]} of generation {place[0]}"
-        for number, (item, right) in enumerate(zip(items, there, strict=False)):
+def _compared(stream: Streamed, reference: Streamed, *, forgetful: bool, to_the_end: bool) -> str:
+    """Describe the first difference between a stream and its reference, or return an empty string."""
+    expected, received = _by_source(reference), _by_source(stream)
+    for writer, items in received.items():
+        expected_items = expected.get(writer, [])
+        where = f"rank {writer[1]} of generation {writer[0]}"
+        for number, (item, right) in enumerate(zip(items, expected_items, strict=False)):
             if item != right:
-                return (
-                    f"item {number} of {where} is {item}, not {right}: {_kind(item, number, there)}"
-                )
-        if len(items) > len(there) and not forgetful:
-            return f"{where}: {len(items) - len(there)} items that are not there any more, first {items[len(there)]}"
+                return f"item {number} of {where} is {item}, not {right}: {_kind(item, number, expected_items)}"
+        if len(items) > len(expected_items) and not forgetful:
+            return f"{where}: {len(items) - len(expected_items)} items that are not there any more, first {items[len(expected_items)]}"
     if to_the_end:
-        for place, there in expected.items():
-            missing = len(there) - len(got.get(place, []))
+        for writer, expected_items in expected.items():
+            missing = len(expected_items) - len(received.get(writer, []))
             if missing > 0:
-                return f"{missing} items of rank {place[1]} of generation {place[0]} never came"
+                return f"{missing} items of rank {writer[1]} of generation {writer[0]} never came"
     return ""
 
 
-def _kind(item: str, number: int, there: list[str]) -> str:
-    if item in there[:number]:
+def _kind(item: str, number: int, expected_items: list[str]) -> str:
+    if item in expected_items[:number]:
         return "it came again"
-    return "some were left out" if item in there[number:] else "it is not in the history"
+    return "some were left out" if item in expected_items[number:] else "it is not in the history"
 
 
 def _by_source(stream: Streamed) -> dict[tuple[str, str], list[str]]:
-    found: dict[tuple[str, str], list[str]] = defaultdict(list)
+    items: dict[tuple[str, str], list[str]] = defaultdict(list)
     for item in stream.items:
-        found[source(stream.stream, item)].append(item)
-    return found
+        items[source(stream.stream, item)].append(item)
+    return items

@@ -1,4 +1,4 @@
-"""How each kind of fault is inflicted and taken back: one table, put together from the families' modules."""
+"""The functions that inject and heal faults, with one module per fault family."""
 
 from __future__ import annotations
 
@@ -16,4 +16,4 @@ INFLICT: dict[str, Inflict] = {
     **silent.INFLICT,
     **pool.INFLICT,
 }
-"""Name of a kind -> what does it."""
+"""The injection function of each fault kind, by name."""

@@ -1,4 +1,4 @@
-"""What an operator meets over the years: voters that change, and a host on which nothing works."""
+"""Operational faults: changes of the voters, and a host on which every worker fails."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from chaos.records import Outcome
 from chaos.schedule import minority
 
 RETURN_TIMEOUT_S = 10.0
-"""What other faults prevent for longer is left to ``operating.mend``."""
+"""The timeout for restoring a voter or host. If other faults delay that longer, ``operating.mend`` does it."""
 IN_FLIGHT_S = 0.03
 """About how long a change of voters takes."""
 FAILING_S = 0.3
-"""Between two rounds of kills on a host that fails."""
+"""The interval between kills on a failing host."""
 
 
 async def claim_vote(strike: Strike, node: ChaosNode, among: set[str]) -> None:
-    """Note that a node is about to count for nothing in elections, in ``unproven_voters`` or ``removed_voters``.
+    """Record that a node is about to lose its vote, in ``among`` (``unproven_voters`` or ``removed_voters``).
 
     Raises:
-        Unfit: with those that do so already, it would be more than a minority.
+        Unfit: the node has no vote already, or more than a minority would be without one.
     """
     cluster = strike.cluster
     for name in sorted(cluster.unproven_voters):
@@ -39,7 +39,7 @@ async def claim_vote(strike: Strike, node: ChaosNode, among: set[str]) -> None:
 
 
 async def remove_voter(strike: Strike) -> Inflicted:
-    """A voter is removed, and goes on as a learner until it is added again."""
+    """Remove a voter. It continues as a learner until the fault is healed."""
     cluster, how = strike.cluster, strike.choice("how")
     node, leader = await strike.node(), await strike.node("leader")
     await claim_vote(strike, node, cluster.removed_voters)
@@ -48,16 +48,16 @@ async def remove_voter(strike: Strike) -> Inflicted:
     if down is not None:
         with contextlib.suppress(
             Unfit
-        ):  # wait for an election; the answer tells if that was in vain
+        ):  # wait for an election; without one, the request below fails
             leader = await strike.node("leader")
-    asking = asyncio.create_task(operating.ask(leader, "DELETE", operating.voter_path(node.name)))
+    request = asyncio.create_task(operating.ask(leader, "DELETE", operating.voter_path(node.name)))
     if how == "leader-dies":
         await asyncio.sleep(2 * IN_FLIGHT_S * strike.planned.pick)
         down = off(strike, [leader])
-    answer = await asking
-    if answer.outcome is Outcome.FAILED and down is None:
+    response = await request
+    if response.outcome is Outcome.FAILED and down is None:
         cluster.removed_voters.discard(node.name)
-        raise Unfit(f"node {node.name} is not removed: {answer.error}")
+        raise Unfit(f"node {node.name} is not removed: {response.error}")
 
     async def take_back() -> str:
         if down is not None and down.take_back is not None:
@@ -66,18 +66,20 @@ async def remove_voter(strike: Strike) -> Inflicted:
 
     return Inflicted(
         nodes=tuple(sorted({node.name, *(down.nodes if down else ())})),
-        detail={"voter": node.name, "answer": answer.error or "removed"},
+        detail={"voter": node.name, "answer": response.error or "removed"},
         take_back=take_back,
     )
 
 
 async def fail_host(strike: Strike) -> Inflicted:
-    """Whatever is started on one host dies, while its node seems well."""
+    """Repeatedly kill every worker on one host, while its agent stays healthy."""
     (first,) = await strike.processes(Role.WORKER, 1)
     node, killed = strike.cluster.nodes[first.node], set[int]()
     strike.strikes_now()
     stop = repeat(
-        lambda: killed.update(one.pid for one in node.processes(Role.WORKER) if one.kill()),
+        lambda: killed.update(
+            worker.pid for worker in node.processes(Role.WORKER) if worker.kill()
+        ),
         FAILING_S,
     )
 

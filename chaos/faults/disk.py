@@ -1,4 +1,4 @@
-"""Faults of disks: full, failing and slow ones, damaged checkpoints, data directories that are lost or old."""
+"""Disk faults: full, failing and slow disks, damaged checkpoints, and lost or stale data directories."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SOCKETS_AND_LOCKS = (".sock", "lock")
 
 
 async def full(strike: Strike) -> Inflicted:
-    """A balloon takes every free byte of a node's disk."""
+    """Fill a node's disk with a balloon file."""
     node = await strike.node()
     strike.strikes_now()
     taken = await asyncio.to_thread(node.disk.fill)
@@ -37,7 +37,7 @@ async def full(strike: Strike) -> Inflicted:
 
 
 async def eaten(strike: Strike) -> Inflicted:
-    """Every byte that becomes free is taken again, as by a job that keeps writing; on one node or on all."""
+    """Keep the disk of one node or of all nodes full, like a job that never stops writing."""
     everywhere = strike.choice("node") == "all"
     nodes = list(strike.cluster.nodes.values()) if everywhere else [await strike.node()]
     strike.strikes_now()
@@ -52,7 +52,7 @@ async def eaten(strike: Strike) -> Inflicted:
 
 
 async def sync_fails(strike: Strike) -> Inflicted:
-    """fsync of files in a node's data directory fails, or takes longer."""
+    """Make fsync fail or stall for files in a node's data directory."""
     node, pause_s = await strike.node(), float(strike.planned.choices.get("pause_s", 0.0))
     fault = SyncFault(under=str(node.data_dir), error=pause_s == 0, pause_s=pause_s)
     detail: dict[str, object] = {"pause_s": pause_s} if pause_s else {"error": "EIO"}
@@ -75,7 +75,7 @@ def fail(
 
 
 async def damage_shard(strike: Strike) -> Inflicted:
-    """A file of a checkpoint is deleted, cut or changed; its old content comes back at the end."""
+    """Delete, truncate or corrupt a checkpoint file, and restore it when the fault is healed."""
     path = _shard(strike)
     content = path.read_bytes()
     relative = Path(*path.parts[-5:])  # job, run, "checkpoints", step, file
@@ -86,7 +86,7 @@ async def damage_shard(strike: Strike) -> Inflicted:
     killed = [victim.pid for victim in victims if victim.kill()]
 
     async def take_back() -> str:
-        """As soon as the store is there and has room: it may suffer from other faults still."""
+        """Restore the file, retrying while other faults keep the store unavailable or full."""
         while True:
             if strike.cluster.store_dir.is_dir() and not path.parent.is_dir():
                 return "the checkpoint was removed meanwhile"
@@ -111,8 +111,8 @@ async def damage_shard(strike: Strike) -> Inflicted:
 
 
 def _shard(strike: Strike) -> Path:
-    found = checkpoint_directories(strike.cluster.store_dirs)
-    directories = [directory for directory in found if any(directory.glob("*.safetensors"))]
+    candidates = checkpoint_directories(strike.cluster.store_dirs)
+    directories = [directory for directory in candidates if any(directory.glob("*.safetensors"))]
     if strike.choice("checkpoint") == "newest":
         newest = {directory.parent: directory for directory in directories}
         directories = list(newest.values())
@@ -124,14 +124,14 @@ def _damage(strike: Strike, path: Path, content: bytes) -> str:
     if strike.planned.kind == "shard-deleted":
         path.unlink()
         return "deleted"
-    place = int(strike.planned.pick * len(content))
+    offset = int(strike.planned.pick * len(content))
     damaged = bytearray(content)
     if strike.planned.kind == "shard-truncated":
-        del damaged[place:]
+        del damaged[offset:]
     else:
-        damaged[place] ^= 1 << (place % 8)
+        damaged[offset] ^= 1 << (offset % 8)
     path.write_bytes(damaged)
-    return f"{strike.planned.kind.removeprefix('shard-')} at byte {place} of {len(content)}"
+    return f"{strike.planned.kind.removeprefix('shard-')} at byte {offset} of {len(content)}"
 
 
 async def _workers_of(strike: Strike, job_id: str) -> list[Process]:
@@ -141,11 +141,11 @@ async def _workers_of(strike: Strike, job_id: str) -> list[Process]:
         if job["job_id"] == job_id
         for worker in job["workers"]
     }
-    return [one for one in strike.cluster.processes(Role.WORKER) if one.pid in pids]
+    return [worker for worker in strike.cluster.processes(Role.WORKER) if worker.pid in pids]
 
 
 async def damage_blobs(strike: Strike) -> Inflicted:
-    """All code and files of scripts that one node keeps are changed for good, and the scripts have to start again."""
+    """Permanently corrupt all code and file blobs on one node, then kill a script to force a restart."""
     node = await who_may_forget(strike)
     scripts = await strike.processes(Role.SCRIPT, 1)
     strike.strikes_now()
@@ -162,7 +162,7 @@ async def damage_blobs(strike: Strike) -> Inflicted:
 
 
 async def lose_directory(strike: Strike) -> Inflicted:
-    """Power failure, and the data directory is gone; of a minority in one run (see ``who_may_forget``)."""
+    """Power off a node and delete its data directory. ``who_may_forget`` limits this to a minority of the nodes."""
     node = await who_may_forget(strike)
     await claim_vote(strike, node, strike.cluster.unproven_voters)
     with _forgetting(node):
@@ -173,26 +173,30 @@ async def lose_directory(strike: Strike) -> Inflicted:
 
 
 async def who_may_forget(strike: Strike) -> ChaosNode:
-    """A node whose files may be lost, all or the newest: one that was drawn, or another one that lost some before.
+    """Choose a node that may lose files: the scheduled one, or else one that has lost files before.
 
-    Never more than a minority in one run. With two copies of each checkpoint, and no time in which they are made up for, the
-    loss of a second node's files takes checkpoints with it.
+    At most a minority may lose files in one run. Each checkpoint has two replicas and there is no time to replace lost
+    ones, so losing a second node's files would destroy checkpoints.
 
     Raises:
-        Unfit: none of those that may runs now.
+        Unfit: no eligible node is running.
     """
     node, lost = await strike.node(), strike.cluster.lost_directories
     if node.name not in lost and len(lost) >= minority(len(strike.cluster.nodes)):
         running = [strike.cluster.nodes[name] for name in sorted(lost)]
         node = strike.one_of(
-            [one for one in running if one.running], "node that lost files before, and runs"
+            [member for member in running if member.running],
+            "node that lost files before, and runs",
         )
     lost.add(node.name)
     return node
 
 
 async def stale_directory(strike: Strike) -> Inflicted:
-    """Power failure, and all but the Raft log is as it was before the agent's last restart; of a minority in one run."""
+    """Power off a node and roll back its data, except the Raft log, to before the agent's last restart.
+
+    This hits at most a minority of the nodes in one run.
+    """
     node, age_s = await who_may_forget(strike), float(strike.choice("age_s"))
     copy = _copy(strike, node, but={RAFT})
     if agent := node.agent():
@@ -204,28 +208,28 @@ async def stale_directory(strike: Strike) -> Inflicted:
 
 
 async def restore_directory(strike: Strike) -> Inflicted:
-    """A voter is stopped or killed, and comes back from an older copy of its data directory, Raft log included.
+    """Stop or kill a voter and restore an older copy of its data directory, including the Raft log.
 
-    Any voter may be the next. Its checkpoints and blobs go back too if it may lose them (see ``who_may_forget``); else they stay,
-    as on a disk of their own.
+    Any voter can be hit. Its checkpoints and blobs are rolled back only if it may lose files (see ``who_may_forget``).
+    Otherwise they are preserved, as if they were on a separate disk.
     """
     cluster, node = strike.cluster, await strike.node()
     await claim_vote(strike, node, cluster.unproven_voters)
     if len(cluster.lost_directories) < minority(len(cluster.nodes)):
         cluster.lost_directories.add(node.name)
-    kept = set() if node.name in cluster.lost_directories else {node.store_dir.name}
+    preserved = set() if node.name in cluster.lost_directories else {node.store_dir.name}
     with _forgetting(node):
-        copy = _copy(strike, node, but=kept)
+        copy = _copy(strike, node, but=preserved)
         await asyncio.sleep(float(strike.choice("age_s")))
         node.hold(strike.fault)
         if strike.choice("how") == "stopped" and (agent := node.agent()):
             agent.signal(signal.SIGTERM)
             ends_s = cluster.clock() + DYING_TIMEOUT_S
-            while agent.alive and cluster.clock() < ends_s:  # noqa: ASYNC110 - it tells nobody
+            while agent.alive and cluster.clock() < ends_s:  # noqa: ASYNC110 - no exit event to await
                 await asyncio.sleep(POLL_S)
         await _off(strike, node)
-        _put_back(node, copy, but=kept)
-    detail = {"kept": sorted(kept)}
+        _put_back(node, copy, but=preserved)
+    detail = {"kept": sorted(preserved)}
     return Inflicted(nodes=(node.name,), detail=detail, take_back=_return(strike, node))
 
 
@@ -239,7 +243,7 @@ def _forgetting(node: ChaosNode) -> Iterator[None]:
 
 
 def _copy(strike: Strike, node: ChaosNode, *, but: Collection[str]) -> Path:
-    """Copy the data directory while the agent stands still, as a snapshot of its disk would."""
+    """Copy the data directory, except the entries in ``but``, while the agent is suspended."""
 
     def left_out(directory: str, names: list[str]) -> list[str]:
         is_top = Path(directory) == node.data_dir
@@ -252,7 +256,7 @@ def _copy(strike: Strike, node: ChaosNode, *, but: Collection[str]) -> Path:
         ]
 
     def copy_file(source: str, target: str) -> None:
-        with contextlib.suppress(FileNotFoundError):  # workers go on
+        with contextlib.suppress(FileNotFoundError):  # the workers are still running
             shutil.copy2(source, target)
 
     copy, agent = node.disk.path / f"older-{strike.fault}", node.agent()
@@ -284,11 +288,11 @@ def _is_channel(path: Path) -> bool:
 
 
 async def _off(strike: Strike, node: ChaosNode) -> None:
-    """Until nothing of the node is left that could still write."""
+    """Power off the node, hold it down, and wait until all of its processes are gone."""
     strike.strikes_now()
     node.hold(strike.fault)
     async with asyncio.timeout(DYING_TIMEOUT_S):
-        while power_off([node]):  # noqa: ASYNC110 - processes tell nobody that they are gone
+        while power_off([node]):  # noqa: ASYNC110 - no exit event to await
             await asyncio.sleep(POLL_S)
 
 

@@ -1,4 +1,4 @@
-"""Waiting, for a bounded time, until the cluster is at a moment that is bad for a fault."""
+"""Bounded waits for the moments at which the cluster is most vulnerable to a fault."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WAIT_S = 10.0
 
 
 async def recovery(cluster: Cluster) -> None:
-    """Until some job is in the middle of a recovery. Raises Unfit where none is seen in time."""
+    """Wait until a job is recovering or starting. Raise ``Unfit`` on timeout."""
     deadline_s = time.monotonic() + WAIT_S
     async with cluster.client(timeout_s=2.0) as client:
         while time.monotonic() < deadline_s:
@@ -33,7 +33,7 @@ async def recovery(cluster: Cluster) -> None:
 
 
 async def checkpoint_appears(cluster: Cluster) -> Path:
-    """Until the directory of a checkpoint comes to be in some store; its path in there. Raises Unfit where none does."""
+    """Wait for a new checkpoint directory and return its path within the store. Raise ``Unfit`` on timeout."""
     known = set(checkpoint_directories(cluster.store_dirs))
     deadline_s = time.monotonic() + WAIT_S
     while time.monotonic() < deadline_s:
@@ -44,7 +44,7 @@ async def checkpoint_appears(cluster: Cluster) -> Path:
 
 
 async def save(cluster: Cluster) -> Process:
-    """Until a script has written half of a save; that script. Raises Unfit where none does."""
+    """Wait until a script is in the middle of a save, and return it. Raise ``Unfit`` on timeout."""
     deadline_s = time.monotonic() + WAIT_S
     while time.monotonic() < deadline_s:
         for script in cluster.processes(Role.SCRIPT):
@@ -55,20 +55,20 @@ async def save(cluster: Cluster) -> Process:
 
 
 async def election(cluster: Cluster, names: Sequence[str], leader: str) -> None:
-    """Until one of these nodes no longer follows a leader that is gone. Raises Unfit where none does so."""
+    """Wait until one of the named nodes stops following the dead ``leader``. Raise ``Unfit`` on timeout."""
     deadline_s = time.monotonic() + WAIT_S
     while time.monotonic() < deadline_s:
-        for found in await asyncio.gather(*(cluster.health(name) for name in names)):
-            if found is not None and (found["leader"] != leader or found["role"] == "candidate"):
+        for health in await asyncio.gather(*(cluster.health(name) for name in names)):
+            if health is not None and (health["leader"] != leader or health["role"] == "candidate"):
                 return
         await asyncio.sleep(POLL_S)
     raise Unfit(f"no election was seen within {WAIT_S:g} s")
 
 
 def checkpoint_directories(stores: Iterable[Path]) -> list[Path]:
-    """All directories of checkpoints in these stores, whole or not; those of a run in the order of their steps."""
-    found: list[Path] = []
+    """List all checkpoint directories in the stores, complete or not, ordered by step within each run."""
+    directories: list[Path] = []
     for store in stores:
         with contextlib.suppress(OSError):
-            found += sorted(store.glob("*/*/checkpoints/ckpt_step_*"))
-    return found
+            directories += sorted(store.glob("*/*/checkpoints/ckpt_step_*"))
+    return directories

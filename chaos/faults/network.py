@@ -1,4 +1,4 @@
-"""Faults of the network: everything that ``chaos.network`` can do to one node's links."""
+"""Network faults, which ``chaos.network`` applies to the links of one node."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from chaos.network import Impairment
 
 
 async def partition(strike: Strike) -> Inflicted:
-    """No packet between one node and the others, and perhaps the clients."""
+    """Drop all packets between one node and the other nodes, and optionally the clients."""
     node, clients = await strike.node(), bool(strike.choice("clients"))
     cut = Impairment(node=node.name, inbound=True, outbound=True, harness=clients)
     return await _impair(strike, [cut], {"clients": clients})
 
 
 async def one_way(strike: Strike) -> Inflicted:
-    """Packets of one direction are lost, clients' included."""
+    """Drop a node's inbound or outbound packets, including client traffic."""
     node, way = await strike.node(), strike.choice("way")
     cut = Impairment(
         node=node.name, inbound=way == "inbound", outbound=way == "outbound", harness=True
@@ -27,17 +27,19 @@ async def one_way(strike: Strike) -> Inflicted:
 
 
 async def cut_link(strike: Strike) -> Inflicted:
-    """Two nodes do not reach each other."""
+    """Drop all packets between two nodes."""
     node = await strike.node()
     others = [name for name in strike.cluster.nodes if name != node.name]
     other = strike.one_of(others, "second node")
     cut = Impairment(node=node.name, peers=(other,), inbound=True, outbound=True)
-    found = await _impair(strike, [cut], {"between": [node.name, other]})
-    return Inflicted(nodes=(node.name, other), detail=found.detail, take_back=found.take_back)
+    inflicted = await _impair(strike, [cut], {"between": [node.name, other]})
+    return Inflicted(
+        nodes=(node.name, other), detail=inflicted.detail, take_back=inflicted.take_back
+    )
 
 
 async def flap(strike: Strike) -> Inflicted:
-    """A node's links are cut half of the time."""
+    """Cut and restore a node's links periodically, so that they are down half of the time."""
     node, period_s = await strike.node(), float(strike.choice("period_s"))
     network, fault = strike.network, strike.fault
     cut = Impairment(node=node.name, inbound=True, outbound=True)
@@ -62,27 +64,27 @@ async def flap(strike: Strike) -> Inflicted:
 
 
 async def delay(strike: Strike) -> Inflicted:
-    """Everything that a node sends comes later, and not evenly."""
+    """Add latency and jitter to a node's outgoing packets."""
     node, delay_ms = await strike.node(), float(strike.choice("delay_ms"))
     slow = Impairment(node=node.name, delay_ms=delay_ms, jitter_ms=delay_ms / 3)
     return await _impair(strike, [slow], {"delay_ms": delay_ms, "jitter_ms": delay_ms / 3})
 
 
 async def loss(strike: Strike) -> Inflicted:
-    """A part of what a node sends is lost."""
+    """Drop a fraction of a node's outgoing packets."""
     node, part = await strike.node(), float(strike.choice("loss"))
     return await _impair(strike, [Impairment(node=node.name, loss=part)], {"loss": part})
 
 
 async def slow_link(strike: Strike) -> Inflicted:
-    """A node sends no faster than this; who reads from it reads slowly."""
+    """Limit a node's outgoing bandwidth."""
     node, rate_kbit = await strike.node(), int(strike.choice("rate_kbit"))
     slow = Impairment(node=node.name, rate_kbit=rate_kbit)
     return await _impair(strike, [slow], {"rate_kbit": rate_kbit})
 
 
 async def reset(strike: Strike) -> Inflicted:
-    """The next packet on each connection of a node resets it; new ones may be made."""
+    """Reset each of a node's connections on its next packet. New connections can still be opened."""
     node = await strike.node()
     return await _impair(strike, [Impairment(node=node.name, reset=True, harness=True)], {})
 
@@ -97,7 +99,7 @@ async def _impair(
     async def take_back() -> None:
         await network.repair(fault)
 
-    names = tuple(one.node for one in impairments)
+    names = tuple(impairment.node for impairment in impairments)
     return Inflicted(nodes=names, detail=detail, take_back=take_back)
 
 

@@ -1,4 +1,4 @@
-"""Faults of a pool: its limit drops, its hosts are drained or lose power, and its provider's answers get lost."""
+"""Pool faults: a lowered size limit, drained or powered-off hosts, and lost responses from the provider."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of processes: killed, stopped, killed at a bad moment."""
+"""Process faults: kills and suspensions, some of them timed to hit a recovery, commit or election."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from distroml.errors import Conflict, NotFound, Unavailable
 
 PAUSE_TIMEOUT_S = 5.0
 RESUME_TIMEOUT_S = 28.0
-"""Nearly all that taking a fault back may last: other faults can keep a majority away."""
+"""The timeout for resuming a job. It is just below the limit for healing, since other faults can block a quorum."""
 
 
 async def signal_workers(strike: Strike) -> Inflicted:
-    """SIGKILL or SIGTERM of as many workers as were drawn."""
+    """Send SIGKILL or SIGTERM to the scheduled number of workers."""
     number = signal.SIGTERM if strike.planned.kind == "worker-term" else signal.SIGKILL
     victims = await strike.processes(Role.WORKER, strike.choice("count"))
     return kill(strike, victims, number)
 
 
 async def stop_workers(strike: Strike) -> Inflicted:
-    """SIGSTOP of workers."""
+    """Suspend workers with SIGSTOP."""
     return stop(strike, await strike.processes(Role.WORKER, strike.choice("count")))
 
 
 async def kill_forkserver(strike: Strike) -> Inflicted:
-    """SIGKILL of a forkserver; the kernel ends its workers with it."""
+    """SIGKILL a forkserver, which makes the kernel kill its workers too."""
     node = await strike.node()
     victim = strike.one_of(node.processes(Role.FORKSERVER), f"forkserver on {node.name}")
     strike.strikes_now()
@@ -40,36 +40,36 @@ async def kill_forkserver(strike: Strike) -> Inflicted:
 
 
 async def stop_agent(strike: Strike) -> Inflicted:
-    """SIGSTOP of an agent."""
+    """Suspend an agent with SIGSTOP."""
     agent = (await strike.node()).agent()
     return stop(strike, [agent] if agent else [])
 
 
 async def kill_agent(strike: Strike) -> Inflicted:
-    """SIGKILL or SIGTERM of an agent, which stays down for as long as was drawn."""
+    """Send SIGKILL or SIGTERM to an agent and hold it down for the duration of the fault."""
     node = await strike.node()
     number = signal.SIGTERM if strike.planned.kind == "agent-term" else signal.SIGKILL
     return _down(strike, [node], number)
 
 
 async def node_off(strike: Strike) -> Inflicted:
-    """Power failure of one node."""
+    """Power off one node."""
     return off(strike, [await strike.node()])
 
 
 async def majority_off(strike: Strike) -> Inflicted:
-    """Power failure of a majority at once."""
+    """Power off a majority of the nodes at once."""
     nodes = list(strike.cluster.nodes.values())
     return off(strike, strike.some_of(nodes, strike.cluster.majority, "node"))
 
 
 async def all_off(strike: Strike) -> Inflicted:
-    """Power failure of all nodes at once."""
+    """Power off all nodes at once."""
     return off(strike, list(strike.cluster.nodes.values()))
 
 
 async def kill_in_recovery(strike: Strike) -> Inflicted:
-    """One worker dies, and something else once its job is seen to recover."""
+    """Kill a worker, then kill a second target while a job is recovering."""
     (first,) = await strike.processes(Role.WORKER, 1)
     first.kill()
     await moments.recovery(strike.cluster)
@@ -77,13 +77,13 @@ async def kill_in_recovery(strike: Strike) -> Inflicted:
 
 
 async def kill_in_commit(strike: Strike) -> Inflicted:
-    """Something dies between the first file of a checkpoint and its commit."""
+    """Kill a target as soon as a checkpoint directory appears, aiming for the time before its commit."""
     checkpoint = await moments.checkpoint_appears(strike.cluster)
     return await _then(strike, "commit", {"checkpoint": str(checkpoint)})
 
 
 async def kill_in_election(strike: Strike) -> Inflicted:
-    """The leader dies, and another agent before there is a new one."""
+    """Kill the leader, then kill another agent during the election."""
     leader = await strike.node("leader")
     _down(strike, [leader], signal.SIGKILL)
     others = [n for n in strike.cluster.nodes.values() if n is not leader and n.running]
@@ -93,13 +93,15 @@ async def kill_in_election(strike: Strike) -> Inflicted:
     except BaseException:
         _let_go(strike, [leader])
         raise
-    found = _down(strike, [leader, second], signal.SIGKILL)
+    inflicted = _down(strike, [leader, second], signal.SIGKILL)
     detail = {"leader": leader.name, "second": second.name}
-    return Inflicted(nodes=found.nodes, detail=detail, take_back=found.take_back, during="election")
+    return Inflicted(
+        nodes=inflicted.nodes, detail=detail, take_back=inflicted.take_back, during="election"
+    )
 
 
 async def crash_loop(strike: Strike) -> Inflicted:
-    """An agent dies shortly after each of its starts."""
+    """Kill an agent shortly after each of its starts."""
     node, up_s = await strike.node(), float(strike.choice("up_s"))
     node.hold(strike.fault)
     before = node.starts
@@ -125,19 +127,19 @@ async def _crash_again_and_again(node: ChaosNode, up_s: float) -> None:
 
 
 async def _then(strike: Strike, during: str, detail: dict[str, object]) -> Inflicted:
-    """The second blow, at what was drawn."""
-    whom = strike.choice("then")
+    """Kill the target that the fault's ``then`` choice names: a worker, an agent, the leader or a whole node."""
+    target = strike.choice("then")
     strike.strikes_now()
-    if whom == "worker":
+    if target == "worker":
         then = kill(strike, await strike.processes(Role.WORKER, 1))
-    elif whom == "node":
+    elif target == "node":
         then = off(strike, [await strike.node("any")])
     else:
-        node = await strike.node("leader" if whom == "leader" else "any")
+        node = await strike.node("leader" if target == "leader" else "any")
         then = _down(strike, [node], signal.SIGKILL)
     return Inflicted(
         nodes=then.nodes,
-        detail={**detail, "then": whom, **then.detail},
+        detail={**detail, "then": target, **then.detail},
         take_back=then.take_back,
         during=during,
     )
@@ -146,7 +148,7 @@ async def _then(strike: Strike, during: str, detail: dict[str, object]) -> Infli
 def kill(
     strike: Strike, victims: Sequence[Process], number: signal.Signals = signal.SIGKILL
 ) -> Inflicted:
-    """Send a signal that ends these processes. Raises Unfit where all are gone already."""
+    """Send a fatal signal to the processes. Raise ``Unfit`` if all have already exited."""
     strike.strikes_now()
     hit = [victim for victim in victims if victim.signal(number)]
     if not hit:
@@ -157,7 +159,7 @@ def kill(
 
 
 def stop(strike: Strike, victims: Sequence[Process]) -> Inflicted:
-    """SIGSTOP, until the fault is taken back. Raises Unfit where all are gone already."""
+    """Suspend the processes until the fault is healed. Raise ``Unfit`` if all have already exited."""
     strike.strikes_now()
     hit = [victim for victim in victims if victim.signal(signal.SIGSTOP)]
     if not hit:
@@ -172,7 +174,7 @@ def stop(strike: Strike, victims: Sequence[Process]) -> Inflicted:
 
 
 def _down(strike: Strike, nodes: Sequence[ChaosNode], number: signal.Signals) -> Inflicted:
-    """Signal the agents alone, and keep them down."""
+    """Signal only the agents of these nodes, and hold them down."""
     strike.strikes_now()
     agents = []
     for node in nodes:
@@ -187,7 +189,7 @@ def _down(strike: Strike, nodes: Sequence[ChaosNode], number: signal.Signals) ->
 
 
 def off(strike: Strike, nodes: Sequence[ChaosNode]) -> Inflicted:
-    """Kill everything of these nodes as nearly at once as can be, and keep them down."""
+    """Kill all processes of these nodes as simultaneously as possible, and hold the nodes down."""
     strike.strikes_now()
     for node in nodes:
         node.hold(strike.fault)
@@ -200,7 +202,7 @@ def off(strike: Strike, nodes: Sequence[ChaosNode]) -> Inflicted:
 
 
 def power_off(nodes: Sequence[ChaosNode]) -> list[Process]:
-    """SIGKILL to all agents first, then to what they left; until nothing is left."""
+    """SIGKILL all agents first, then kill and return the nodes' remaining processes."""
     for node in nodes:
         if agent := node.agent():
             agent.kill()

@@ -1,4 +1,7 @@
-"""Faults of a node that crash nothing. They strike the jobs of ``specs.WATCHED``, whose adapter reads its node's failpoints."""
+"""Silent faults, which corrupt or slow down computation without a crash.
+
+They affect the jobs in ``specs.WATCHED``, whose adapter reads its node's failpoints.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from chaos.specs import AUDITED, SAMPLED, WATCHED
 from chaos.under_test.failpoints import HARMS, Failpoints, Harm, Hurts, claim_of
 
 JOB_TIMEOUT_S = 15.0
-"""For a job that the fault can strike, since they take turns."""
+"""How long to wait for a suitable job, since the jobs take turns."""
 STRIKE_TIMEOUT_S = 5.0
 
 
 async def strike_once(strike: Strike, jobs: tuple[str, ...] = tuple(WATCHED)) -> Inflicted:
-    """One pass of one worker, whichever of the node's comes first."""
+    """Corrupt a single pass, in whichever of a node's workers starts one first."""
     node = await _node_with(strike, jobs)
     node.fail(strike.fault, _wanted(strike, jobs, once=True))
     claim = claim_of(strike.cluster.folder / HARMS, strike.fault)
@@ -50,26 +53,29 @@ def _from_now_on(strike: Strike, node: ChaosNode, jobs: tuple[str, ...]) -> Infl
 
 
 async def miscalculate(strike: Strike) -> Inflicted:
-    """One node at a time: of three, two that err cannot be told from code that does."""
+    """Make a node miscalculate in every pass.
+
+    Only one node may do so at a time, because two faulty nodes out of three look like faulty training code.
+    """
     node = await _node_with(strike, (AUDITED, SAMPLED))
-    if others := [name for name, one in strike.cluster.nodes.items() if one.errs]:
+    if others := [name for name, member in strike.cluster.nodes.items() if member.errs]:
         raise Unfit(f"node {others[0]} errs already")
     return _from_now_on(strike, node, (AUDITED, SAMPLED))
 
 
 def witnessed(folder: Path, offset_s: float) -> list[Trained | Harmed]:
-    """What the workers of a run wrote down, in order.
+    """Read the records that the run's workers wrote, sorted by time.
 
     Args:
-        offset_s: the clock of the run less the monotonic one.
+        offset_s: the run's clock minus the monotonic clock.
     """
     decoder = msgspec.json.Decoder(Trained | Harmed)
-    found = [
+    records = [
         decoder.decode(line)
         for path in (folder / HARMS).glob("*.jsonl")
         for line in path.read_bytes().split(b"\n")[:-1]
     ]
-    return sorted((replace(one, at_s=one.at_s + offset_s) for one in found), key=lambda one: one.at_s)  # fmt: skip
+    return sorted((replace(record, at_s=record.at_s + offset_s) for record in records), key=lambda record: record.at_s)  # fmt: skip
 
 
 def _wanted(strike: Strike, jobs: tuple[str, ...], *, once: bool) -> Failpoints:
@@ -78,7 +84,7 @@ def _wanted(strike: Strike, jobs: tuple[str, ...], *, once: bool) -> Failpoints:
 
 
 async def _node_with(strike: Strike, jobs: tuple[str, ...]) -> ChaosNode:
-    """A node on which one of these jobs trains, and has most of its steps to do."""
+    """Wait for a node that trains one of these jobs with over 20% of the steps remaining, and return it."""
     ends_s, names = strike.cluster.clock() + JOB_TIMEOUT_S, set[str]()
     while not names and strike.cluster.clock() < ends_s:
         await asyncio.sleep(POLL_S)

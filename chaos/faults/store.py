@@ -14,7 +14,7 @@ from chaos.under_test.failpoints import Failpoints, SyncFault
 
 
 async def down(strike: Strike) -> Inflicted:
-    """The directory is a link that leads nowhere: nothing in it can be opened, and nothing made in its place."""
+    """Replace the store directory with a dangling symlink, so that it can be neither read nor recreated."""
     store = strike.cluster.store_dir
     away = store.with_name("away")
     if store.is_symlink() or away.exists():
@@ -31,7 +31,7 @@ async def down(strike: Strike) -> Inflicted:
 
 
 async def full(strike: Strike) -> Inflicted:
-    """A balloon takes every free byte of the store."""
+    """Fill the store's disk with a balloon file."""
     disk = strike.cluster.store_disk
     strike.strikes_now()
     taken = await asyncio.to_thread(disk.fill)
@@ -43,7 +43,7 @@ async def full(strike: Strike) -> Inflicted:
 
 
 async def sync_fails(strike: Strike) -> Inflicted:
-    """fsync of files in the store fails, or takes longer, on all nodes."""
+    """Make fsync fail or stall for files in the store, on all nodes."""
     pause_s = float(strike.planned.choices.get("pause_s", 0.0))
     fault = SyncFault(
         under=str(strike.cluster.store_disk.path), error=pause_s == 0, pause_s=pause_s
@@ -53,7 +53,7 @@ async def sync_fails(strike: Strike) -> Inflicted:
 
 
 async def outage(strike: Strike) -> Inflicted:
-    """The object store is down, slow or failing, for everybody."""
+    """Make the object store unreachable, slow or unreliable for all nodes."""
     objects = strike.cluster.objects
     if objects is None:
         raise Unfit(f"there is no object store: {strike.cluster.without_objects}")
@@ -68,7 +68,7 @@ async def outage(strike: Strike) -> Inflicted:
 
 
 async def _in_use(strike: Strike, store: str) -> None:
-    """Waits a moment for it. Raises Unfit where no job has its checkpoints or its dataset there."""
+    """Wait briefly for an active job with checkpoints or a dataset in the store. Raise ``Unfit`` if there is none."""
 
     async def look() -> list[dict[str, Any]]:
         return [

@@ -1,4 +1,4 @@
-"""One fault at the moment when it strikes: what was drawn becomes processes, nodes and files that are there."""
+"""The context of one fault injection, which resolves scheduled choices to actual nodes, processes and files."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ FIND_TIMEOUT_S = 5.0
 POLL_S = 0.05
 
 TakeBack = Callable[[], Coroutine[None, None, str | None]]
-"""Undoes a fault; may return a note."""
+"""A callback that heals a fault and may return a note for the history."""
 
 
 class Unfit(Exception):
-    """There is nothing now that this fault could hit; says what was looked for."""
+    """The fault has no suitable target at the moment. The message says what is missing."""
 
 
 class Inflicted(Struct, frozen=True, kw_only=True):
-    """What came of a strike."""
+    """An injected fault: the nodes it hit, details for the history, and the callback that heals it."""
 
     nodes: tuple[str, ...]
     detail: dict[str, Any]
@@ -40,7 +40,7 @@ class Inflicted(Struct, frozen=True, kw_only=True):
 
 
 class Strike:
-    """What an inflicting function gets to see and to use.
+    """The context passed to an injection function: the cluster, the planned fault and helpers that choose targets.
 
     Args:
         fault: number of the fault within the run.
@@ -51,36 +51,36 @@ class Strike:
         self.planned = planned
         self.fault = fault
         self.began_s = cluster.clock()
-        """When it struck; later than it was planned where it waited for a moment."""
+        """The time of the injection, which is later than planned if the fault waited for a condition."""
         self._rng = random.Random(planned.pick)
 
     def choice(self, name: str) -> Any:
-        """What was drawn."""
+        """Return the value that the schedule chose for a parameter."""
         return self.planned.choices[name]
 
     def strikes_now(self) -> None:
-        """The moment that it waited for has come."""
+        """Record the current time as the time of the injection."""
         self.began_s = self.cluster.clock()
 
     @property
     def network(self) -> Network:
-        """Raises Unfit where there are no namespaces."""
+        """The cluster's network. Raises ``Unfit`` if there are no namespaces."""
         if self.cluster.network is None:
             raise Unfit(f"there are no network namespaces: {self.cluster.without}")
         return self.cluster.network
 
     def one_of(self, found: Sequence[T], what: str) -> T:
-        """One of these, by the number that was drawn. Raises Unfit where there is none."""
+        """Pick one candidate with the fault's seeded generator. Raise ``Unfit`` if there is none."""
         return self.some_of(found, 1, what)[0]
 
     def some_of(self, found: Sequence[T], count: int, what: str) -> list[T]:
-        """As many as there are, up to a number. Raises Unfit where there is none."""
+        """Pick up to ``count`` candidates. Raise ``Unfit`` if there is none."""
         if not found:
             raise Unfit(f"there is no {what} now")
         return self._rng.sample(list(found), min(count, len(found)))
 
     async def node(self, whom: str | None = None) -> ChaosNode:
-        """Resolve leader, follower or any, by default as drawn; only nodes that run.
+        """Resolve "leader", "follower" or "any" to a running node. The default is the scheduled choice.
 
         Raises:
             Unfit: there is no such node.
@@ -106,25 +106,25 @@ class Strike:
         return None
 
     async def processes(self, role: Role, count: int) -> list[Process]:
-        """Some processes in a role, on any nodes, waited for a moment. Raises Unfit where there are none."""
+        """Pick up to ``count`` processes with this role on any node. Raise ``Unfit`` if none appears soon."""
 
         async def look() -> list[Process]:
             return self.cluster.processes(role)
 
-        found = await self.soon(look)
-        return self.some_of(sorted(found, key=lambda p: (p.node, p.pid)), count, role)
+        candidates = await self.soon(look)
+        return self.some_of(sorted(candidates, key=lambda p: (p.node, p.pid)), count, role)
 
     async def soon(self, look: Callable[[], Awaitable[list[T]]]) -> list[T]:
-        """What is found, waited for a moment; empty where nothing is."""
+        """Poll ``look`` until it returns a non-empty list or ``FIND_TIMEOUT_S`` passes, and return its last result."""
         deadline_s = time.monotonic() + FIND_TIMEOUT_S
         while True:
-            found = await look()
-            if found or time.monotonic() > deadline_s:
-                return found
+            candidates = await look()
+            if candidates or time.monotonic() > deadline_s:
+                return candidates
             await asyncio.sleep(POLL_S)
 
     async def active_jobs(self) -> list[dict[str, Any]]:
-        """The voters' jobs that are not finished, with their workers; empty where no node tells."""
+        """Return the unfinished jobs outside the pool with their workers, or an empty list if the request fails."""
         try:
             async with self.cluster.client(timeout_s=2.0) as client:
                 jobs = (await client.jobs(limit=100))["jobs"]
@@ -137,31 +137,31 @@ class Strike:
 
 
 Inflict = Callable[[Strike], Coroutine[None, None, Inflicted]]
-"""Does it; raises ``Unfit`` where there is nothing to be hit, and then has changed nothing that lasts."""
+"""A function that injects a fault. Without a target it raises ``Unfit`` and leaves no lasting change."""
 
 _FINAL = frozenset({"COMPLETED", "FAILED", "CANCELLED"})
 
 
 def repeat(harm: Callable[[], object], pause_s: float) -> Callable[[], Awaitable[None]]:
-    """Do something now and again and again, in a thread. Returns what ends that, after the last time."""
-    enough = asyncio.Event()
+    """Call ``harm`` repeatedly in a thread. Return a function that stops the loop and waits for the last call."""
+    stopped = asyncio.Event()
 
     async def again() -> None:
-        while not enough.is_set():
+        while not stopped.is_set():
             await asyncio.to_thread(harm)
             await asyncio.sleep(pause_s)
 
     task = asyncio.create_task(again(), name="repeat")
 
     async def stop() -> None:
-        enough.set()
+        stopped.set()
         await task
 
     return stop
 
 
 def told(processes: Sequence[Process]) -> list[str]:
-    """Processes for people: ``worker 123 of b``."""
+    """Describe each process, such as ``worker 123 of b``."""
     return [f"{p.role} {p.pid} of {p.node}" for p in processes]
 
 

@@ -1,4 +1,4 @@
-"""Faults of wall clocks: they jump. Monotonic clocks never do, on any machine."""
+"""Wall clock jumps. Monotonic clocks are left alone, since they never jump on real machines."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from chaos.under_test.failpoints import Failpoints
 
 
 async def jump(strike: Strike) -> Inflicted:
-    """All processes of a node see another time of day, until it jumps back."""
+    """Shift the wall clock of all processes on a node until the fault is healed."""
     node, offset_s = await strike.node(), float(strike.choice("offset_s"))
     return fail(strike, [node], Failpoints(wall_offset_s=offset_s), {"offset_s": offset_s})
 

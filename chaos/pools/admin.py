@@ -1,4 +1,4 @@
-"""Requests of a patient administrator, who tries one node after the other until one gives a definite answer."""
+"""An administrator's client, which retries across nodes until it gets a definitive response."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ PAUSE_S = 0.25
 
 
 class Refused(Exception):
-    """The cluster did not do what it was asked to."""
+    """The cluster rejected a request or failed to carry it out."""
 
 
 class Admin:
-    """Sends requests to the nodes whose URLs ``urls`` returns, by name."""
+    """A client that retries requests across nodes. ``urls`` returns the current node URLs by name."""
 
     def __init__(self, api: Api, urls: Callable[[], Mapping[str, str]]) -> None:
         self.api, self.urls = api, urls
 
     async def ask(self, method: str, path: str, body: Any = None, **params: Any) -> Answer:
-        """Return the first answer that a repetition would not change, or the last one when the time is over."""
+        """Retry a request until its status is below 500 or ``PATIENCE_S`` passes, and return the last response."""
         key, ends_s = uuid.uuid4().hex, time.monotonic() + PATIENCE_S
         while True:
             for url in self.urls().values():
-                answer = await self.api.ask(
+                response = await self.api.ask(
                     method, url, path, key=key, body=body, params=params, timeout_s=TRY_TIMEOUT_S
                 )
-                if (answer.status or 500) < 500 or time.monotonic() > ends_s:
-                    return answer
+                if (response.status or 500) < 500 or time.monotonic() > ends_s:
+                    return response
             await asyncio.sleep(PAUSE_S)
 
     async def do(self, method: str, path: str, body: Any = None, **params: Any) -> Any:
-        """Return the body of the answer to a request that must succeed. Raises ``Refused`` otherwise."""
-        answer = await self.ask(method, path, body, **params)
-        if not answer.ok:
-            raise Refused(f"{method} {path}: {answer.error}")
-        return answer.body
+        """Send a request and return the response body. Raise ``Refused`` if it fails."""
+        response = await self.ask(method, path, body, **params)
+        if not response.ok:
+            raise Refused(f"{method} {path}: {response.error}")
+        return response.body
 
     async def read(self, path: str, **params: Any) -> Any:
         """Read a document that reflects all acknowledged writes."""

@@ -1,4 +1,4 @@
-"""Collects what ``checkers.results_kept`` judges: what disks, store and provider have, and what the cluster says they have."""
+"""Collects the evidence for ``checkers.results_kept``: the actual files and hosts, and the cluster's view of them."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ PAUSES = Backoff(first_s=0.1, limit_s=1.0)
 
 def located(files: Sequence[ResultFile], disks: Mapping[str, Path]) -> list[ResultFile]:
     """Return the files with all their copies. These are found by content, whatever their names and directories are."""
-    sizes = {one.size_bytes for one in files}
+    sizes = {file.size_bytes for file in files}
     copies: defaultdict[str, list[Copy]] = defaultdict(list)
     for disk, root in disks.items():
         for path in (Path(at, name) for at, _, names in os.walk(root) for name in names):
-            with contextlib.suppress(FileNotFoundError):  # the nodes are at work
+            with contextlib.suppress(FileNotFoundError):  # the nodes are still running
                 if path.lstat().st_size in sizes:
                     copy = Copy(disk, str(path.relative_to(root)))
                     copies[digest_of(path.read_bytes())].append(copy)
-    return [replace(one, copies=tuple(copies[one.sha256])) for one in files]
+    return [replace(file, copies=tuple(copies[file.sha256])) for file in files]
 
 
 async def audit(
@@ -47,43 +47,47 @@ async def audit(
     *,
     store_away: bool = False,
 ) -> Audited:
-    """Look at everything once.
+    """Inspect the disks, the provider and the cluster's API once, and return the findings.
 
     Args:
         disks: the data directories of all nodes, and the directory of ``SHARED_STORE``.
     """
-    found = located(files, disks)
+    audited_files = located(files, disks)
     readable = (Home.LOCAL,) if store_away else (Home.LOCAL, Home.SHARED)
-    for place, one in enumerate(found):
-        if one.stage in (Stage.ENDED, Stage.REMOVED) and one.home in readable and one.copies:
-            found[place] = replace(one, unreadable=await _read(admin, one))
-        elif one.is_loose and one.copies:
-            found[place] = replace(one, listed_as=await _listed_as(admin, one, disks))
+    for index, file in enumerate(audited_files):
+        if file.stage in (Stage.ENDED, Stage.REMOVED) and file.home in readable and file.copies:
+            audited_files[index] = replace(file, unreadable=await _read(admin, file))
+        elif file.is_loose and file.copies:
+            audited_files[index] = replace(file, listed_as=await _listed_as(admin, file, disks))
     projects = (await admin.read("/api/projects"))["projects"]
     pool = await admin.read(POOL_PATH)
     hosts = tuple(cloud.hosts())
     attention = str(await admin.read("/api/attention"))
     return Audited(
-        files=tuple(found),
-        counted={one["name"]: one["usage"]["stored_bytes"] for one in projects},
+        files=tuple(audited_files),
+        counted={project["name"]: project["usage"]["stored_bytes"] for project in projects},
         hosts=hosts,
-        managed={one["name"]: f"{one['status']}: {one['reason']}" for one in pool["hosts"]},
+        managed={host["name"]: f"{host['status']}: {host['reason']}" for host in pool["hosts"]},
         reported=tuple(name for name in hosts if name in attention),
         store_away=store_away,
     )
 
 
 async def settled(look: Callable[[], Awaitable[Audited]], limit_s: float = SETTLE_S) -> Audited:
-    """Repeat an audit until it shows nothing wrong or the time is over, and return the last one.
+    """Repeat an audit until it finds no problem or ``limit_s`` passes, and return the last result.
 
-    A file that two audits in a row have not found ends the wait: one alone may miss a file that is being moved.
+    Stop early if two consecutive audits report a lost file. A single audit can miss a file that is being moved.
     """
     ends_s, pause_s, was_lost = time.monotonic() + limit_s, PAUSES.first_s, False
     while True:
-        found = await look()
-        is_lost = any(results_kept.losses(found))
-        if not results_kept.problems(found) or (is_lost and was_lost) or time.monotonic() > ends_s:
-            return found
+        findings = await look()
+        is_lost = any(results_kept.losses(findings))
+        if (
+            not results_kept.problems(findings)
+            or (is_lost and was_lost)
+            or time.monotonic() > ends_s
+        ):
+            return findings
         await asyncio.sleep(pause_s)
         pause_s, was_lost = PAUSES.after(pause_s), is_lost
 
@@ -94,14 +98,17 @@ async def _read(admin: Admin, file: ResultFile) -> str:
     if file.path == MODEL:
         return await _download(f"{url}{job}/files/{MODEL}", file)
     path = f"{job}/checkpoints/{CHECKPOINT_STEP}/verify"
-    answer = await admin.api.ask("POST", url, path, timeout_s=TRY_TIMEOUT_S)
-    return "" if answer.ok and answer.body["ok"] else answer.error or str(answer.body)
+    response = await admin.api.ask("POST", url, path, timeout_s=TRY_TIMEOUT_S)
+    return "" if response.ok and response.body["ok"] else response.error or str(response.body)
 
 
 async def _listed_as(admin: Admin, file: ResultFile, disks: Mapping[str, Path]) -> str:
-    """Return the status of a record that holds a loose file: it can be downloaded from there, or lies in the record's directory."""
+    """Return the status of the inventory record that holds a loose file, or an empty string.
+
+    A record holds the file if the file can be downloaded from it or lies in its directory.
+    """
     url, status = _url_for(admin, file), ""
-    places = [disks[one.disk] / one.path for one in file.copies]
+    locations = [disks[copy.disk] / copy.path for copy in file.copies]
     for item in (await admin.read("/api/storage", loose="true"))["items"]:
         record = item["loose"]
         if item["size_bytes"] < file.size_bytes:
@@ -109,23 +116,23 @@ async def _listed_as(admin: Admin, file: ResultFile, disks: Mapping[str, Path]) 
         if record["status"] == REPLICATED:
             path = f"/api/storage/{record['loose_id']}/files"
             listing = await admin.api.get(url, path, timeout_s=TRY_TIMEOUT_S)
-            for one in listing.body["files"] if listing.ok else ():
-                is_alike = one["size_bytes"] == file.size_bytes
-                if is_alike and not await _download(f"{url}{path}/{one['path']}", file):
+            for entry in listing.body["files"] if listing.ok else ():
+                same_size = entry["size_bytes"] == file.size_bytes
+                if same_size and not await _download(f"{url}{path}/{entry['path']}", file):
                     return REPLICATED
-        elif any(one.is_relative_to(record["path"]) for one in places):
+        elif any(location.is_relative_to(record["path"]) for location in locations):
             status = record["status"]
     return status
 
 
 def _url_for(admin: Admin, file: ResultFile) -> str:
-    """Prefer a node that has the file. Another would fetch it, and the audit would repair what it examines."""
+    """Return a node's URL, preferring one with the file. Another would fetch it and so repair what is checked."""
     urls = admin.urls()
     return urls[max(urls, key=file.disks.__contains__)]
 
 
 async def _download(url: str, file: ResultFile) -> str:
-    """Return what a URL gives in place of the file's contents; empty if it gives these."""
+    """Download a URL. Return an empty string if the content matches the file, and otherwise describe the failure."""
     try:
         async with asyncio.timeout(TRY_TIMEOUT_S), aiohttp.request("GET", url) as response:
             content = await response.read()

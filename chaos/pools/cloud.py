@@ -1,4 +1,4 @@
-"""The hosts of the local provider, as somebody sees and handles them who does not ask the cluster."""
+"""Direct access to the hosts of the local provider, independent of the cluster."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ class Cloud:
 
     def hosts(self) -> dict[str, Path]:
         """Return the data directory of each host that exists, the oldest first."""
-        homes = {one.name: one for one in self._disks.glob(f"*/{POOL}/{POOL}-*")}
+        homes = {path.name: path for path in self._disks.glob(f"*/{POOL}/{POOL}-*")}
         requested = (host.name for call in self.calls() for host in call.hosts)
         return {name: homes[name] / "data" for name in requested if name in homes}
 
     def pid_of(self, name: str) -> int | None:
-        """Return the process id of a host's node, if that runs: it then holds the lock on the file with this id."""
+        """Return the pid of a host's node, or None if it is not running. A running node locks its pid file."""
         with (
             contextlib.suppress(KeyError, FileNotFoundError, ValueError),
             self.hosts()[name].with_name("node.pid").open("rb") as file,
@@ -75,14 +75,16 @@ class Cloud:
             LocalNode(data_dir.name, data_dir.parent, [], "", "").power_off()
 
     async def power_on(self, name: str, environ: Mapping[str, str], join: str = "") -> None:
-        """Start a host's node again, by repeating the call that created it; ``join`` names other voters than it had."""
-        call, host = next((c, one) for c in self.calls() for one in c.hosts if one.name == name)
+        """Restart a host's node by repeating the call that created it. ``join`` overrides the voters to contact."""
+        call, host = next(
+            (c, request) for c in self.calls() for request in c.hosts if request.name == name
+        )
         if join:
             host = replace(host, environment=host.environment | {"DISTROML_JOIN": join})
         await self._call(replace(call, hosts=(host,)), environ)
 
     async def terminate_all(self, environ: Mapping[str, str]) -> None:
-        """Stop the nodes of the remaining hosts in good order, and delete their disks."""
+        """Stop the nodes of the remaining hosts gracefully and delete their disks."""
         if hosts := tuple(HostRequest(name=name) for name in self.hosts()):
             await self._call(replace(self.calls()[0], action="terminate", hosts=hosts), environ)
 

@@ -22,23 +22,23 @@ from chaos.specs import PATIENCE, RESULT
 from distroml.model import TERMINAL
 
 FILE_BYTES = 50_000
-"""Far more than a job's metadata, so that counting those cannot make up for a file."""
+"""The size of a result file. It far exceeds a job's metadata, which therefore cannot mask an uncounted file."""
 MODEL, REPORT = "model.json", "../report.json"
 CHECKPOINT_STEP = 2
 FINAL_EXIT_CODE = 78
 
 
 class Shape(StrEnum):
-    """What a job leaves behind."""
+    """The type of output that a job produces."""
 
     FILES = "files"
-    """A script saves a draft, and replaces it at its end."""
+    """A script saves a draft and replaces it before it exits."""
     BESIDE = "beside"
-    """It also writes a file beside its working directory."""
+    """The script also writes a file next to its working directory."""
     FAILED = "failed"
-    """It fails for good after its last write."""
+    """The script fails permanently after its last write."""
     CHAIN = "chain"
-    """A second job waits for it, and converts its file."""
+    """A second job waits for the script and converts its file."""
     CHECKPOINT = "checkpoint"
     """A tiny built-in model trains for two steps."""
 
@@ -55,10 +55,10 @@ class Result(Struct):
 
 
 class Ledger:
-    """Submits, removes and frees results, and remembers them. Its methods raise ``Refused``.
+    """A client that submits, removes and frees results and tracks their stages. Its methods raise ``Refused``.
 
     Args:
-        gates: a directory that all hosts see. A script ends once it has a file with the name of its project.
+        gates: a directory shared by all hosts. A script finishes once a file named after its project appears there.
         store: the directory of the shared store.
     """
 
@@ -68,7 +68,7 @@ class Ledger:
         self.results: list[Result] = []
 
     def having(self, *stages: Stage) -> list[Result]:
-        return [one for one in self.results if one.stage in stages]
+        return [result for result in self.results if result.stage in stages]
 
     async def submit(self, shape: Shape, home: Home) -> Result:
         """Submit the jobs of a new result to the pool. Scripts run until ``let_end``."""
@@ -120,14 +120,14 @@ class Ledger:
         return result.shape is Shape.CHECKPOINT or (self._gates / result.project).exists()
 
     async def poll(self, result: Result, disks: Iterable[Path]) -> str:
-        """Note that a submitted result is acknowledged if its jobs have ended. Otherwise return what they wait for."""
+        """Mark a result as ``ENDED`` if its jobs have finished. Otherwise describe the first unfinished job."""
         for job_id in result.job_ids:
             job = await self._admin.read(f"/api/jobs/{job_id}")
-            standing = f"{job_id} of {result.project} is {job['status']}: {job['reason']}"
+            description = f"{job_id} of {result.project} is {job['status']}: {job['reason']}"
             if job["status"] not in TERMINAL:
-                return standing
+                return description
             if job["status"] != ("FAILED" if result.shape is Shape.FAILED else "COMPLETED"):
-                raise Refused(standing)
+                raise Refused(description)
         if result.shape is Shape.CHECKPOINT:
             result.files = [_shard(result, disks)]
         result.stage = Stage.ENDED
@@ -139,18 +139,18 @@ class Ledger:
         result.stage = Stage.REMOVED
 
     async def free(self, result: Result) -> None:
-        wish = {"all": True, "project": result.project}
-        await self._admin.do("POST", "/api/checkpoints/free", wish)
+        request = {"all": True, "project": result.project}
+        await self._admin.do("POST", "/api/checkpoints/free", request)
         result.stage = Stage.FREED
 
     def files(self) -> list[ResultFile]:
         """Return the files of all results, each with its project and stage."""
         return [
-            replace(file, project=one.project, stage=one.stage)
-            for one in self.results
-            for file in one.files
+            replace(file, project=result.project, stage=result.stage)
+            for result in self.results
+            for file in result.files
             # Removing a job deletes what it wrote beside its working directory.
-            if (one.stage, file.home) != (Stage.REMOVED, Home.NODE)
+            if (result.stage, file.home) != (Stage.REMOVED, Home.NODE)
         ]
 
 
@@ -171,10 +171,10 @@ def _shard(result: Result, disks: Iterable[Path]) -> ResultFile:
     """Find the newest shard of a job that has just completed: unlike a script's files, its bytes are not known beforehand."""
     (job_id,) = result.job_ids
     pattern = f"{job_id}/*/checkpoints/*/*.safetensors"
-    found = [one for disk in disks for at in (disk, disk / "store") for one in at.glob(pattern)]
-    if not found:
+    shards = [path for disk in disks for at in (disk, disk / "store") for path in at.glob(pattern)]
+    if not shards:
         raise Refused(f"{job_id} of {result.project} is COMPLETED, and no disk has its checkpoint")
-    shard = max(found, key=lambda one: one.stat().st_mtime)
+    shard = max(shards, key=lambda path: path.stat().st_mtime)
     content = shard.read_bytes()
     return ResultFile(
         job_id=job_id,

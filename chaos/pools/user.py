@@ -20,7 +20,7 @@ from chaos.records import SHARED_STORE, Audited, Home, Stage
 SETTINGS = {"max_hosts": 2, "slots": 2, "grow_after_s": 0, "idle_after_s": 5}
 PAUSE_S = (0.5, 4.0)
 SHAPES = (Shape.FILES, Shape.CHAIN)
-"""Without checkpoints, which the other jobs have, and which some faults damage on purpose."""
+"""The output types to submit. Checkpoints are excluded: other jobs cover them, and some faults damage them."""
 
 
 class PoolUser:
@@ -28,13 +28,13 @@ class PoolUser:
 
     def __init__(self, cluster: Cluster, cloud: Cloud, api: Api, seed: int) -> None:
         self._cluster, self._cloud = cluster, cloud
-        self._admin = Admin(api, lambda: {name: one.url for name, one in cluster.nodes.items()})
+        self._admin = Admin(api, lambda: {name: node.url for name, node in cluster.nodes.items()})
         self._ledger = Ledger(self._admin, cluster.folder / "disks/gates", cluster.store_dir)
         self._rng = random.Random(f"{seed}/pool")
         self._refusals: list[str] = []
 
     async def prepare(self) -> None:
-        """Make the pool, and leave a file that only its first host has: so every run has one to lose."""
+        """Create the pool and leave a file on its first host only, so that every run has a file at risk."""
         await self._admin.do("PUT", POOL_PATH, SETTINGS)
         self._ledger.let_end(await self._ledger.submit(Shape.BESIDE, Home.LOCAL))
         self._cluster.history.write(await settled(self._audit))
@@ -51,11 +51,11 @@ class PoolUser:
             self._refusals.append(str(error))
 
     async def finish(self) -> None:
-        """Let the last job end and the pool shrink, and record what is left."""
+        """Wait for the last job to finish and the pool to shrink, then record a final audit."""
 
         async def at_rest() -> Audited:
-            found = await self._audit()
-            return replace(found, unwanted=found.hosts)
+            findings = await self._audit()
+            return replace(findings, unwanted=findings.hosts)
 
         await self._admin.do("PUT", POOL_PATH, SETTINGS | {"idle_after_s": 1})
         self._cluster.history.write(await settled(at_rest))
@@ -63,27 +63,27 @@ class PoolUser:
     async def _go_on(self) -> None:
         ledger, rng = self._ledger, self._rng
         for stage, advance in ((Stage.REMOVED, ledger.free), (Stage.ENDED, ledger.remove)):
-            found = [one for one in ledger.having(stage) if one.shape in SHAPES]
-            if found and rng.random() < 0.5:
-                await advance(rng.choice(found))
+            candidates = [result for result in ledger.having(stage) if result.shape in SHAPES]
+            if candidates and rng.random() < 0.5:
+                await advance(rng.choice(candidates))
         ledger.let_end(
             await ledger.submit(rng.choice(SHAPES), rng.choice((Home.LOCAL, Home.SHARED)))
         )
 
     async def _unfinished(self) -> list[str]:
-        found = []
-        for one in self._ledger.having(Stage.SUBMITTED):
+        reasons = []
+        for result in self._ledger.having(Stage.SUBMITTED):
             try:
-                found.append(await self._ledger.poll(one, self._disks().values()))
+                reasons.append(await self._ledger.poll(result, self._disks().values()))
             except Refused as error:
-                found.append(str(error))
-        return list(filter(None, found))
+                reasons.append(str(error))
+        return list(filter(None, reasons))
 
     def _disks(self) -> dict[str, Path]:
-        voters = {name: one.data_dir for name, one in self._cluster.nodes.items()}
+        voters = {name: node.data_dir for name, node in self._cluster.nodes.items()}
         return voters | self._cloud.hosts() | {SHARED_STORE: self._cluster.store_dir}
 
     async def _audit(self) -> Audited:
         unfinished = (*self._refusals, *await self._unfinished())
-        found = await audit(self._admin, self._cloud, self._ledger.files(), self._disks())
-        return replace(found, at_s=self._cluster.clock(), unfinished=unfinished)
+        findings = await audit(self._admin, self._cloud, self._ledger.files(), self._disks())
+        return replace(findings, at_s=self._cluster.clock(), unfinished=unfinished)

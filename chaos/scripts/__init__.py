@@ -1,4 +1,4 @@
-"""The code that script jobs ship: training scripts as people write them, which also write down what they find.
+"""The code of the script jobs: typical training scripts that also record evidence for the checkers.
 
-It runs in a job's folder, so it imports nothing else of ``chaos``. What submits it is ``chaos.shipping``.
+``chaos.shipping`` uploads this package. It runs in a job's directory, so it must import nothing else from ``chaos``.
 """

@@ -1,7 +1,7 @@
-"""A training without torch, which starts in a moment and leaves the processors to the others.
+"""A mock training script without torch, which starts quickly and uses little CPU.
 
-Each step hashes the state with what all ranks have computed from theirs. So no rank goes on alone, and one that has another
-state changes the result. The number of ranks does not.
+Each step hashes the state together with a contribution from every rank. No rank can therefore advance alone, and a rank
+with a different state changes the result. The number of ranks does not.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NUMBER_BYTES = 40
 
 
 class Group:
-    """All ranks, connected to rank 0 at the port that it has for a server of its own."""
+    """A minimal process group that connects all ranks to rank 0 at the port reserved for JAX's coordinator."""
 
     def __init__(self) -> None:
         self.rank, self.size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -37,7 +37,7 @@ class Group:
             self._peers = [_connect(host, int(port))]
 
     def sum(self, number: int = 0) -> int:
-        """Over all ranks. Raises OSError where one is lost."""
+        """Return the sum of ``number`` over all ranks. Raise ``OSError`` if a rank is lost."""
         if self.rank == 0:
             number += sum(map(_receive, self._peers))
         for peer in self._peers:
@@ -73,19 +73,21 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--sharded", action="store_true", help="each rank saves a shard")
-    given = parser.parse_args()
+    args = parser.parse_args()
     witness = Witness()
     done, state, _ = saves.resume(witness)
     witness.fork_child()
     group = Group()
     everything = range(group.size if group.rank == 0 else 0)
-    own = [group.rank] if given.sharded else everything
+    own = [group.rank] if args.sharded else everything
     saves.OUT.mkdir(exist_ok=True)
     with (saves.OUT / f"rank-{group.rank}.log").open("a") as log:
-        for step in range(done + 1, given.steps + 1):
+        for step in range(done + 1, args.steps + 1):
             time.sleep(STEP_S)
             samples = range(group.rank, SAMPLES, group.size)
-            state = _hashed(state, group.sum(sum(int(_hashed(state, one), 16) for one in samples)))
+            state = _hashed(
+                state, group.sum(sum(int(_hashed(state, sample), 16) for sample in samples))
+            )
             witness.beat()
             print(step, state, file=log, flush=True)
             if group.rank == 0:

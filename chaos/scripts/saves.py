@@ -1,4 +1,4 @@
-"""Saves as Hugging Face's Trainer makes them: ``out/checkpoint-STEP/`` is written in place, and the highest one is resumed."""
+"""Saves in the style of Hugging Face's Trainer: write ``out/checkpoint-STEP/`` in place, resume from the newest."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ OUT = Path("out")
 RESULT = OUT / "result.json"
 KEEP_LAST = 3
 HALF_WRITTEN_S = 0.2
-"""For how long each save is half written, so that faults meet it like that."""
+"""How long each save stays half written, so that faults can hit it in that state."""
 
 
 class Save(NamedTuple):
-    """What a script resumes from; step 0 where there is nothing."""
+    """The saved state that a script resumes from. Step 0 means that there is no save."""
 
     step: int = 0
     state: str = ""
@@ -29,10 +29,10 @@ class Save(NamedTuple):
 
 
 def write(save: Save, own: Iterable[int], shards: int, barrier: Callable[[], object]) -> None:
-    """Write this rank's ``own`` ones of all ``shards``. All ranks call it.
+    """Write the shards numbered in ``own``, out of ``shards`` in total. All ranks must call this.
 
-    The files are open from before the first byte of any rank until after the last one, and an error does not close them. Nobody
-    could tell a save that pauses with all files closed from a whole one, so that must not happen however busy the machine is.
+    The files stay open from before any rank's first byte until after the last, even on an error. A save that stalled
+    with all files closed would look complete, so that must not happen however busy the machine is.
     """
     directory = OUT / f"checkpoint-{save.step}"
     files = {}
@@ -65,7 +65,7 @@ def _write_all(descriptor: int, content: bytes) -> None:
 
 
 def newest() -> Save:
-    """The highest save, whole or not."""
+    """Read the save with the highest step, and describe any damage to it."""
     steps = _steps()
     if not steps:
         return Save()
@@ -79,16 +79,16 @@ def newest() -> Save:
         return Save(step, damage="it is empty")
     _, count, state = shards[0]
     if sorted(shards) != [[shard, count, state] for shard in range(count)]:
-        found = ", ".join(f"{shard} of {count}" for shard, count, _ in shards)
-        return Save(step, damage=f"shards are missing or differ; it has {found}")
+        listing = ", ".join(f"{shard} of {count}" for shard, count, _ in shards)
+        return Save(step, damage=f"shards are missing or differ; it has {listing}")
     return Save(step, state)
 
 
 def resume(witness: Witness) -> Save:
-    """The highest save, of which the witness is told.
+    """Read the newest save and report it to the witness.
 
     Raises:
-        RuntimeError: it is not whole.
+        RuntimeError: the save is damaged.
     """
     save = newest()
     witness.found(step=save.step, state=save.state, damage=save.damage)
@@ -103,9 +103,9 @@ def write_result(digest: str) -> None:
 
 
 def step_of(path: str) -> int:
-    """Of the save that a path belongs to; 0 where it belongs to none."""
-    found = re.search(r"checkpoint-(\d+)", path)
-    return int(found[1]) if found else 0
+    """Return the step of the save that a path belongs to, or 0 if it belongs to none."""
+    match = re.search(r"checkpoint-(\d+)", path)
+    return int(match[1]) if match else 0
 
 
 def _steps() -> list[int]:

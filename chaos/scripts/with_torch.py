@@ -19,11 +19,11 @@ from chaos.scripts.witness import Witness
 STEP_S = 0.04
 SAVE_EVERY = 25
 PEER_TIMEOUT = timedelta(seconds=30)
-"""The product waits longer after each hang of a script; this keeps the way back within its limit."""
+"""The collective timeout. It keeps recovery within its limit, although DistroML waits longer after each hang."""
 
 
 def with_ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> int:
-    """Train; this process's rank."""
+    """Train with DDP and periodic saves, and return this process's rank."""
     witness = Witness()
     done, state, _ = saves.resume(witness)
     witness.fork_child()
@@ -46,7 +46,10 @@ def with_ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: in
 
 
 def with_elastic(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> int:
-    """Train; this process's rank in the end. Survivors are to outlive their generation, so they leave no signs of life."""
+    """Train with ``distroml.elastic`` and return the final rank.
+
+    Survivors are meant to outlive their generation, so they write no heartbeats.
+    """
     Witness().found(step=None)
     run = distroml.elastic(model, optimizer)
     for step in run.steps(steps):
@@ -66,12 +69,12 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--elastic", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Linear(32, 8))
     optimizer = torch.optim.AdamW(model.parameters())
-    train = with_elastic if given.elastic else with_ddp
-    if train(model, optimizer, given.steps) == 0:
+    train = with_elastic if args.elastic else with_ddp
+    if train(model, optimizer, args.steps) == 0:
         weights = [parameter.tolist() for parameter in model.parameters()]
         saves.write_result(hashlib.sha256(repr(weights).encode()).hexdigest())
 

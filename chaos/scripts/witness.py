@@ -1,7 +1,8 @@
-"""What a script tells the harness, past the product: what it found at its start, and until when it ran.
+"""Evidence that a script records independently of DistroML: what it found at startup, and how long it ran.
 
-Each start has a file in a directory that no fault touches: a line of JSON, then a line with the time for each sign of life.
-All processes of a machine share the monotonic clock, and each reads it itself, so a time proves that it ran then.
+Each start writes a file in a directory that no fault touches: one line of JSON, then one timestamp per heartbeat. All
+processes on a machine share the monotonic clock and read it themselves, so a timestamp proves that the process was
+running at that time.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ import time
 from pathlib import Path
 
 DIRECTORY, SUBMITTED = "CHAOS_WITNESSES", "CHAOS_SUBMITTED"
-"""Variables of a job: where the files go; the digest of the code that was submitted."""
+"""The environment variables that hold the directory for witness files and the digest of the submitted code."""
 RUNNING, SAVING, CHILD = "chaos-running", "chaos-saving", "chaos-child"
 """Process names, by which faults find their targets. A script that has none of them stands by, or is still starting."""
 BEAT_S = 0.05
 ORPHAN_S = 1.0
-"""How long the child outlives its script where nobody ends it."""
+"""How long the child outlives its script unless it is killed."""
 
 
 class Witness:
-    """Of this process. A standby process waits in here, since it asks for its generation."""
+    """The writer of this process's witness file. A standby process blocks here when it reads its generation."""
 
     def __init__(self) -> None:
         self._generation = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1
@@ -32,7 +33,7 @@ class Witness:
         name_process(RUNNING)
 
     def found(self, *, step: int | None, state: str = "", damage: str = "") -> None:
-        """Tell the start, with the fields of ``records.ScriptRan``."""
+        """Record this start and the save that it found, with the fields of ``records.ScriptRan``."""
         start = {
             "at_s": self._began_s,
             "job_id": os.environ["TORCHELASTIC_RUN_ID"],
@@ -50,11 +51,11 @@ class Witness:
         self._file.write(json.dumps(start).encode() + b"\n")
 
     def beat(self) -> None:
-        """Leave a sign of life."""
+        """Record a heartbeat."""
         self._file.write(b"%f\n" % time.monotonic())
 
     def fork_child(self) -> None:
-        """Start a process like a loader or an uploader: in a session of its own, and slow to notice that its parent is gone."""
+        """Fork a child that mimics a data loader or uploader: it has its own session and briefly outlives its parent."""
         parent = os.getpid()
         if os.fork():
             return
@@ -76,6 +77,6 @@ def name_process(name: str) -> None:
 
 
 def digest_of(directory: Path) -> str:
-    """Of the names and bytes of the files in a directory."""
+    """Return a digest of the names and contents of the files in a directory."""
     files = sorted((path.name, path.read_bytes()) for path in directory.iterdir() if path.is_file())
     return hashlib.sha256(repr(files).encode()).hexdigest()

@@ -1,1 +1,1 @@
-"""What runs inside the processes under test: the product, with failpoints and perhaps a mutant put in before it is imported."""
+"""Code that runs inside the processes under test, and installs failpoints and mutants before DistroML is imported."""

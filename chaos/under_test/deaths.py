@@ -1,7 +1,7 @@
-"""Processes that die at a named point on a checkpoint's way, right before a thing is done or right after it.
+"""Crash points that kill a process just before or after a named stage of saving a checkpoint.
 
-Whoever wants a death writes the point, the moment and the process into a file. When that process comes there, it takes the file
-away and kills itself, so a node dies once, however often it is started again.
+A test writes the point, the timing and the pid to a file. When that process reaches the point, it deletes the file and
+kills itself. A node therefore crashes only once, however often it is restarted.
 """
 
 from __future__ import annotations
@@ -19,27 +19,26 @@ import msgspec
 from msgspec import Struct
 
 VARIABLE = "CHAOS_DEATH"
-"""Path of the file; without it nothing is put in."""
+"""The environment variable with the path of the request file. Without it, no crash points are installed."""
 
 
 class Death(Struct, frozen=True):
-    """What is in the file."""
+    """A request for a process to crash at a named point."""
 
     point: str
     after: bool
-    """Whether the thing is done first."""
+    """Whether to crash after the call rather than before it."""
     pid: int
-    """Whose."""
 
 
 class Point(Struct, frozen=True):
-    """A call of the product's own code."""
+    """A function of DistroML at which a process can be made to crash."""
 
     module: str
     name: str
-    """Qualified, as ``Class.method``."""
+    """The qualified name, such as ``Class.method``."""
     command: str = ""
-    """Only where an argument is, or has, a command of this type."""
+    """A command type. If set, only calls with an argument that is or contains such a command count."""
 
 
 AGENT_POINTS = {
@@ -56,7 +55,7 @@ AGENT_POINTS = {
     "retirement": Point("distroml.consensus.machine", "apply_entry", "RetireCheckpoints"),
     "delete": Point("distroml.runtime.storage.stores.file", "FileStore.delete"),
 }
-"""On the way of a checkpoint through agents, in order."""
+"""The crash points in agents, in the order in which a checkpoint passes them."""
 WORKER_POINTS = {
     "snapshot": Point("distroml.runtime.training.checkpointing.checkpointer", "Checkpointer.save"),
     "shard write": Point("distroml.runtime.storage.stores.file", "_StagedFile.write"),
@@ -66,21 +65,21 @@ WORKER_POINTS = {
         "distroml.runtime.training.checkpointing.checkpointer", "Checkpointer._durable"
     ),
 }
-"""On its way through workers."""
+"""The crash points in workers."""
 
 
 def ask(path: Path, death: Death) -> None:
-    """Have a process die so."""
+    """Request a crash by atomically writing the request file."""
     fresh = path.with_suffix(".new")
     fresh.write_bytes(msgspec.json.encode(death))
     fresh.replace(path)
 
 
 def install_if_asked(points: dict[str, Point]) -> None:
-    """Put the points into this process, where the environment names a file. The product is imported by then."""
-    if given := os.environ.get(VARIABLE):
+    """Install the crash points if ``VARIABLE`` is set. Call this after DistroML is imported."""
+    if path := os.environ.get(VARIABLE):
         for name, point in points.items():
-            _put_in(Path(given), name, point)
+            _put_in(Path(path), name, point)
 
 
 def _put_in(path: Path, name: str, point: Point) -> None:
@@ -105,10 +104,10 @@ def _deadly(path: Path, name: str, point: Point, call: Callable[..., Any]) -> Ca
 def around(
     call: Callable[..., Any], passing: Callable[[bool, tuple[Any, ...]], None]
 ) -> Callable[..., Any]:
-    """``call``, a coroutine function or not, with a look in front of it and behind it.
+    """Wrap a function or coroutine function with a callback that runs before and after each call.
 
     Args:
-        passing: is told whether the call is done, and its positional arguments.
+        passing: the callback. It receives whether the call has finished, and the positional arguments.
     """
 
     @functools.wraps(call)

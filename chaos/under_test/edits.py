@@ -1,6 +1,6 @@
-"""Changes the product's source while it is imported, in this process alone: how a mutant comes to life.
+"""An import hook that applies a mutant's source edits to DistroML, in this process only.
 
-The text of a module is changed before it is compiled, so whoever imports a function of it by name gets the changed one.
+The source is edited before it is compiled, so ``from module import function`` also gets the changed function.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ import msgspec
 from msgspec import Struct
 
 VARIABLE = "CHAOS_EDITS"
-"""JSON list of edits."""
+"""The environment variable that holds the edits as a JSON list."""
 
 
 class Edit(Struct, frozen=True):
-    """One piece of text of a module, replaced."""
+    """A string replacement in the source of a module."""
 
     module: str
     old: str
-    """Exactly one place of the module's source."""
+    """The string to replace, which must occur exactly once."""
     new: str
 
 
 class Stale(Exception):
-    """An edit does not fit the source any more."""
+    """An edit no longer matches the source."""
 
 
 def edited(source: str, edits: Sequence[Edit]) -> str:
-    """The source with all edits made.
+    """Return the source with all edits applied.
 
     Raises:
-        Stale: the old text of one is not there exactly once.
+        Stale: an edit's old string does not occur exactly once.
     """
     for edit in edits:
         if (count := source.count(edit.old)) != 1:
@@ -48,17 +48,13 @@ def edited(source: str, edits: Sequence[Edit]) -> str:
 
 
 def check(edits: Sequence[Edit]) -> None:
-    """See that the edits fit the source as it is.
-
-    Raises:
-        Stale: one does not.
-    """
+    """Raise ``Stale`` unless all edits match the current source."""
     for module in {edit.module for edit in edits}:
         edited(_source_of(module), [edit for edit in edits if edit.module == module])
 
 
 def install(edits: Sequence[Edit]) -> None:
-    """From now on modules are imported with these edits.
+    """Install an import hook that applies these edits.
 
     Raises:
         Stale: an edit does not fit, or its module was imported before.
@@ -69,9 +65,9 @@ def install(edits: Sequence[Edit]) -> None:
 
 
 def install_if_asked() -> None:
-    """``install`` what the environment asks for."""
-    if given := os.environ.get(VARIABLE):
-        install(msgspec.json.decode(given, type=tuple[Edit, ...]))
+    """Install the edits from the environment, if there are any."""
+    if encoded := os.environ.get(VARIABLE):
+        install(msgspec.json.decode(encoded, type=tuple[Edit, ...]))
 
 
 def _source_of(module: str) -> str:
@@ -107,6 +103,6 @@ class _Loader(importlib.machinery.SourceFileLoader):
         self._edits = edits
 
     def get_code(self, fullname: str) -> CodeType:
-        """Compiled from the edited text, never from a cache."""
+        """Compile the edited source, bypassing the bytecode cache."""
         source = edited(Path(self.path).read_text(), self._edits)
         return compile(source, self.path, "exec", dont_inherit=True)

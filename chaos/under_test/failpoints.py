@@ -1,7 +1,7 @@
-"""Failures that only the process itself can have: an fsync that fails or is slow, a wall clock that jumps, wrong arithmetic.
+"""Faults injected inside a process: failing or slow fsync, wall clock jumps and wrong arithmetic.
 
-The harness writes a small JSON file per node; the node's processes look at it when they are about to sync a file or to
-tell the time. So a failure comes and goes while they run, and outlives a restart as a broken disk would.
+The harness writes a small JSON file per node, which the node's processes check before they sync a file or read the
+clock. A fault can therefore start and stop at run time, and persists across restarts like a broken disk.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ import msgspec
 from msgspec import Struct
 
 VARIABLE = "CHAOS_FAILPOINTS"
-"""Path of the file; without it nothing is put in."""
+"""The environment variable with the path of the failpoint file. Without it, no failpoints are installed."""
 LOOK_AGAIN_S = 0.02
-"""The file is looked at no more often than this."""
+"""The minimum interval between checks of the file."""
 HARMS = "harms"
-"""In the folder of a run: where workers write down what they suffer."""
+"""The subdirectory of a run in which workers record the silent faults that they inject."""
 
 
 class Hurts(StrEnum):
-    """What a silent fault strikes."""
+    """The target of a silent fault."""
 
     WEIGHT = "weight"
     OPTIMIZER = "optimizer"
@@ -36,30 +36,30 @@ class Hurts(StrEnum):
 
 
 class Harm(Struct, frozen=True, kw_only=True):
-    """What happens to the passes of ``chaos.under_test.harmed``."""
+    """A silent fault that ``chaos.under_test.harmed`` injects into training passes."""
 
     fault: int
     hurts: Hurts
     bit: int = 0
-    """Of a float32."""
+    """The float32 bit to flip."""
     jobs: tuple[str, ...]
-    """By name."""
+    """The names of the affected jobs."""
     once: bool
-    """Only to the pass that creates the file ``claim_of`` the fault."""
+    """Whether only one pass is affected: the first to create the fault's ``claim_of`` file."""
 
 
 class SyncFault(Struct, frozen=True, kw_only=True):
-    """What happens when a file below ``under`` is synced."""
+    """A fault in syncing the files below the directory ``under``."""
 
     under: str
     error: bool = False
-    """It fails with EIO, and nothing is synced."""
+    """Whether the call fails with EIO without syncing."""
     pause_s: float = 0.0
-    """It takes so much longer."""
+    """The delay added to the call."""
 
 
 class Failpoints(Struct, frozen=True, kw_only=True):
-    """All failures of one node now."""
+    """The active failpoints of one node."""
 
     syncs: tuple[SyncFault, ...] = ()
     wall_offset_s: float = 0.0
@@ -67,7 +67,7 @@ class Failpoints(Struct, frozen=True, kw_only=True):
 
 
 def harms_folder(path: Path) -> Path:
-    """Of the run that a node's file belongs to."""
+    """Return the run's ``HARMS`` directory, given the path of a node's failpoint file."""
     return path.parent.parent / HARMS
 
 
@@ -76,14 +76,14 @@ def claim_of(folder: Path, fault: int) -> Path:
 
 
 def write(path: Path, failpoints: Failpoints) -> None:
-    """Have the processes of a node see these from now on; a reader sees the old file or the new one."""
+    """Atomically replace a node's failpoint file."""
     fresh = path.with_suffix(".new")
     fresh.write_bytes(msgspec.json.encode(failpoints))
     fresh.replace(path)
 
 
 class Watched:
-    """The file's content, read again when it was replaced."""
+    """A cached view of a failpoint file that reloads when the file is replaced."""
 
     def __init__(self, path: Path, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._path = path
@@ -93,7 +93,7 @@ class Watched:
         self._now = Failpoints()
 
     def now(self) -> Failpoints:
-        """What the harness wants to fail; nothing where it says nothing."""
+        """Return the active failpoints, which are empty if the file does not exist."""
         if self._monotonic() - self._looked_s < LOOK_AGAIN_S:
             return self._now
         self._looked_s = self._monotonic()
@@ -109,7 +109,7 @@ class Watched:
 
 
 def install(path: Path) -> None:
-    """Put the failpoints into this process; to be called before anything binds these functions to names of its own."""
+    """Patch the sync and wall clock functions. Call this before any module imports them by name."""
     watched = Watched(path)
     for name in ("fsync", "fdatasync"):
         setattr(os, name, _failing(getattr(os, name), watched))
@@ -119,9 +119,9 @@ def install(path: Path) -> None:
 
 
 def install_if_asked() -> None:
-    """``install`` where the environment names a file."""
-    if given := os.environ.get(VARIABLE):
-        install(Path(given))
+    """Install the failpoints if ``VARIABLE`` is set."""
+    if path := os.environ.get(VARIABLE):
+        install(Path(path))
 
 
 def _failing(sync: Callable[[int], None], watched: Watched) -> Callable[[int], None]:

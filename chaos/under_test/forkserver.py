@@ -1,4 +1,4 @@
-"""``python -m chaos.under_test.forkserver``: the product's forkserver with what ``chaos.under_test.node`` puts in."""
+"""``python -m chaos.under_test.forkserver``: DistroML's forkserver with failpoints, mutants and crash points."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from chaos.under_test import deaths, edits, failpoints
 
 
 def main() -> None:
-    """The process."""
+    """Install the hooks and run the forkserver."""
     failpoints.install_if_asked()
     edits.install_if_asked()
     from distroml.runtime.worker.forkserver import main as forkserver

@@ -1,6 +1,7 @@
-"""An adapter that suffers what its node's failpoints say: flipped bits, NaN and slow arithmetic.
+"""An adapter that injects the silent faults in its node's failpoints: bit flips, NaN and slow computation.
 
-Each process writes down the generations that it trains in and each harm before it does it, independent of the product's reports.
+Independently of DistroML's reports, each process records the generations that it trains in, and each injection before
+performing it.
 """
 
 from __future__ import annotations
@@ -26,14 +27,17 @@ from distroml.spec import JobSpec
 
 FEATURES, HIDDEN, CLASSES, SAMPLES = 32, 48, 4, 960
 PASS_S = 0.004
-"""Each pass sleeps so long, so that a job lasts for seconds without much CPU time."""
+"""The sleep per pass, which makes a job last for seconds without using much CPU."""
 SLOW_PASS_S = 0.06
 AMONG_LARGEST = 32
-"""A bit flips in one of so many values: a small one might have no effect, and the same one twice would look like the code's doing."""
+"""The number of largest values among which a bit flip picks its target.
+
+A flip in a small value might have no effect, and the same flip twice would look like the behavior of the code.
+"""
 
 
 class Harmed(FrameworkAdapter):
-    """A small classifier."""
+    """An adapter for a small classifier that injects silent faults into its own training steps."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         _host().job = {"job_id": plan.job_id, "node": plan.node, "pid": os.getpid()}
@@ -55,13 +59,13 @@ class Harmed(FrameworkAdapter):
         harms = _host().due(self.spec.name, dist.step + 1)
         for harm in harms:
             _damage_state(harm, state)
-        first = next(one for one in state.model.modules() if isinstance(one, nn.Linear))
+        first = next(module for module in state.model.modules() if isinstance(module, nn.Linear))
         with first.register_forward_hook(lambda _, __, output: _computed(harms, output)):
             return super().train_step(state, batch, dist)
 
 
 class _Host:
-    """What this process knows of its node's faults."""
+    """This process's view of its node's silent faults."""
 
     def __init__(self, path: Path) -> None:
         self.job: dict[str, Any] = {}
@@ -70,14 +74,14 @@ class _Host:
         self.generation = self._trained = 0
 
     def due(self, name: str, step: int) -> list[Harm]:
-        """Those that strike the pass that begins."""
+        """Record and return the faults to inject into the pass that is starting."""
         if self.generation != self._trained:
             self._trained = self.generation
             self._write(type="trained")
-        wanted = (one for one in self._watched.now().harms if name in one.jobs)
-        harms = [one for one in wanted if not one.once or self._claim(one)]
-        for one in harms:
-            self._write(type="harmed", fault=one.fault, hurts=one.hurts, step=step)
+        wanted = (harm for harm in self._watched.now().harms if name in harm.jobs)
+        harms = [harm for harm in wanted if not harm.once or self._claim(harm)]
+        for harm in harms:
+            self._write(type="harmed", fault=harm.fault, hurts=harm.hurts, step=step)
         return harms
 
     def _claim(self, harm: Harm) -> bool:
@@ -99,16 +103,18 @@ def _host() -> _Host:
 
 
 def _damage_state(harm: Harm, state: TrainState) -> None:
-    """Before its first step an optimizer has no state, and a weight is hit instead."""
+    """Flip a bit in a weight or in the optimizer state. If the optimizer has no state yet, use a weight."""
     if harm.hurts not in (Hurts.WEIGHT, Hurts.OPTIMIZER):
         return
-    moments = [one["exp_avg_sq"] for one in state.optimizer.state.values() if "exp_avg_sq" in one]
+    moments = [
+        entry["exp_avg_sq"] for entry in state.optimizer.state.values() if "exp_avg_sq" in entry
+    ]
     tensors = moments if harm.hurts is Hurts.OPTIMIZER else []
     _flip(max(tensors or state.model.parameters(), key=torch.numel), harm.bit)
 
 
 def _computed(harms: list[Harm], output: Tensor) -> Tensor:
-    time.sleep(SLOW_PASS_S if any(one.hurts is Hurts.SPEED for one in harms) else PASS_S)
+    time.sleep(SLOW_PASS_S if any(harm.hurts is Hurts.SPEED for harm in harms) else PASS_S)
     for harm in harms:
         if harm.hurts is Hurts.ACTIVATION:
             _flip(output, harm.bit)
@@ -125,7 +131,7 @@ def _flipped(values: Tensor, bit: int) -> Tensor:
 
 
 def _flip(tensor: Tensor, bit: int) -> None:
-    """In memory, unknown to torch."""
+    """Flip a bit in one of the tensor's largest values, directly in memory so that torch does not notice."""
     values = tensor.detach().numpy().reshape(-1)
-    place = random.SystemRandom().choice(values.argsort()[-AMONG_LARGEST:].tolist())
-    values.view("int32")[place] ^= 1 << bit
+    index = random.SystemRandom().choice(values.argsort()[-AMONG_LARGEST:].tolist())
+    values.view("int32")[index] ^= 1 << bit

@@ -1,7 +1,7 @@
-"""``python -m chaos.under_test.node``: ``distroml-node`` with failpoints, and with a mutant where one was asked for.
+"""``python -m chaos.under_test.node``: ``distroml-node`` with failpoints and an optional mutant.
 
-Nothing of the product is imported before both are in place. The forkserver is started through
-``chaos.under_test.forkserver``, so that workers have them too.
+Both are installed before DistroML is imported. The forkserver starts through ``chaos.under_test.forkserver``, so
+workers get them too.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ INSTEAD = "chaos.under_test.forkserver"
 
 
 def reroute_forkserver() -> None:
-    """Have the agent start our forkserver wherever it means to start the product's."""
+    """Make the agent start the instrumented forkserver instead of DistroML's."""
     start: Any = asyncio.create_subprocess_exec
 
     async def rerouted(*command: str, **options: Any) -> asyncio.subprocess.Process:
@@ -29,7 +29,7 @@ def reroute_forkserver() -> None:
 
 
 def main() -> None:
-    """The process."""
+    """Install the hooks and run the node."""
     failpoints.install_if_asked()
     edits.install_if_asked()
     reroute_forkserver()

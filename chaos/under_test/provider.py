@@ -17,7 +17,7 @@ from distroml.deploy import local_provider
 
 CALLS = "calls.jsonl"
 BY_HARNESS = "CHAOS_OWN_CALL"
-"""The variable that marks a call of the harness, which is neither recorded nor struck."""
+"""The environment variable that marks the harness's own calls, which are neither recorded nor made to fail."""
 ANSWERS_LOST = "answers-lost"
 """While a file whose name starts with this exists, each call takes effect and then fails."""
 
@@ -30,7 +30,7 @@ def reroute_nodes(cloud: Path, module: str, address: str) -> None:
         name = env["DISTROML_NAME"]
         words = [word.replace("127.0.0.1:", f"{address}:") for word in command]
         words[words.index("distroml.node")] = module
-        # The leader's name and failpoints are among the variables that it would inherit.
+        # Otherwise the node would inherit the leader's name and failpoints.
         own = {"CHAOS_NODE": name, "CHAOS_FAILPOINTS": ""}
         with (cloud / f"{name}.log").open("ab") as log:
             return start(words, env=env | own, **options | {"stdout": log, "stderr": log})

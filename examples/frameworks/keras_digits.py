@@ -1,4 +1,4 @@
-"""A Keras model that reads handwritten digits.
+"""A Keras model that classifies handwritten digits.
 
 pip install '.[tensorflow,digits]'  # in DistroML's repository
 distroml submit keras_digits.yaml --follow

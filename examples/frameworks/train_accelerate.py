@@ -1,4 +1,4 @@
-"""A loop on Accelerate that loses no step when a worker dies. One line differs: ``distroml.epochs`` for ``range``.
+"""An Accelerate loop that loses no step when a worker dies. Its only change: ``distroml.epochs`` replaces ``range``.
 
 distroml submit --workers 2 --in-place -- python train_accelerate.py
 """

@@ -1,4 +1,4 @@
-"""A Lightning script that knows nothing of DistroML, and loses no step when a worker dies.
+"""An unmodified Lightning script that loses no step when a worker dies.
 
 distroml submit --workers 2 --in-place -- python train_lightning.py
 """

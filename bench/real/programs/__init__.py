@@ -1,1 +1,1 @@
-"""The measured programs. Those that are submitted import nothing of the benchmark, and all write the same stamps."""
+"""The measured programs, which all write the same stamps. Submitted programs must not import ``bench``."""

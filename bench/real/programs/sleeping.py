@@ -1,6 +1,7 @@
-"""One model as an adapter and as four scripts. Its layers sleep where a GPU would compute, so that the link is the limit and not the CPU.
+"""A model whose layers sleep instead of computing on a GPU, so that the network is the bottleneck.
 
-The environment has the number of ``LAYERS``, their ``WIDTH``, the ``FORWARD_S`` that each sleeps, and the file for ``STAMPS``.
+It runs as an adapter or as a script in one of four modes. Environment variables set the number of ``LAYERS``, their
+``WIDTH``, each layer's sleep (``FORWARD_S``), and the file for ``STAMPS``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The fine-tune of ``trainer`` as one replica group of torchft, which needs a loop of its own.
+"""The fine-tune of ``trainer`` as one torchft replica group, which needs a custom training loop.
 
-Survivors go on without a lost group's samples, so a stamp counts the full batches that the weights have seen, not the updates.
+Survivors continue without a lost group's samples, so a stamp counts full batches trained instead of updates.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from transformers import AutoModelForCausalLM
 from bench.torchft_ddp import Surviving
 
 TIMEOUT = timedelta(seconds=60)
-"""Limits a collective, and the transfer of the state. A killed group closes its sockets, so nobody waits that long."""
+"""The timeout of collectives and state transfers. A killed group closes its sockets, so it is not waited for."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     for option in ("--model", "--data", "--stamps"):
         parser.add_argument(option, required=True)
-    given = parser.parse_args()
+    args = parser.parse_args()
     group, groups = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["NUM_REPLICA_GROUPS"])
-    model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32).train()
+    model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, weight_decay=0.0, fused=True)
-    rows = [json.loads(line) for line in Path(given.data).read_text().splitlines()][group::groups]
+    rows = [json.loads(line) for line in Path(args.data).read_text().splitlines()][group::groups]
 
     def restore(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -57,7 +57,7 @@ def main() -> None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             stamp = [group, os.getpid(), manager.batches_committed() // groups, time.monotonic()]
-            with Path(given.stamps).open("a") as file:
+            with Path(args.stamps).open("a") as file:
                 file.write(f"{stamp}\n")
 
 

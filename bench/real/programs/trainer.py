@@ -21,32 +21,32 @@ def main() -> None:
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--output", default="out")
     parser.add_argument("--save-every", type=int, default=0)
-    given = parser.parse_args()
+    options = parser.parse_args()
 
     class Stamps(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             stamp = [args.process_index, os.getpid(), state.global_step, time.monotonic()]
-            with given.stamps.open("a") as file:
+            with options.stamps.open("a") as file:
                 file.write(f"{stamp}\n")
 
     torch.set_num_threads(1)
     set_seed(0)
     arguments = TrainingArguments(
-        given.output,
+        options.output,
         max_steps=100_000,
         per_device_train_batch_size=1,
-        save_strategy="steps" if given.save_every else "no",
-        save_steps=given.save_every,
+        save_strategy="steps" if options.save_every else "no",
+        save_steps=options.save_every,
         save_total_limit=2,
         use_cpu=True,
         disable_tqdm=True,
         ddp_find_unused_parameters=False,
         report_to="none",
     )
-    model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32)
-    rows = [json.loads(line) for line in given.data.read_text().splitlines()]
+    model = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)
+    rows = [json.loads(line) for line in options.data.read_text().splitlines()]
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Stamps()])
-    trainer.train(get_last_checkpoint(given.output) if given.save_every else None)
+    trainer.train(get_last_checkpoint(options.output) if options.save_every else None)
 
 
 if __name__ == "__main__":
