@@ -1,8 +1,8 @@
-"""One rank with a large state, which it saves and restores in our way and in those of peers: `python -m bench.checkpoint_process`.
+"""A rank process that saves and restores a large state with DistroML and with the baselines.
 
-Arguments: rank, world size, a file through which the ranks meet, bytes of the state, threads of torch. The state is that of
-AdamW: each weight with its two moments, in tensors of 16 MiB and small ones. All ranks hold all of it, as data parallel
-ones do.
+The arguments of ``python -m bench.checkpoint_process`` are the rank, the world size, a rendezvous file, the state size
+in bytes and the number of torch threads. The state resembles AdamW's: each weight with its two moments, in 16 MiB
+tensors and small ones. As in data parallelism, every rank holds all of it.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ TRAIN_WIDTH, TRAIN_BATCH = 1024, 256
 STEPS_AT_REST = 30
 MAX_WAIT_S = 300.0
 CHECKS: dict[str, Any] = {}
-"""What a worker asks of a save. ``compare`` also runs versions that do not check whether the state is finite."""
+"""The checks that a worker passes to a save. ``compare`` also runs versions without the finiteness check."""
 with suppress(ModuleNotFoundError):
     CHECKS["is_finite"] = import_module("distroml.runtime.checkpoint.finite").is_finite
 
 
 class Mailbox:
-    """Takes what a worker would tell its agent."""
+    """A stand-in for the control link that receives a worker's shard reports."""
 
     def __init__(self) -> None:
         self._came = threading.Event()
@@ -75,7 +75,7 @@ class Mailbox:
 
 
 class Rank:
-    """The orders."""
+    """One rank's state, and the commands that the benchmark can run on it."""
 
     def __init__(self, rank: int, world_size: int, meet: str, size_bytes: int) -> None:
         dist.init_process_group(
@@ -96,11 +96,11 @@ class Rank:
         self._checkpointers: dict[tuple[str, str], Checkpointer] = {}
 
     async def size(self) -> int:
-        """Bytes of the state."""
+        """Return the size of the state in bytes."""
         return sum(tensor.nbytes for tensor in self._state.values())
 
     async def memcpy(self) -> float:
-        """Seconds that one copy of the state takes into memory that was used before."""
+        """Return the seconds needed to copy the state into memory that is already paged in."""
         parts = [tensor.reshape(-1).view(torch.uint8).numpy() for tensor in self._state.values()]
         if self._copy is None:
             self._copy = np.zeros(sum(len(part) for part in parts), np.uint8)
@@ -112,7 +112,7 @@ class Rank:
         return time.perf_counter() - began
 
     async def save(self, kind: str, directory: str, step: int) -> dict[str, Any]:
-        """Save once: seconds until the caller may go on, seconds until durable, and our shard."""
+        """Save once. Return the stall, the time until the save was durable, and DistroML's shard record, if any."""
         began = time.perf_counter()
         finish = self._begin(kind, directory, step)
         stall_s = time.perf_counter() - began
@@ -124,20 +124,20 @@ class Rank:
         }
 
     async def train(self, kind: str, directory: str, step: int) -> dict[str, float]:
-        """Steps at rest, then while a checkpoint is saved: their means, and what the checkpoint cost in all."""
-        one = self._training()
+        """Return the mean step times without and during a save, and the total time that the save cost."""
+        timed_step = self._training()
         for _ in range(5):
-            one()
-        at_rest = [one() for _ in range(STEPS_AT_REST)]
+            timed_step()
+        at_rest = [timed_step() for _ in range(STEPS_AT_REST)]
         mean_s = sum(at_rest) / len(at_rest)
         began = time.perf_counter()
         finish = self._begin(kind, directory, step)
         stall_s = time.perf_counter() - began
         with ThreadPoolExecutor(1) as waiter:
             durable = waiter.submit(finish)
-            meanwhile = [one()]
+            meanwhile = [timed_step()]
             while not durable.done():
-                meanwhile.append(one())
+                meanwhile.append(timed_step())
             durable.result()
         lost_s = stall_s + sum(meanwhile) - len(meanwhile) * mean_s
         return {
@@ -148,19 +148,19 @@ class Rank:
         }
 
     async def restore(self, kind: str, directory: str, checkpoint: Any = None) -> float:
-        """Seconds until the saved values are in the model's own memory and in an optimizer's state."""
+        """Load the saved values into the model and optimizer state, and return the seconds taken."""
         began = time.perf_counter()
         if kind == "dcp":
             dcp.load(self._state, checkpoint_id=directory)
             return time.perf_counter() - began
         if kind == "ours":
             record = msgspec.convert(checkpoint, type=Checkpoint)
-            found = read_checkpoint(FileStore(directory), record)[1].tensors
+            tensors = read_checkpoint(FileStore(directory), record)[1].tensors
         else:
-            found = load_file(f"{directory}/state.safetensors")
-        for name, tensor in found.items():
+            tensors = load_file(f"{directory}/state.safetensors")
+        for name, tensor in tensors.items():
             if kind == "ours" and not name.startswith("model."):
-                self._state[name] = tensor  # as an optimizer does: it is memory of its own
+                self._state[name] = tensor  # like an optimizer, adopt it without a copy
             else:
                 self._state[name].copy_(tensor)
         return time.perf_counter() - began
@@ -171,20 +171,20 @@ class Rank:
         save_file(self._state, f"{directory}/state.safetensors")
 
     async def spoil(self) -> None:
-        """Forget the values, so that a restore has something to do; the memory stays in use."""
+        """Overwrite the state in place, so that a restore has to replace it."""
         for tensor in self._state.values():
             tensor.fill_(0.5)
 
     # --- ways of saving ----------------------------------------------------------------------------------------
 
     def _begin(self, kind: str, directory: str, step: int) -> Callable[[], ShardFact | None]:
-        """Save; returns when training could go on, with what waits until all is durable."""
+        """Start a save and block until training could continue. Return a function that waits for durability."""
         if kind.startswith("ours"):
             checkpointer = self._checkpointer(kind, directory)
             checkpointer.save(StateBlob(self._state, {}), step, DataCursor(0, step), **CHECKS)
             return self._mailbox.shard
         if kind == "torch" and self._rank:
-            return lambda: None  # rank 0 saves what all have
+            return lambda: None  # rank 0 saves the replicated state
         if kind == "torch":
             with Path(directory, f"torch-{step}-{self._rank}.pt").open("wb") as file:
                 torch.save(self._state, file)
@@ -217,10 +217,10 @@ class Rank:
                 control_path="",
                 log_path="",
             )
-            made = Checkpointer(
+            checkpointer = Checkpointer(
                 plan, FileStore(directory), cast(ControlLink, self._mailbox), lambda: None
             )
-            made.join(
+            checkpointer.join(
                 Join(
                     generation=1,
                     rank=self._rank,
@@ -229,11 +229,11 @@ class Rank:
                     checkpoint=None,
                 )
             )
-            self._checkpointers[kind, directory] = made
+            self._checkpointers[kind, directory] = checkpointer
         return self._checkpointers[kind, directory]
 
     def _training(self) -> Callable[[], float]:
-        """A step of a perceptron that takes some tens of milliseconds; returns its seconds."""
+        """Return a function that runs one MLP training step (tens of milliseconds) and returns its duration."""
         layers = [
             part for _ in range(4) for part in (nn.Linear(TRAIN_WIDTH, TRAIN_WIDTH), nn.ReLU())
         ]
@@ -241,14 +241,14 @@ class Rank:
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
         inputs: Tensor = torch.rand(TRAIN_BATCH, TRAIN_WIDTH)
 
-        def one() -> float:
+        def timed_step() -> float:
             began = time.perf_counter()
             optimizer.zero_grad(set_to_none=True)
             model(inputs).square().mean().backward()
             optimizer.step()
             return time.perf_counter() - began
 
-        return one
+        return timed_step
 
 
 def main() -> None:

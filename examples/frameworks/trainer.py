@@ -1,4 +1,4 @@
-"""An ordinary script for Hugging Face's Trainer: a small Llama learns the bytes of a text. Nothing in it is about DistroML.
+"""An unmodified script for Hugging Face's Trainer, which trains a small byte-level Llama on a text file.
 
 $ distroml submit --in-place --workers 2 -- python trainer.py
 
@@ -18,12 +18,12 @@ LENGTH, HELD_OUT = 64, 32
 parser = argparse.ArgumentParser()
 parser.add_argument("--text", type=Path, default=Path(argparse.__file__))
 parser.add_argument("--steps", type=int, default=600)
-given = parser.parse_args()
+options = parser.parse_args()
 
 arguments = TrainingArguments(
     output_dir="out",
     use_cpu=not torch.accelerator.is_available(),
-    max_steps=given.steps,
+    max_steps=options.steps,
     gradient_accumulation_steps=2,
     learning_rate=3e-3,
     logging_steps=10,
@@ -41,7 +41,7 @@ config = LlamaConfig(
     num_hidden_layers=2,
     num_attention_heads=4,
 )
-rows = torch.tensor(list(given.text.read_bytes())).unfold(0, LENGTH, LENGTH)
+rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH, LENGTH)
 samples = [{"input_ids": row, "labels": row} for row in rows]
 trainer = Trainer(
     LlamaForCausalLM(config),
