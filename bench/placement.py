@@ -18,7 +18,7 @@ from distroml.runtime.coordinator.scheduling.backfill import Tenure
 from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest
 
 OPTIONS = frozenset({"rounds"})
 NODES, SLOTS = 1250, 8
@@ -46,7 +46,7 @@ def cluster() -> list[Host]:
     return sorted(hosts, key=lambda host: host.node)
 
 
-def jobs(count: int, workers: int, wish: Wish | None = None) -> list[Request]:
+def jobs(count: int, workers: int, wish: TopologyRequest | None = None) -> list[Request]:
     return [
         Request(job_id=f"job-{index}", workers=workers, priority=0, submit_index=index, wish=wish)
         for index in range(count)
@@ -60,8 +60,8 @@ def _filling(count: int) -> list[Case]:
     kinds = [
         ("without labels", plain, None),
         ("asking for nothing", hosts, None),
-        ("packed by rack", hosts, Wish(pack="rack", half=half)),
-        ("spread over racks", hosts, Wish(spread="rack", half=half)),
+        ("packed by rack", hosts, TopologyRequest(pack="rack", half=half)),
+        ("spread over racks", hosts, TopologyRequest(spread="rack", half=half)),
     ]
     return [
         Case(
@@ -76,8 +76,10 @@ def _filling(count: int) -> list[Case]:
 def _one_job() -> list[Case]:
     hosts = cluster()
     wishes = {
-        "behind one switch": Wish(pack="switch", required=True, half=512),
-        "in one zone, over its racks": Wish(pack="zone", spread="rack", required=True, half=512),
+        "behind one switch": TopologyRequest(pack="switch", required=True, half=512),
+        "in one zone, over its racks": TopologyRequest(
+            pack="zone", spread="rack", required=True, half=512
+        ),
     }
     cases = []
     for name, wish in wishes.items():

@@ -171,7 +171,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
             Edit(
                 module="distroml.runtime.checkpoint.writer",
-                old="class _Here(Executor):",
+                old="class _InlineExecutor(Executor):",
                 new="def _write_behind(store: Any, path: str) -> bool:\n"
                 "    import os\n\n"
                 "    place = store.root / path\n"
@@ -181,7 +181,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "    timer.daemon = True\n"
                 "    timer.start()\n"
                 "    return True\n\n\n"
-                "class _Here(Executor):",
+                "class _InlineExecutor(Executor):",
             ),
         ),
         caught_by=("checkpoints",),

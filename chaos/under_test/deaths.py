@@ -43,9 +43,9 @@ class Point(Struct, frozen=True):
 
 AGENT_POINTS = {
     "shard told": Point(
-        "distroml.runtime.checkpoint.replicas.for_workers", "ForWorkers._take_shard"
+        "distroml.runtime.checkpoint.replicas.for_workers", "WorkerReplication._take_shard"
     ),
-    "copies": Point("distroml.runtime.checkpoint.replicas.replication", "Keeper.keep"),
+    "copies": Point("distroml.runtime.checkpoint.replicas.replication", "Replicator.keep"),
     "copy arrives": Point("distroml.runtime.checkpoint.replicas.local", "LocalReplicas.publish"),
     "report": Point("distroml.runtime.agent.processes.local_worker", "LocalWorker.end_copying"),
     "manifest put": Point("distroml.runtime.coordinator.checkpoints.committing", "write_manifest"),

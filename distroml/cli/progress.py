@@ -79,7 +79,7 @@ class JobProgress:
                 self.job["total_steps"], self.job["eta_s"] = event["total_steps"], event["eta_s"]
                 if self.status in WAITING and event.get("reason"):  # older nodes give no reason
                     self._change(self.status, event["reason"])
-                self._go_back()
+                self._rewind_step()
 
     def _measured(self, event: types.MetricMessage) -> None:
         """Record the metrics of a step, unless they are stale.
@@ -94,7 +94,7 @@ class JobProgress:
         values = {n: value for n, value in event.items() if isinstance(value, float | None)}
         self.metrics.update(numbers(values, event.get(NOT_FINITE)))
 
-    def _go_back(self) -> None:
+    def _rewind_step(self) -> None:
         """Rewind the displayed step, and note the change, if a new generation has to redo steps."""
         generation = self.job["generation"]
         steps = [worker["step"] for worker in self.job["workers"] if worker["phase"] == _TRAINING]

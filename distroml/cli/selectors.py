@@ -23,7 +23,7 @@ def chosen_project(option: str | None) -> str | None:
 
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
-class Choice:
+class JobFilter:
     """Options that filter a list of jobs.
 
     Args:
@@ -57,7 +57,7 @@ class Choice:
         }
 
 
-EVERY_JOB = Choice()
+EVERY_JOB = JobFilter()
 
 
 def check_limit(limit: int, most: int) -> None:

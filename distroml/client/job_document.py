@@ -27,7 +27,7 @@ def numbers(values: Mapping[str, float | None], named: object) -> dict[str, floa
     }
 
 
-def figures(response: Mapping[str, Any], form: str) -> dict[str, str]:
+def format_metrics(response: Mapping[str, Any], form: str) -> dict[str, str]:
     """Format the metrics of a job or its result with the format specification ``form``."""
     shown = numbers(response.get("metrics") or {}, response.get(NOT_FINITE))
     return {name: format(value, form) for name, value in shown.items()}
@@ -44,7 +44,7 @@ def steps(job: Mapping[str, Any]) -> str:
     return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))
 
 
-def figure(response: Mapping[str, Any], name: str, form: str) -> str | None:
+def format_number(response: Mapping[str, Any], name: str, form: str) -> str | None:
     """Format the numeric field ``name`` of a response, or return ``None`` if it has no value."""
     value = response[NOT_FINITE].get(name, response[name])
     return None if value is None else format(float(value), form)

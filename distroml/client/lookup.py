@@ -18,7 +18,7 @@ PAGE = 1000
 MAX_NAME = 63
 """Maximum length of a job name. The API rejects a search for a longer one."""
 MAX_SHOWN = 5
-LEAST_TO_CHANGE = 8
+MIN_PREFIX_FOR_CHANGE = 8
 """Minimum length of an id prefix for commands that change a job. A shorter one could be a deleted job's name."""
 
 _OVER = frozenset(status.value for status in TERMINAL)
@@ -116,7 +116,7 @@ def _check_prefix(reference: str, match: types.JobView, known: Iterable[types.Jo
         raise InvalidRequest(
             f"{reference!r} begins an id, and is part of another job's name: {_listed(others)}. {whole}"
         )
-    if len(reference) < LEAST_TO_CHANGE:
+    if len(reference) < MIN_PREFIX_FOR_CHANGE:
         raise InvalidRequest(
             f"No job has the id or name {reference!r}; one id has that prefix. {whole}"
         )

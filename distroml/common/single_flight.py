@@ -25,7 +25,7 @@ class SingleFlight:
         with self._lock:
             flight = self._under_way.setdefault(key, future)
         if flight is not future:
-            return _followed(flight)
+            return _await_shared_result(flight)
         try:
             future.set_result(work())
         except BaseException as error:
@@ -37,7 +37,7 @@ class SingleFlight:
         return future.result()
 
 
-def _followed(flight: Future[bytes]) -> bytes:
+def _await_shared_result(flight: Future[bytes]) -> bytes:
     """Wait for another thread's call, and return its result or raise a copy of its exception."""
     try:
         error = flight.exception(FOLLOW_LIMIT_S)

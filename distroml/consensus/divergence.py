@@ -86,14 +86,14 @@ class Comparison:
         self._next_at_rest_s = now_s + EVERY_S
         return True
 
-    def made(self, index: int, sha256: str) -> None:
+    def record_local(self, index: int, sha256: str) -> None:
         """Record the digest of this node's state at ``index``."""
         self._own[index] = sha256
         trim(self._own, _KEPT)
         for node in self._heard:
             self._compare(node)
 
-    def heard(self, node: str, index: int, sha256: str) -> None:
+    def record_peer(self, node: str, index: int, sha256: str) -> None:
         """Record the state digest that another node reported."""
         if self._heard.get(node) != (index, sha256):
             self._heard[node] = (index, sha256)

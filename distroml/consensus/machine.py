@@ -71,7 +71,7 @@ def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = 
     state, context = replace(state, index=index), Context(index, entry.at, in_place)
     if not entry.proposer:
         # The log's initial entry, which is never retried.
-        return _once(state, context, entry.command)
+        return _apply_command(state, context, entry.command)
     record = state.proposers.get(entry.proposer, ProposerRecord(entry.incarnation))
     if entry.incarnation < record.incarnation:
         outcome = Outcome(
@@ -88,12 +88,12 @@ def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = 
         return Applied(state, known)
     if entry.sequence < record.settled:
         return Applied(state, Outcome(index, "stale-proposer", "this proposal was settled before"))
-    applied = _once(state, context, entry.command)
+    applied = _apply_command(state, context, entry.command)
     state = audited(state, applied.state, entry, applied.outcome)
     return replace(applied, state=_remember(state, context, entry, record, applied.outcome))
 
 
-def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Applied:
+def _apply_command(state: ClusterState, context: Context, command: c.AnyCommand) -> Applied:
     """Run a command's handler, unless its idempotency key shows that it has already run."""
     index = context.index
     try:
@@ -110,8 +110,8 @@ def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Appli
     if type(command) is c.SubmitJob and len(change.events) == 1:
         changed = change.state  # no job has ended or gone, so no task fails and no webhook is due
     else:
-        change = chains.settled(context, change)
-        changed = webhooks.announced(state, context, datasets.followed(context, change))
+        change = chains.resolve_dependents(context, change)
+        changed = webhooks.announced(state, context, datasets.fail_orphaned_tasks(context, change))
     return Applied(_keep_key(changed, context, command, outcome), outcome, change.events)
 
 

@@ -18,7 +18,7 @@ from distroml.spec.health import given_skips
 def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
     """Map the step of each protected checkpoint of a job to the reason why it is protected.
 
-    Checkpoints that are only referenced by another one are not included: ``leaving`` can delete
+    Checkpoints that are only referenced by another one are not included: ``deletable_checkpoints`` can delete
     both together.
     """
     reasons: dict[int, str] = {}
@@ -65,7 +65,7 @@ def _before_spikes(job: Job) -> list[int]:
     return steps[max(0, at - 1) : at + 1]
 
 
-def begun_with_jobs(state: ClusterState) -> dict[str, str]:
+def init_source_jobs(state: ClusterState) -> dict[str, str]:
     """Map each job whose checkpoint initializes an active job to the id of one such active job.
 
     The keys may include removed jobs.
@@ -77,7 +77,9 @@ def begun_with_jobs(state: ClusterState) -> dict[str, str]:
     }
 
 
-def leaving(checkpoints: Sequence[Checkpoint], steps: Collection[int]) -> tuple[Checkpoint, ...]:
+def deletable_checkpoints(
+    checkpoints: Sequence[Checkpoint], steps: Collection[int]
+) -> tuple[Checkpoint, ...]:
     """Return the checkpoints among ``steps`` that can be deleted together.
 
     Any checkpoint that a retained checkpoint refers to, directly or transitively, is excluded.

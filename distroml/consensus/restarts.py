@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from distroml.model import Generation, Job
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.levels import Feature
 
 _OUTCOME: Final = "; after this restart "
@@ -20,7 +20,7 @@ _UNKNOWN_SOURCE: Final = "not known whether it resumed or started over"
 
 def is_restart(job: Job, level: int) -> bool:
     """Return whether the job's generation restarts a user's script and must report the outcome."""
-    is_script = job.spec.script is not None and not runs_the_program(job.spec)
+    is_script = job.spec.script is not None and not is_dataset_job(job.spec)
     return is_script and level >= Feature.RESTART_OUTCOMES and job.generation_number > 1
 
 

@@ -21,7 +21,7 @@ KEY_VARIABLE: Final = "DISTROML_RUN_KEY"
 """The environment variable that holds the hosts' shared key. Ranks do not inherit it."""
 
 
-class MeetAgain(Exception):
+class RendezvousRestart(Exception):
     """This host has lost its cluster, and must return to the rendezvous with a new node."""
 
 
@@ -66,7 +66,7 @@ class Cluster:
         return client.submit(document, key="launcher")["job_id"]
 
     def check(self, client: Client, job: JobView | None) -> None:
-        """Raise ``DistroMLError``, ``Ended`` or ``MeetAgain`` if the launcher should stop waiting for the job.
+        """Raise ``DistroMLError``, ``Ended`` or ``RendezvousRestart`` if the launcher should stop waiting for the job.
 
         ``job`` is ``None`` if the node did not respond.
         """

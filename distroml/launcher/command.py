@@ -9,7 +9,7 @@ from contextlib import closing
 
 from distroml.errors import DistroMLError
 from distroml.launcher import console, one_host, options, signals
-from distroml.launcher.cluster import Cluster, Ended, Host, MeetAgain
+from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, USAGE_EXIT, say
 from distroml.launcher.help_text import HELP
 from distroml.launcher.private_node.handle import PrivateNode
@@ -53,7 +53,7 @@ def _launch_until_ended(line: Line) -> int:
     while True:
         try:
             return _launch(line, environ, after)
-        except MeetAgain as again:
+        except RendezvousRestart as again:
             say(str(again))
             after = again
         except Ended as end:
@@ -68,7 +68,7 @@ def _forget_other_clusters() -> None:
     os.environ["DISTROML_CREDENTIALS_FILE"] = os.path.join(os.devnull, "absent")
 
 
-def _launch(line: Line, environ: Mapping[str, str], after: MeetAgain | None) -> int:
+def _launch(line: Line, environ: Mapping[str, str], after: RendezvousRestart | None) -> int:
     with closing(PrivateNode(environ)) as node:
         host = Host(node.directory, count_ranks(line.nproc_per_node), environ)
         with closing(_cluster_for(line, host, after)) as cluster:
@@ -79,7 +79,7 @@ def _launch(line: Line, environ: Mapping[str, str], after: MeetAgain | None) -> 
                 return run.complete()
 
 
-def _cluster_for(line: Line, host: Host, after: MeetAgain | None) -> Cluster:
+def _cluster_for(line: Line, host: Host, after: RendezvousRestart | None) -> Cluster:
     fewest, most = line.nnodes
     cannot_be_found = line.standalone or line.rdzv_endpoint.endswith(":0")
     if most == 1 or (fewest == 1 and cannot_be_found):

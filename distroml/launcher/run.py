@@ -14,7 +14,7 @@ from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
 from distroml.errors import TooManyRequests, Unavailable
 from distroml.launcher import options
-from distroml.launcher.cluster import Cluster, Host, MeetAgain
+from distroml.launcher.cluster import Cluster, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.notices import Notices
 from distroml.launcher.private_node.handle import PrivateNode
@@ -60,7 +60,7 @@ class Run:
         except Signalled as received:
             number = received.number
             say(f"received {number.name}, and passes it on to the ranks")
-        except MeetAgain:
+        except RendezvousRestart:
             number = signal.SIGKILL  # a final save could overwrite that of hosts that continued
             raise
         finally:

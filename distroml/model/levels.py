@@ -441,7 +441,7 @@ OTHER_VALUES: Final[dict[str, int]] = {
 """The level of the values that ``VALUES`` does not list, such as the names of registered datasets."""
 
 
-class _Need(NamedTuple):
+class _Requirement(NamedTuple):
     """A field or value that a specification sets, and the level that introduced it."""
 
     field: str
@@ -535,7 +535,7 @@ def refusal(level: int, command: Command) -> NotBuilt | None:
         unmet = next((need for need in needs if need.level > level), None)
     if unmet is None and (webhook := getattr(command, "webhook", None)):
         needed = max((_WEBHOOK_EVENTS.get(event, FIRST) for event in webhook.events), default=FIRST)
-        unmet = _Need("events", needed, is_value=True) if needed > level else None
+        unmet = _Requirement("events", needed, is_value=True) if needed > level else None
     if unmet is None and level < Feature.DATA_SOURCES:
         unmet = _new_source(command)
     if unmet is None:
@@ -562,40 +562,42 @@ def unreadable(level: int, format: str, settings: Container[str]) -> str:
     )
 
 
-def _new_source(command: Command) -> _Need | None:
+def _new_source(command: Command) -> _Requirement | None:
     order = getattr(command, "order", None)
     if order and is_for_datasets_only(order.url):
-        return _Need(
+        return _Requirement(
             "to" if order.kind == "prepare" else "url", Feature.DATA_SOURCES, is_value=True
         )
     project = getattr(command, "patch", None) or getattr(command, "project", None)
     if any(map(is_for_datasets_only, getattr(project, "stores", None) or ())):
-        return _Need("stores", Feature.DATA_SOURCES, is_value=True)
+        return _Requirement("stores", Feature.DATA_SOURCES, is_value=True)
     return None
 
 
-def _first_unmet(level: int, spec: JobSpec) -> _Need | None:
+def _first_unmet(level: int, spec: JobSpec) -> _Requirement | None:
     return next((need for need in _needs(spec) if need.level > level), None)
 
 
-def _needs(spec: JobSpec) -> list[_Need]:
+def _needs(spec: JobSpec) -> list[_Requirement]:
     """Return the level requirements of everything that ``spec`` sets."""
     needs = list(_needs_in(spec, ""))
     if spec.script is not None and spec.resources.gpus_per_worker:
-        needs.append(_Need("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
+        needs.append(_Requirement("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
     if spec.script is None and spec.environment is not None:
-        needs.append(_Need("environment", Feature.ADAPTER_ENVIRONMENTS))
+        needs.append(_Requirement("environment", Feature.ADAPTER_ENVIRONMENTS))
     if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):
-        needs.append(_Need("distributed.reduction", Feature.FAST_SHARDED_SUMS, is_value=True))
+        needs.append(
+            _Requirement("distributed.reduction", Feature.FAST_SHARDED_SUMS, is_value=True)
+        )
     if spec.huggingface is not None:
         needs += _needs_of_fine_tune(spec.huggingface.args)
     if spec.distributed.kind in DECOUPLED:
         names = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
-        needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in names)
+        needs += (_Requirement(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in names)
     return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
 
 
-def _needs_of_fine_tune(args: Arguments) -> Iterator[_Need]:
+def _needs_of_fine_tune(args: Arguments) -> Iterator[_Requirement]:
     """Yield the newer values of a fine-tune's older arguments."""
     # Imported here, since most commands have no need of them.
     from distroml.spec.frameworks.fine_tunes.data_checks import takes_template_from_hub
@@ -603,31 +605,35 @@ def _needs_of_fine_tune(args: Arguments) -> Iterator[_Need]:
     from distroml.spec.frameworks.fine_tunes.schedule import is_fraction
 
     if args.optim not in TORCH_OPTIMIZERS:
-        yield _Need("huggingface.args.optim", Feature.FINE_TUNE_OPTIMIZERS, is_value=True)
+        yield _Requirement("huggingface.args.optim", Feature.FINE_TUNE_OPTIMIZERS, is_value=True)
     for name in ("num_train_epochs", "eval_steps", "save_steps"):
         if is_fraction(getattr(args, name)):
-            yield _Need(f"huggingface.args.{name}", Feature.FRACTIONAL_SCHEDULES, is_value=True)
+            yield _Requirement(
+                f"huggingface.args.{name}", Feature.FRACTIONAL_SCHEDULES, is_value=True
+            )
     if takes_template_from_hub(args):
-        yield _Need(
+        yield _Requirement(
             "huggingface.args.chat_template_path", Feature.HUB_CHAT_TEMPLATES, is_value=True
         )
 
 
-def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:
+def _needs_in(value: Struct, parent: str) -> Iterator[_Requirement]:
     for name, default, since in _declared(type(value)):
         held = getattr(value, name)
         if held == default:
             continue
         path = f"{parent}{name}"
         if since > FIRST:
-            yield _Need(path, since)
+            yield _Requirement(path, since)
         if path in VALUES:
-            yield _Need(path, _of_value(path, held), is_value=True)
+            yield _Requirement(path, _of_value(path, held), is_value=True)
         elif isinstance(held, Struct):
             yield from _needs_in(held, f"{path}.")
         elif isinstance(held, dict):
             options = (f"{path}.{key}" for key in held)
-            yield from (_Need(option, OPTIONS[option]) for option in options if option in OPTIONS)
+            yield from (
+                _Requirement(option, OPTIONS[option]) for option in options if option in OPTIONS
+            )
 
 
 def _of_value(path: str, value: object) -> int:

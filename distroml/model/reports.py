@@ -442,7 +442,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
         return min(disks, key=lambda disk: disk.free_bytes / disk.size_bytes, default=None)
 
 
-def is_echo(error: str) -> bool:
+def is_peer_connection_error(error: str) -> bool:
     """Return whether ``error`` is a connection error of the type that a peer's exit causes."""
     pattern = (
         r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed"

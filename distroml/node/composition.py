@@ -41,7 +41,7 @@ from distroml.node.disaster_recovery.backups import check_not_held
 from distroml.node.disaster_recovery.founding import warn_if_unconfirmed
 from distroml.node.disaster_recovery.save_records import SaveRecorder
 from distroml.node.disaster_recovery.unlisted import Unlisted
-from distroml.node.divergence import Agreement
+from distroml.node.divergence import DivergenceDetector
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
 from distroml.node.features.autoscaling import autoscaler_for
@@ -65,7 +65,7 @@ from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.report_schedule import Recipients, regular_interval_s
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock
@@ -209,7 +209,7 @@ class Composition:
         )
         isolation = isolate(config)
         self.sandboxes = isolation.sandboxes
-        self.copies = Copies(
+        self.copies = ReplicaService(
             node=config.name,
             voters=self.voters,
             directory=config.store_dir,
@@ -264,7 +264,7 @@ class Composition:
             leader=lambda: self.raft.leader,
             propose=self.proposer.propose,
         )
-        self.doors = PortProbes(
+        self.port_probes = PortProbes(
             node=config.name,
             incarnation=incarnation,
             links=self.links,
@@ -278,7 +278,7 @@ class Composition:
             current=lambda: self.registration.done,
             changed=self._local_change,
             arrived=self.barriers.arrive,
-            rank_host=lambda: self.doors.host,
+            rank_host=lambda: self.port_probes.host,
             notice_s=self.observations.notice_s,
             report_of=self.observations.report,
             copies=self.copies.for_workers,
@@ -352,7 +352,7 @@ class Composition:
                 torch_warning=lambda: self.supervisor.torch_warning,
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.agreement.comparison.newest,
-                reach=self.doors.reach,
+                reach=self.port_probes.reach,
                 inventory=lambda: self.gpus.counted(inventory.current()),
                 gpus=lambda: discovery.readings,
                 notice_s=self.notices.left_s,
@@ -402,7 +402,7 @@ class Composition:
         self.heartbeats = Heartbeats(
             self.raft, self.links, lambda: self.replica.state, self.proposer.propose
         )
-        self.agreement = Agreement(self.raft)
+        self.agreement = DivergenceDetector(self.raft)
         self.stopping = False
         self.services = NodeServices(
             Parts(
@@ -578,7 +578,7 @@ class Composition:
 
     def _on_link(self, peer: str, up: bool) -> None:
         self.observations.link(peer, up)
-        self.doors.kick()
+        self.port_probes.kick()
         if up:
             self.reporter.kick()
             self.barriers.on_link(peer)
@@ -598,7 +598,7 @@ class Composition:
             if report.node == peer:
                 self.relay.take(report, body)
             self.supervisor.take_peer_report(report)
-            self.doors.take(report)
+            self.port_probes.take(report)
         if received.news:
             self.coordinator.kick()
 

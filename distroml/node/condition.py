@@ -20,7 +20,7 @@ from distroml.node.config.checked import NodeConfig
 from distroml.node.config.distance import too_far
 from distroml.node.disk_watch import DiskWatch
 from distroml.runtime.agent.identity import STORE_MARK
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.storage.blobs.service import Blobs
 from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
@@ -47,7 +47,7 @@ class SelfCheck:
         reserve: Reserve,
         raft: RaftNode,
         links: PeerLinks,
-        copies: Copies,
+        copies: ReplicaService,
         blobs: Blobs,
         search: Callable[[], DiskSearch],
     ) -> None:

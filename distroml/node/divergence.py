@@ -12,7 +12,7 @@ from distroml.consensus.state import ClusterState, digest_state
 from distroml.model.reports import NodeReport
 
 
-class Agreement:
+class DivergenceDetector:
     """The divergence detector, which compares this node's state digest with those of its peers."""
 
     def __init__(self, raft: RaftNode) -> None:
@@ -26,7 +26,9 @@ class Agreement:
         """Start hashing the state in the background for the next reports, unless a hash is running."""
 
         async def digest() -> None:
-            self.comparison.made(state.index, await asyncio.to_thread(digest_state, state, paced))
+            self.comparison.record_local(
+                state.index, await asyncio.to_thread(digest_state, state, paced)
+            )
             self._judge()
 
         if self._digesting is None or self._digesting.done():
@@ -38,7 +40,7 @@ class Agreement:
 
     def take(self, report: NodeReport) -> None:
         """Compare the state digest in a peer's report with this node's."""
-        self.comparison.heard(report.node, *report.state_digest)
+        self.comparison.record_peer(report.node, *report.state_digest)
         if self.doubt or self.comparison.differing:
             self._judge()
 

@@ -76,7 +76,7 @@ async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
         try:
             yield stack
         except Exception as error:
-            limit = leave_within(STOP_LIMIT_S, error)
+            limit = force_exit_after(STOP_LIMIT_S, error)
             try:
                 await stack.aclose()
             except Exception:
@@ -86,7 +86,7 @@ async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
             raise
 
 
-def leave_within(limit_s: float, cause: Exception | None = None) -> threading.Timer:
+def force_exit_after(limit_s: float, cause: Exception | None = None) -> threading.Timer:
     """Start a timer that logs ``cause`` and forces the process to exit after ``limit_s``.
 
     It works even if a disk or another thread hangs. Cancel the returned timer to prevent the exit.

@@ -16,7 +16,7 @@ from distroml.node.exits import (
     STOP_LIMIT_S,
     address_errors,
     directory_errors,
-    leave_within,
+    force_exit_after,
     raise_for_dead,
     stopping_parts,
 )
@@ -113,8 +113,8 @@ class Node(Composition):
         stack.push_async_callback(self.inspection.stop)
         stack.callback(self.barriers.close)
         if self.config.listen is not None and self.config.slots > 0:
-            self.doors.start()
-        stack.push_async_callback(self.doors.stop)
+            self.port_probes.start()
+        stack.push_async_callback(self.port_probes.stop)
         self.reporter.start()
         stack.push_async_callback(self.reporter.stop)
         self.coordinator.start()
@@ -160,7 +160,7 @@ class Node(Composition):
         tasks = (
             *loops,
             self.reporter.task,
-            self.doors.task,
+            self.port_probes.task,
             self.coordinator.task,
             self.collector.task,
             self.notifier.task,
@@ -189,7 +189,7 @@ class Node(Composition):
         self.notices.signalled(ranks_s or MOVE_TIMEOUT_S + SAVE_TIMEOUT_S)
         self._on_notice()
         await self.registration.leave(ranks_s)
-        leave_within(STOP_LIMIT_S)
+        force_exit_after(STOP_LIMIT_S)
         if self.raft.is_leader and len(self.raft.voters) > 1:
             with contextlib.suppress(Exception):
                 await self.raft.transfer_leadership(timeout_s=DEREGISTER_TIMEOUT_S)

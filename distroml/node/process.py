@@ -19,7 +19,7 @@ from distroml.errors import ConfigError
 from distroml.node.config.checked import NodeConfig, load
 from distroml.node.config.sources import JSON_FORMATS, early_log_format, unknown_variables
 from distroml.node.disaster_recovery.startup import recover
-from distroml.node.exits import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.exits import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, force_exit_after
 from distroml.node.features.ecs.export import EcsExport
 from distroml.node.features.ecs.lines import EcsFormatter
 from distroml.node.features.gpus import discovery_for, with_slots_for_gpus
@@ -42,7 +42,7 @@ async def _serve(
 
     def ask_to_stop() -> None:
         if not stop.is_set():
-            leave_within(config.settings.stop_deadline_s or SHUTDOWN_LIMIT_S)
+            force_exit_after(config.settings.stop_deadline_s or SHUTDOWN_LIMIT_S)
         stop.set()
 
     loop = asyncio.get_running_loop()

@@ -73,16 +73,16 @@ def dataset(
     """
     how = _parsing(parsing)
     weights = {} if reference is None else _weights(reference)
-    _check_options([_is_place(source) for source in weights], how, url, project)
-    if not pin and not any(map(_is_place, weights)):
+    _check_options([_is_path_or_url(source) for source in weights], how, url, project)
+    if not pin and not any(map(_is_path_or_url, weights)):
         raise InvalidRequest(
             "pin=False is for a path or URL; a job always keeps its version of a registered dataset."
         )
     members = with_retries(_of_job) if reference is None else []
     for source, weight in weights.items():
         member = (
-            _on_the_spot(source, how, pin=pin)
-            if _is_place(source)
+            _open_path(source, how, pin=pin)
+            if _is_path_or_url(source)
             else _named(str(source), url, project)
         )
         members.append(replace(member, weight=weight))
@@ -156,7 +156,7 @@ def _check_options(
         )
 
 
-def _is_place(reference: Place) -> bool:
+def _is_path_or_url(reference: Place) -> bool:
     """Return whether ``reference`` is a path or URL rather than the name of a registered dataset.
 
     A directory ``wiki`` does not shadow the dataset ``wiki``, but ``train.jsonl`` means the file if it exists.
@@ -213,14 +213,14 @@ def _through_client(reference: str, url: str | None, project: str | None) -> Mem
     return Member(version["reference"], index, own_supply(version["url"]), lanes)
 
 
-def _on_the_spot(place: Place, how: Parsing, *, pin: bool) -> Member:
+def _open_path(place: Place, how: Parsing, *, pin: bool) -> Member:
     """Index the files at a path or URL, and warn about any problems found."""
     link = NodeLink.of_environment() if pin else None
     # After an installation over a running node, its workers may have loaded an Address without this field.
     if link and getattr(link.address, "run_dir", None):
         member = paths.pinned(absolute(place), how, link)
     else:
-        member = paths.as_it_is(absolute(place), how)
+        member = paths.open_unpinned(absolute(place), how)
     where, index = member.name, member.index
     if skipped := index.summary.skipped:
         first = index.summary.findings[0]

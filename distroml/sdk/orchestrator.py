@@ -252,7 +252,7 @@ class TrainingOrchestrator:
         try:
             return await self._read(place, committed)
         except _DAMAGE as damage:
-            return await self._go_back(place, group, damage)
+            return await self._roll_back(place, group, damage)
 
     async def close(self) -> None:
         """Leave the group. Ranks that wait for this one get ``WorkerLost``."""
@@ -309,7 +309,7 @@ class TrainingOrchestrator:
         self._committed_path = file["path"]
         return LoadedBytes(step, data)
 
-    async def _go_back(
+    async def _roll_back(
         self, place: str | Path, group: types.WorkerGroupView, damage: StoreError
     ) -> LoadedBytes:
         """Roll the group back to its previous checkpoint. That is read first, so a wrong ``place`` discards nothing."""

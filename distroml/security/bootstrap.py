@@ -18,7 +18,7 @@ from msgspec import Struct
 from distroml.common.files import try_lock
 from distroml.errors import ConfigError
 from distroml.security import certificates, tokens
-from distroml.security.certificates import Made
+from distroml.security.certificates import CertificateFiles
 
 LOCK_POLL_S: Final = 0.05
 RENEW_BEFORE: Final = timedelta(days=90)
@@ -29,7 +29,7 @@ class ClusterFiles(Struct, frozen=True):
 
     ca: Path
     admin_token: Path
-    nodes: dict[str, Made]
+    nodes: dict[str, CertificateFiles]
 
 
 def bootstrap(
@@ -72,7 +72,7 @@ def _make_authority(directory: Path, cluster: str) -> None:
     certificates.make_authority(directory, cluster=cluster, days=certificates.CA_DAYS, force=True)
 
 
-def _ensure_node(ca: Path, name: str, pair: Made, hosts: list[str]) -> None:
+def _ensure_node(ca: Path, name: str, pair: CertificateFiles, hosts: list[str]) -> None:
     if pair.certificate.exists():
         old = certificates.describe_file(pair.certificate)
         if old.node != name:

@@ -37,7 +37,7 @@ EXTRA_HINT: Final = (
 )
 
 
-class Made(Struct, frozen=True):
+class CertificateFiles(Struct, frozen=True):
     """The paths of a certificate and its private key."""
 
     certificate: Path
@@ -66,7 +66,7 @@ def require_extra() -> None:
         raise ConfigError(EXTRA_HINT) from None
 
 
-def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> Made:
+def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> CertificateFiles:
     """Create ``ca.crt`` and ``ca.key`` for a new CA that can sign only leaf certificates.
 
     Raises:
@@ -77,7 +77,7 @@ def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> 
     from cryptography.hazmat.primitives.asymmetric import ec
 
     _check(cluster, "cluster", limit=255)
-    pair = Made(directory / "ca.crt", directory / "ca.key")
+    pair = CertificateFiles(directory / "ca.crt", directory / "ca.key")
     _make_directory(directory)
     _check_absent(pair, force)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -94,7 +94,7 @@ def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> 
 
 def make_node(
     directory: Path, name: str, *, hosts: Sequence[str], days: int, force: bool
-) -> tuple[Made, Description]:
+) -> tuple[CertificateFiles, Description]:
     """Create a certificate and key for node ``name``, signed by the CA in ``directory``.
 
     Args:
@@ -132,10 +132,10 @@ def make_node(
     return pair, _describe(certificate)
 
 
-def node_files(directory: Path, name: str) -> Made:
+def node_files(directory: Path, name: str) -> CertificateFiles:
     """Return the paths of a node's certificate and key. Raises ConfigError for an invalid name."""
     _check(name, "name", limit=63)
-    return Made(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
+    return CertificateFiles(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
 
 
 def checked_hosts(hosts: Sequence[str]) -> list[str]:
@@ -143,7 +143,7 @@ def checked_hosts(hosts: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(str(_host(host).value) for host in hosts))
 
 
-def belong_together(pair: Made, ca: Path) -> bool:
+def belong_together(pair: CertificateFiles, ca: Path) -> bool:
     """Return whether the key matches the certificate and the CA has signed the certificate."""
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature
@@ -341,7 +341,7 @@ def _make_directory(directory: Path) -> None:
         raise ConfigError(f"{directory} cannot be made: {error.strerror}.", field="dir") from None
 
 
-def _check_absent(pair: Made, force: bool) -> None:
+def _check_absent(pair: CertificateFiles, force: bool) -> None:
     for path in (pair.certificate, pair.private_key):
         if path.exists() and not force:
             raise ConfigError(
@@ -352,7 +352,10 @@ def _check_absent(pair: Made, force: bool) -> None:
 
 
 def _write_pair(
-    pair: Made, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, force: bool
+    pair: CertificateFiles,
+    certificate: x509.Certificate,
+    key: ec.EllipticCurvePrivateKey,
+    force: bool,
 ) -> None:
     from cryptography.hazmat.primitives import serialization
 

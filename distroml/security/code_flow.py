@@ -33,7 +33,9 @@ def is_offered(endpoints: Endpoints) -> bool:
     return bool(page and is_confidential(page) and endpoints.token_endpoint)
 
 
-def page_of(endpoints: Endpoints, wish: Mapping[str, str], redirect_uri: str, state: str) -> str:
+def authorization_url(
+    endpoints: Endpoints, wish: Mapping[str, str], redirect_uri: str, state: str
+) -> str:
     """Return the authorization URL at which the user signs in."""
     page = endpoints.authorization_endpoint or ""
     query = {**wish, "response_type": "code", "redirect_uri": redirect_uri, "state": state}

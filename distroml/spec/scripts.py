@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
 _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
 """A line that is neither indented nor begins with an option."""
-_TOLD: Final = re.compile(
+_CLUSTER_VARIABLE: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
     r"|DISTROML_IN_PLACE|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
 )
@@ -50,7 +50,7 @@ def asks_for_one_node(document: Mapping[str, Any]) -> bool:
 
 def is_set_by_cluster(variable: str) -> bool:
     """Return whether each rank is given this variable, so that a job cannot set it."""
-    return _TOLD.match(variable) is not None
+    return _CLUSTER_VARIABLE.match(variable) is not None
 
 
 def command_of(text: str, field: str = "script") -> list[str]:

@@ -33,10 +33,10 @@ def test_a_difference_is_told_once_with_index_and_node(
     with caplog.at_level(logging.ERROR):
         for _ in range(2):
             if first == "ours":
-                one.made(17, "x")
-            one.heard("b", 17, "y")
-            one.heard("c", 17, "x")
-            one.made(17, "x")
+                one.record_local(17, "x")
+            one.record_peer("b", 17, "y")
+            one.record_peer("c", 17, "x")
+            one.record_local(17, "x")
     assert one.differing == {"b": 17}
     (said,) = caplog.messages
     assert "node b" in said
@@ -45,11 +45,11 @@ def test_a_difference_is_told_once_with_index_and_node(
 
 def test_it_ends_when_the_node_has_the_same_state_again_or_is_forgotten() -> None:
     one = Comparison()
-    one.made(17, "x")
+    one.record_local(17, "x")
     for node in "bc":
-        one.heard(node, 17, "y")
-    one.made(30, "z")
-    one.heard("b", 30, "z")
+        one.record_peer(node, 17, "y")
+    one.record_local(30, "z")
+    one.record_peer("b", 30, "z")
     assert one.differing == {"c": 17}
     one.keep({"b": None})
     assert one.differing == {}
@@ -57,18 +57,18 @@ def test_it_ends_when_the_node_has_the_same_state_again_or_is_forgotten() -> Non
 
 def test_nodes_at_different_places_in_the_log_are_not_compared() -> None:
     one = Comparison()
-    one.made(17, "x")
-    one.heard("b", 16, "y")
-    one.heard("c", 0, "")
+    one.record_local(17, "x")
+    one.record_peer("b", 16, "y")
+    one.record_peer("c", 0, "")
     assert (one.differing, one.newest) == ({}, (17, "x"))
 
 
 def among(**digests: str) -> Comparison:
     """The comparison of node a, whose digest is 'ours'."""
     one = Comparison()
-    one.made(7, "ours")
+    one.record_local(7, "ours")
     for node, digest in digests.items():
-        one.heard(node, 7, digest)
+        one.record_peer(node, 7, digest)
     return one
 
 
@@ -91,8 +91,8 @@ def test_a_node_answers_unless_a_voter_differs_and_no_majority_backs_it(
 
 def test_an_earlier_agreement_backs_nobody() -> None:
     one = among(b="ours", c="ours")
-    one.made(9, "ours")
-    one.heard("c", 9, "other")
+    one.record_local(9, "ours")
+    one.record_peer("c", 9, "other")
     assert one.dissent("a", "abc") is not None
 
 
@@ -100,7 +100,7 @@ def test_a_state_at_rest_is_compared_once_and_not_too_often() -> None:
     one = Comparison()
     assert not one.due_at_rest(7, 0.0)
     assert one.due_at_rest(7, REST_S)
-    one.made(7, "ours")
+    one.record_local(7, "ours")
     assert not one.due_at_rest(7, REST_S + 1)
     assert not one.due_at_rest(8, REST_S + 2)
     assert not one.due_at_rest(8, EVERY_S)

@@ -177,7 +177,11 @@ def test_a_planned_change_leaves_the_job_running_until_it_is_made() -> None:
     planned = form("job-1", 2, members("a", "b", "b"), planned=True, joining=(2,))
     log.ok(planned)
     job = log.job()
-    assert (job.status, job.generation.number, job.at_work.number) == (JobStatus.RUNNING, 2, 1)
+    assert (job.status, job.generation.number, job.training_generation.number) == (
+        JobStatus.RUNNING,
+        2,
+        1,
+    )
     log.ok(c.CommitCheckpoint(job_id="job-1", generation=1, checkpoint=checkpoint(9)))
     log.ok(c.MarkRunning(job_id="job-1", generation=2, total_steps=100))
     job = log.job()
@@ -682,11 +686,11 @@ class TestRequestedCheckpoints:
         log = running(Log())
         for _ in range(2):
             log.ok(c.RequestCheckpoint(job_id="job-1"))
-        assert (log.job().save_request, log.job().is_to_save) == (2, True)
+        assert (log.job().save_request, log.job().has_pending_save) == (2, True)
         log.ok(commit(10, save_request=1))
-        assert log.job().is_to_save, "that one was taken before the second request"
+        assert log.job().has_pending_save, "that one was taken before the second request"
         log.ok(commit(11, save_request=2))
-        assert not log.job().is_to_save
+        assert not log.job().has_pending_save
 
     def test_a_retry_under_the_same_key_is_one_request(self) -> None:
         log = running(Log())

@@ -34,7 +34,7 @@ from distroml.runtime.checkpoint.format.shard_file import (
     size_of,
 )
 from distroml.runtime.checkpoint.format.whole_tensors import stored_name
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
+from distroml.runtime.checkpoint.replicas.arriving import ContentMismatch, IncomingFile
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
@@ -347,7 +347,7 @@ def arriving_shard(data: bytes) -> None:
     """Of all that another node may send for a file, only the file itself is taken."""
     path = "j/r/checkpoints/ckpt_step_00000005/worker_0.safetensors"
     file = File(path, sha256(_SHARD_HEADER).hexdigest(), len(_SHARD))
-    arriving, taken = Arriving(file, len(_SHARD)), b""
+    arriving, taken = IncomingFile(file, len(_SHARD)), b""
     for piece in pieces(data):
         taken += piece
         try:

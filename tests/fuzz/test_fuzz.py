@@ -149,7 +149,7 @@ def test_frames_that_are_not_checked_are_found(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_an_unchecked_proof_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "same", lambda _one, _other: True)
+    monkeypatch.setattr(connections, "constant_time_equal", lambda _one, _other: True)
     assert _finds("inbound_with_key")
 
 

@@ -55,7 +55,7 @@ def test_a_missing_and_a_superfluous_line_fail(tmp_path: Path) -> None:
 
 
 def test_another_protocol_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Elections, "_loyal", lambda _self: False)
+    monkeypatch.setattr(Elections, "_has_live_leader", lambda _self: False)
     changed = difference(SCRIPTS / "pre_vote_refused_by_loyalty.txt")
     assert "+  n2 -> n3: VoteReply yes for term 2" in changed
     assert "+!! pre_vote_refused_by_loyalty.txt:" in changed

@@ -7,13 +7,13 @@ from distroml.consensus.state import ClusterState
 from distroml.model import WAITING, JobStatus
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
 from distroml.runtime.coordinator.scheduling.placement import Request
-from distroml.runtime.coordinator.scheduling.queue_window import present_part
+from distroml.runtime.coordinator.scheduling.queue_window import relevant_state
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 
 def schedule_in(whole: ClusterState) -> Schedule:
-    state = present_part(whole, whole.index)
+    state = relevant_state(whole, whole.index)
     active = [job for job in state.active_jobs() if not job.awaits]
     requests = [
         Request(

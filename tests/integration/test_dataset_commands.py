@@ -19,7 +19,7 @@ import pytest
 
 import distroml
 from chaos.object_proxy import Asked, Harm
-from distroml.cli.commands.datasets.text import standing
+from distroml.cli.commands.datasets.text import describe_progress
 from distroml.client import Client, Json
 from distroml.common.missing_packages import FOR_TRAINING
 from distroml.errors import InvalidDataset, InvalidRequest, NotFound
@@ -266,7 +266,7 @@ def test_a_registration_outlasts_ctrl_c_a_store_that_is_away_and_a_lost_node(
         )
         assert job["restarts"] == 0
         assert re.match(
-            r"\d\d %, .* of 96 files, \d workers?; waiting for the store", standing(job)
+            r"\d\d %, .* of 96 files, \d workers?; waiting for the store", describe_progress(job)
         )
         adding.send_signal(signal.SIGINT)
         left = finish(adding)

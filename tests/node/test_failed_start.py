@@ -52,7 +52,7 @@ async def test_a_part_that_fails_to_stop_does_not_hide_the_error(
     error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit, stopped = asyncio.get_running_loop().create_future(), []
-    monkeypatch.setattr(exits, "leave_within", lambda *_: limit)
+    monkeypatch.setattr(exits, "force_exit_after", lambda *_: limit)
 
     async def start() -> None:
         async with exits.stopping_parts() as stack:

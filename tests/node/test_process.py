@@ -52,7 +52,7 @@ async def test_the_limit_of_the_stop_begins_after_ranks_have_saved_their_state(
     async def leave(within_s: float | None) -> None:
         told.append("left")
 
-    monkeypatch.setattr(lifecycle, "leave_within", told.append)
+    monkeypatch.setattr(lifecycle, "force_exit_after", told.append)
     monkeypatch.setattr(node.registration, "leave", leave)
     await node._leave_cluster()
     assert told == ["left", exits.STOP_LIMIT_S]
@@ -71,7 +71,7 @@ async def test_a_node_is_given_the_time_for_all_its_waits_and_no_more(
             await stop.wait()
 
     monkeypatch.setattr(process, "Node", Stoppable)
-    monkeypatch.setattr(process, "leave_within", limits.append)
+    monkeypatch.setattr(process, "force_exit_after", limits.append)
     async with asyncio.timeout(10):
         await process._serve(_config(tmp_path))
     (limit_s,) = limits

@@ -176,7 +176,9 @@ def _certificate_rows(description: certificates.Description) -> list[tuple[str, 
     ]
 
 
-def _print_created(as_json: bool, files: certificates.Made, what: str, next_step: str) -> None:
+def _print_created(
+    as_json: bool, files: certificates.CertificateFiles, what: str, next_step: str
+) -> None:
     if as_json:
         print_json({"certificate": str(files.certificate), "private_key": str(files.private_key)})
         return

@@ -93,7 +93,7 @@ def drill(
     }
     folder = scratch.make()
     try:
-        return _carry_out(msgspec.json.encode(request), folder)
+        return _run_subprocess(msgspec.json.encode(request), folder)
     finally:
         scratch.remove(folder)
 
@@ -109,7 +109,7 @@ def _log_directory(path: Path) -> str:
     return str(path.absolute())
 
 
-def _carry_out(request: bytes, folder: Path) -> int:
+def _run_subprocess(request: bytes, folder: Path) -> int:
     """Run ``distroml.local_cluster.drill`` as a subprocess and return its exit code.
 
     The subprocess has its own session, so it can still clean up if this process is killed.

@@ -12,10 +12,10 @@ from cyclopts import Parameter
 from distroml.cli.commands.jobs import show_labels
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import find_job
-from distroml.cli.selectors import EVERY_JOB, Choice, Repeated, check_limit
+from distroml.cli.selectors import EVERY_JOB, JobFilter, Repeated, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
-from distroml.client.job_document import figure, figures, shown_status, shown_tags
+from distroml.client.job_document import format_metrics, format_number, shown_status, shown_tags
 from distroml.common.text.printable import printable
 from distroml.common.text.sizes import size
 from distroml.errors import InvalidRequest
@@ -32,7 +32,7 @@ def experiments(
     filter: str | None = None,
     *,
     sort: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
-    choice: Choice = EVERY_JOB,
+    choice: JobFilter = EVERY_JOB,
     limit: int = 50,
     ctx: Ctx,
 ) -> int:
@@ -67,7 +67,7 @@ def _show_runs(runs: Sequence[types.RunView], asked: str) -> None:
             shown_status(run),
             run["step"],
             *map(run["params"].get, params),
-            *map(figures(run, ".6g").get, metrics),
+            *map(format_metrics(run, ".6g").get, metrics),
             shown_tags(run),
         )
         for run in runs
@@ -111,7 +111,7 @@ def experiment(job_id: JobReference, /, *, ctx: Ctx) -> int:
     ]
     for columns, rows in (
         (("PARAMETER", "VALUE"), run["params"].items()),
-        (("METRIC", "VALUE"), figures(run, ".6g").items()),
+        (("METRIC", "VALUE"), format_metrics(run, ".6g").items()),
         (("ARTIFACT", "TYPE", "SIZE"), artifacts),
     ):
         say()
@@ -163,7 +163,7 @@ def _rows(comparison: types.Comparison) -> Iterator[Sequence[object]]:
     for metric in comparison["metrics"]:
         yield (
             f"metrics.{metric['name']}",
-            *(run and figure(run, "final", ".6g") for run in metric["runs"]),
+            *(run and format_number(run, "final", ".6g") for run in metric["runs"]),
         )
         yield f"  {metric['best_is']}", *_bests(metric)
 

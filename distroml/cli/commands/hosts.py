@@ -20,7 +20,7 @@ from distroml.client import AsyncClient
 from distroml.client.login.credentials_file import Login
 from distroml.common.text import documents
 from distroml.common.text.decoding import Unreadable, decode
-from distroml.deploy.ssh.connection import listed
+from distroml.deploy.ssh.connection import format_failures
 from distroml.deploy.ssh.down import stop_nodes
 from distroml.deploy.ssh.hosts_file import read_hosts
 from distroml.deploy.ssh.plan import DEFAULT_NAME, down_command, with_options
@@ -132,7 +132,7 @@ def down(
     if failures and not force:
         raise Unavailable(
             "These nodes may still run. Try again, or drop a lost host with "
-            f"'{down_command(cluster)} NODE --delete --force'.{listed(failures)}"
+            f"'{down_command(cluster)} NODE --delete --force'.{format_failures(failures)}"
         )
     if failures:
         note(f"Dropped from the host list, but neither stopped nor deleted: {', '.join(failures)}.")

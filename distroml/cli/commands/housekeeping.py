@@ -10,7 +10,7 @@ from distroml.cli.commands.jobs import show_labels
 from distroml.cli.context import Ctx, JobReference, print_json
 from distroml.cli.durations import parse_duration
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.selectors import EVERY_JOB, Choice, Repeated, Switch
+from distroml.cli.selectors import EVERY_JOB, JobFilter, Repeated, Switch
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient
 from distroml.errors import InvalidRequest
@@ -62,7 +62,7 @@ def label(
 
 def purge(
     *,
-    choice: Choice = EVERY_JOB,
+    choice: JobFilter = EVERY_JOB,
     older_than: str | None = None,
     everything: Annotated[Switch, Parameter(name="--all")] = False,
     dry_run: Switch = False,

@@ -17,10 +17,10 @@ from distroml.cli.context import (
 )
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.progress import standby, traffic
-from distroml.cli.selectors import EVERY_JOB, Choice, Switch, check_limit
+from distroml.cli.selectors import EVERY_JOB, JobFilter, Switch, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
-from distroml.client.job_document import NOT_FINITE, figures, shown_status, shown_tags, steps
+from distroml.client.job_document import NOT_FINITE, format_metrics, shown_status, shown_tags, steps
 from distroml.common.step_ranges import steps_text
 from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 MAX_LISTED = 10_000
 
 
-def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, evicted: Switch = False, ctx: Ctx) -> int:
+def jobs(
+    *, choice: JobFilter = EVERY_JOB, limit: int = 50, evicted: Switch = False, ctx: Ctx
+) -> int:
     """List jobs, newest first.
 
     Args:
@@ -206,7 +208,7 @@ def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
         if is_script and not value:  # it has neither digests nor checkpoints
             continue
         if name == "metrics":
-            shown = figures(result, ".6g").items()
+            shown = format_metrics(result, ".6g").items()
             yield name, ", ".join(f"{metric}={number}" for metric, number in shown)
         elif name == "platforms":
             yield from (("platform", _platform(view)) for view in result["platforms"])

@@ -19,7 +19,7 @@ from distroml.cli.terminal import note
 from distroml.client import AsyncClient
 from distroml.errors import StoreError
 from distroml.sdk.replay import choosing, computing
-from distroml.sdk.replay.fetching import Fetcher, Wanted
+from distroml.sdk.replay.fetching import Fetcher, ReplayOptions
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -50,7 +50,7 @@ def replay(
         dataset: NAME=PATH or NAME=URL, where a registered dataset's files are for this machine. May be repeated.
         trust: run the code of a job that somebody else has submitted.
     """
-    wanted = Wanted(step, from_step, code, dataset or ())
+    wanted = ReplayOptions(step, from_step, code, dataset or ())
 
     async def fetch(client: AsyncClient) -> tuple[types.JobView, dict[str, str]]:
         job = await find_job(client, job_id)

@@ -10,10 +10,10 @@ from cyclopts import Parameter
 from distroml.cli.commands.jobs import MAX_LISTED
 from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.lookup import find_job
-from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
+from distroml.cli.selectors import EVERY_JOB, JobFilter, check_limit
 from distroml.cli.terminal import note
 from distroml.client import AsyncClient
-from distroml.client.job_document import figure, shown_status, steps
+from distroml.client.job_document import format_number, shown_status, steps
 from distroml.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def summary(
     job_id: Annotated[str | None, Parameter(name="ID")] = None,
     /,
     *,
-    choice: Choice = EVERY_JOB,
+    choice: JobFilter = EVERY_JOB,
     limit: int = 50,
     ctx: Ctx,
 ) -> int:
@@ -62,5 +62,5 @@ def _row(job: types.JobSummary) -> tuple[object, ...]:
         None if seconds is None else timedelta(seconds=round(seconds))
         for seconds in (job["elapsed_s"], job["eta_s"])
     ]
-    rate, loss = figure(job, "steps_per_s", ".4g"), figure(job, "loss", ".6g")
+    rate, loss = format_number(job, "steps_per_s", ".4g"), format_number(job, "loss", ".6g")
     return (job["job_id"], job["name"], shown_status(job), steps(job), rate, *times, loss)

@@ -17,7 +17,7 @@ from distroml.cli.lookup import find_job
 from distroml.cli.progress import JobProgress, render
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
-from distroml.client.job_document import figures, shown_status
+from distroml.client.job_document import format_metrics, shown_status
 from distroml.model import JobStatus
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 NOW = "now"
 TYPES = ("metric", "state", "checkpoint", "resource")
-PICTURES_PER_S = 8
+REFRESHES_PER_S = 8
 PLAIN_LINE_S = 2.0
 """Minimum interval between progress lines when the output is not a terminal."""
 
@@ -113,7 +113,7 @@ async def _draw(client: AsyncClient, progress: JobProgress) -> None:
     with Live(
         get_renderable=lambda: render(progress),
         console=console(),
-        refresh_per_second=PICTURES_PER_S,
+        refresh_per_second=REFRESHES_PER_S,
     ):
         await follow(client, progress, lambda _progress, _event: None)
 
@@ -123,7 +123,7 @@ def ending(job: types.JobView) -> str:
 
     The reason is omitted because it was already shown with the state changes.
     """
-    metrics = figures(job.get("result") or {}, ".4g")
+    metrics = format_metrics(job.get("result") or {}, ".4g")
     shown = ", ".join(f"{name} {value}" for name, value in metrics.items())
     status = shown_status(job)
     return f"{status}: {shown}" if shown else status

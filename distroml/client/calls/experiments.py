@@ -43,7 +43,11 @@ class ExperimentCalls(Calls):
         cursor: str | None = None,
     ) -> types.JobSummaryList:
         """Return one page of job summaries, newest first: ``{"summaries": [...], "next_cursor": ...}``."""
-        params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
+        params = {
+            **job_filter_params(status, name, project, group, tags),
+            "limit": limit,
+            "cursor": cursor,
+        }
         return await self._call("GET", "/api/jobs/summaries", params=params)
 
     async def experiments(
@@ -75,8 +79,8 @@ class ExperimentCalls(Calls):
         """
         page = {"filter": filter, "sort": sort, "limit": limit, "cursor": cursor}
         params = {
-            **choosing(status, name, project, group, tags),
-            **narrowing(search, active, submitted_by),
+            **job_filter_params(status, name, project, group, tags),
+            **run_filter_params(search, active, submitted_by),
             **page,
             "job_ids": comma_list(job_ids),
             "columns": comma_list(columns),
@@ -175,7 +179,7 @@ class BlockingExperimentCalls:
     purge = blocking(ExperimentCalls.purge)
 
 
-def choosing(
+def job_filter_params(
     status: str | None, name: str | None, project: str | None, group: str | None, tags: TagsLike
 ) -> Params:
     """Return the query parameters that filter jobs."""
@@ -188,7 +192,7 @@ def choosing(
     }
 
 
-def narrowing(search: str | None, active: bool | None, submitted_by: str | None) -> Params:
+def run_filter_params(search: str | None, active: bool | None, submitted_by: str | None) -> Params:
     """Return the additional query parameters that filter runs."""
     is_active = None if active is None else str(active).lower()
     return {"search": search, "active": is_active, "submitted_by": submitted_by}

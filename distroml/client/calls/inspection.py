@@ -51,7 +51,9 @@ class InspectionCalls(Calls):
 
         remote = await RemoteCommand.start(self._transport, job_path(job_id, "exec"), command, rank)
         source = io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin
-        return await remote.attend(source, stdout or _Own("stdout"), stderr or _Own("stderr"))
+        return await remote.attend(
+            source, stdout or _StandardStream("stdout"), stderr or _StandardStream("stderr")
+        )
 
 
 class BlockingInspectionCalls:
@@ -61,7 +63,7 @@ class BlockingInspectionCalls:
     exec = blocking(InspectionCalls.exec)
 
 
-class _Own:
+class _StandardStream:
     """A binary writer for this process's stdout or stderr, which in a notebook accepts only text."""
 
     def __init__(self, name: str) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from distroml.client.calls.base import Calls, NoContent, blocking, job_path, new_key
-from distroml.client.calls.experiments import TagsLike, choosing
+from distroml.client.calls.experiments import TagsLike, job_filter_params
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
 from distroml.client.transport.session import Json
@@ -79,7 +79,11 @@ class JobCalls(Calls):
 
         With ``evicted``, list the finished jobs that were evicted at the cluster's limit instead.
         """
-        params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
+        params = {
+            **job_filter_params(status, name, project, group, tags),
+            "limit": limit,
+            "cursor": cursor,
+        }
         if evicted:
             params["evicted"] = "true"
         return await self._call("GET", "/api/jobs", params=params)

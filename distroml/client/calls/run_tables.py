@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.calls.experiments import TagsLike, choosing, comma_list, narrowing
+from distroml.client.calls.experiments import (
+    TagsLike,
+    comma_list,
+    job_filter_params,
+    run_filter_params,
+)
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -44,8 +49,8 @@ class RunTableCalls(Calls):
             sort: ``by`` itself, or a field to sort by its mean; default: the group with the newest run first.
         """
         params = {
-            **choosing(status, name, project, group, tags),
-            **narrowing(search, active, submitted_by),
+            **job_filter_params(status, name, project, group, tags),
+            **run_filter_params(search, active, submitted_by),
             "by": by,
             "filter": filter,
             "columns": comma_list(columns),

@@ -63,7 +63,7 @@ class Patterns:
         """
         return self._spec.check_file(_composed(path)).include
 
-    def may_bring_back_from(self, directory: str) -> bool:
+    def may_reinclude_from(self, directory: str) -> bool:
         """Return whether a ``!`` line may re-include something in an ignored directory.
 
         If not, the directory, which may hold a whole dataset, need not be searched.

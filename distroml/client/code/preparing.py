@@ -22,7 +22,7 @@ CHAT: Final = "distroml-chat.json"
 """The path of the chat settings in the job's code. ``TOKENIZER`` is that of the tokenizer."""
 
 
-class Cargo(NamedTuple):
+class PreparationInputs(NamedTuple):
     """The package to upload for a dataset preparation, and the settings derived from it."""
 
     package: Package | None
@@ -43,7 +43,7 @@ def packed(
     *,
     chat: bool = False,
     chat_template: Place | None = None,
-) -> Cargo:
+) -> PreparationInputs:
     """Pack the tokenizer, chat settings and transform code for a dataset preparation.
 
     A transform whose module is not in the current directory is assumed to be installed on the nodes.
@@ -62,7 +62,7 @@ def packed(
     package = None if code is None else _without(pack(code, with_git=False), to)
     notes = package.notes() if package else []
     if tokenizer is None:
-        return Cargo(package, notes=notes)
+        return PreparationInputs(package, notes=notes)
     path = Path(tokenizer).expanduser()
     path = path / "tokenizer.json" if path.is_dir() else path
     package = (package or Package()).adding({TOKENIZER: _read(path)})
@@ -71,8 +71,8 @@ def packed(
         from distroml.client.code.chat_settings import chat_settings
 
         package = package.adding({CHAT: chat_settings(path.parent, chat_template)})
-        return Cargo(package, TOKENIZER, notes=notes, chat=CHAT)
-    return Cargo(package, TOKENIZER, _end_token(path), notes)
+        return PreparationInputs(package, TOKENIZER, notes=notes, chat=CHAT)
+    return PreparationInputs(package, TOKENIZER, _end_token(path), notes)
 
 
 def _without(package: Package, to: Place | None) -> Package:

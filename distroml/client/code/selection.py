@@ -175,7 +175,7 @@ class _Walk:
         if excluded:
             if not scope.excluded:
                 self.found.left_out[shown] = excluded
-            if not (is_directory and self._patterns and self._patterns.may_bring_back_from(shown)):
+            if not (is_directory and self._patterns and self._patterns.may_reinclude_from(shown)):
                 return
         if child.is_symlink():
             self._link(path, scope._replace(excluded=excluded))

@@ -156,7 +156,7 @@ async def _by_browser(
     verifier, state = secrets.token_urlsafe(VERIFIER_BYTES), secrets.token_urlsafe()
     challenge = code_flow.challenge_of(verifier)
     async with loopback.listening(port, state) as (redirect_uri, redirect):
-        show(code_flow.page_of(endpoints, params | challenge, redirect_uri, state), "")
+        show(code_flow.authorization_url(endpoints, params | challenge, redirect_uri, state), "")
         try:
             response = await wait_for(redirect, MAX_WAIT_S)
         except TimeoutError:

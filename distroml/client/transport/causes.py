@@ -82,7 +82,7 @@ def of_response(url: str, status: int, headers: Mapping[str, str], body: bytes) 
     )
 
 
-def of_busy(
+def explain_retryable_status(
     status: int, headers: Mapping[str, str], response: Mapping[str, object], body: bytes
 ) -> str:
     """Explain a status that makes the client try another node."""

@@ -107,7 +107,7 @@ class Failover:
     def next(self, now: float) -> Attempt | None:
         """Return the next attempt, or ``None`` if the call should give up."""
         if self._refusal is not None:
-            return self._again(now)
+            return self._retry_throttled(now)
         round_number, position = divmod(self._attempts, len(self._urls))
         if self._attempts >= MAX_ATTEMPTS or now >= self._deadline:
             return None
@@ -183,7 +183,7 @@ class Failover:
                 return f"{advice} A node's usual port has to be written: {url}:{DEFAULT_PORT}."
         return advice
 
-    def _again(self, now: float) -> Attempt | None:
+    def _retry_throttled(self, now: float) -> Attempt | None:
         # Add jitter, so that clients that were throttled together do not retry together.
         wait_s = self._backoff_s(self._throttled - 1) + BACKOFF_BASE_S * self._random()
         if self._throttled > MAX_THROTTLED or now + wait_s >= self._deadline:

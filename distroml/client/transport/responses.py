@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from distroml.client.transport import causes
-from distroml.client.transport.streams import library
+from distroml.client.transport.streams import import_aiohttp
 from distroml.errors import UNDECODABLE, ConfigError, DistroMLError, all_kinds
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ PROBLEM_PREFIX = "/problems/"
 TRY_ELSEWHERE = frozenset({502, 503, 504})
 
 
-def accepted(status: int, reply: Json) -> Json:
+def raise_for_problem(status: int, reply: Json) -> Json:
     """Return ``reply``, or raise the matching exception if it is a problem document."""
     if status >= 400:
         raise error_from_problem(status, reply)
@@ -66,7 +66,7 @@ def document_of(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: s
         return {}
     if causes.NODE_HEADER in response.headers:
         # Behind a proxy that uses HTTP/1.0 upstream, invalid JSON is the only sign of truncation.
-        raise library().ClientPayloadError("the response was cut off")
+        raise import_aiohttp().ClientPayloadError("the response was cut off")
     raise DistroMLError(causes.of_response(url, response.status, response.headers, bytes(raw)))
 
 

@@ -22,9 +22,9 @@ from distroml.client.transport.authorization import Throttled, authorizing
 from distroml.client.transport.failover import Attempt, Failover
 from distroml.client.transport.responses import (
     TRY_ELSEWHERE,
-    accepted,
     document_of,
     error_from_problem,
+    raise_for_problem,
     retry_after_s_of,
 )
 from distroml.client.transport.responses import Json as Json
@@ -33,7 +33,7 @@ from distroml.client.transport.streams import (
     MAX_EVENT_BYTES,
     OPENED,
     NoWebSocket,
-    library,
+    import_aiohttp,
     plain_events,
     websocket_events,
 )
@@ -128,7 +128,7 @@ class Transport:
             await asyncio.sleep(attempt.wait_s)
             sent: set[str] = set()
             try:
-                status, retry_after_s, reply, busy = await self._ask(
+                status, retry_after_s, reply, busy = await self._request_once(
                     attempt,
                     method,
                     path,
@@ -140,11 +140,14 @@ class Transport:
             except Throttled as throttled:
                 failover.throttled(throttled.refusal, throttled.retry_after_s)
                 continue
-            except (library().ConnectionTimeoutError, library().ClientConnectorError) as error:
+            except (
+                import_aiohttp().ConnectionTimeoutError,
+                import_aiohttp().ClientConnectorError,
+            ) as error:
                 why = causes.of_error(error, attempt.url)
                 failover.failed(why, reached=bool(sent), maybe_done=bool(sent))
                 continue
-            except (library().ClientError, OSError) as error:
+            except (import_aiohttp().ClientError, OSError) as error:
                 why = causes.of_error(error, attempt.url)
                 failover.failed(why, reached=True, maybe_done=True)
                 continue
@@ -153,7 +156,7 @@ class Transport:
                 failover.failed(busy, reached=True, maybe_done=unknown, retry_after_s=retry_after_s)
                 continue
             self._preferred = failover.index
-            return accepted(status, reply)
+            return raise_for_problem(status, reply)
         raise failover.error(f"{method} {path}", key)
 
     async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
@@ -169,14 +172,14 @@ class Transport:
             async with asyncio.timeout(None) as stall:
                 data = _watched(chunks, stall, self.timeout_s)
                 once = (_without_retry(), authorizing(self.target))
-                status, _, reply, why = await self._ask(
+                status, _, reply, why = await self._request_once(
                     attempt, "PUT", path, data=data, headers=headers, middlewares=once
                 )
             if status not in TRY_ELSEWHERE:
-                return accepted(status, reply)
+                return raise_for_problem(status, reply)
         except Unavailable as error:
             why = error.detail
-        except (library().ClientError, OSError) as error:
+        except (import_aiohttp().ClientError, OSError) as error:
             if isinstance(error.__cause__, DistroMLError):  # raised by ``chunks``
                 raise error.__cause__ from None
             why = causes.of_error(error, attempt.url)
@@ -201,12 +204,12 @@ class Transport:
                 try:
                     size = await self._fetch(attempt, path, part, _query(params))
                 except (
-                    library().ConnectionTimeoutError,
-                    library().ClientConnectorError,
+                    import_aiohttp().ConnectionTimeoutError,
+                    import_aiohttp().ClientConnectorError,
                 ) as error:
                     failover.failed(causes.of_error(error, attempt.url), reached=False)
                     continue
-                except library().ClientError as error:
+                except import_aiohttp().ClientError as error:
                     failover.failed(causes.of_error(error, attempt.url), reached=True)
                     continue
                 except Throttled as throttled:
@@ -225,7 +228,7 @@ class Transport:
 
     async def _fetch(self, attempt: Attempt, path: str, part: Path, query: _Query) -> int:
         """Download a whole file from one node to ``part`` and return its size. An error response is raised."""
-        aiohttp = library()
+        aiohttp = import_aiohttp()
         timeout = aiohttp.ClientTimeout(
             total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=DOWNLOAD_IDLE_S
         )
@@ -236,21 +239,23 @@ class Transport:
                 raw = await response.content.read(MAX_EVENT_BYTES)
                 reply = document_of(raw, response, attempt.url)
                 if response.status in TRY_ELSEWHERE and not reply:
-                    raise Unavailable(causes.of_busy(response.status, response.headers, {}, raw))
+                    raise Unavailable(
+                        causes.explain_retryable_status(response.status, response.headers, {}, raw)
+                    )
                 raise error_from_problem(response.status, reply)
             with part.open("wb") as file:
                 async for chunk in response.content.iter_any():
                     file.write(chunk)
                 return file.tell()
 
-    async def _ask(
+    async def _request_once(
         self, attempt: Attempt, method: str, path: str, **request: Any
     ) -> tuple[int, float, Json, str]:
         """Send one request to one node.
 
         Returns the status, ``Retry-After`` in seconds, the document, and the reason to try another node (if any).
         """
-        aiohttp = library()
+        aiohttp = import_aiohttp()
         timeout = aiohttp.ClientTimeout(
             total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=IDLE_TIMEOUT_S
         )
@@ -267,14 +272,16 @@ class Transport:
                     )
             reply, busy = document_of(raw, response, attempt.url), ""
             if response.status in TRY_ELSEWHERE:
-                busy = causes.of_busy(response.status, response.headers, reply, bytes(raw))
+                busy = causes.explain_retryable_status(
+                    response.status, response.headers, reply, bytes(raw)
+                )
             return response.status, retry_after_s_of(response.headers), reply, busy
 
     async def stream(
         self, job_path: str, cursor: str | None, types: Sequence[str]
     ) -> AsyncGenerator[StreamMessage, None]:
         """Yield a job's events from ``cursor`` to the end event, resuming on another node after a failure."""
-        aiohttp = library()
+        aiohttp = import_aiohttp()
         failover = self._failover(persist=True)
         while (attempt := failover.next(_now())) is not None:
             await asyncio.sleep(attempt.wait_s)
@@ -340,7 +347,7 @@ class Transport:
 
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
-            aiohttp = library()
+            aiohttp = import_aiohttp()
             self._session = aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(),
                 headers={"Accept": "application/json", "User-Agent": f"distroml/{__version__}"},
@@ -363,7 +370,7 @@ def note_sent() -> aiohttp.TraceConfig:
         if context.trace_request_ctx is not None:
             context.trace_request_ctx.add(request.method)
 
-    config: aiohttp.TraceConfig = library().TraceConfig()
+    config: aiohttp.TraceConfig = import_aiohttp().TraceConfig()
     config.on_request_headers_sent.append(sent)
     return config
 
@@ -382,7 +389,7 @@ def _without_retry() -> aiohttp.ClientMiddlewareType:
             raise failures[0]
         try:
             return await send(request)
-        except library().ClientError as error:
+        except import_aiohttp().ClientError as error:
             failures.append(error)
             raise
 

@@ -30,7 +30,7 @@ OPENED: dict[str, Any] = {}
 """A sentinel that is yielded before any event, as soon as the node has accepted the stream."""
 
 
-def library() -> ModuleType:
+def import_aiohttp() -> ModuleType:
     """Import and return aiohttp. It is loaded lazily, since commands that contact no node do not need it."""
     return importlib.import_module("aiohttp")
 
@@ -48,7 +48,7 @@ async def websocket_events(
         NoWebSocket: the response is neither a WebSocket upgrade nor an error.
         aiohttp.ClientError: the stream was refused, or broke.
     """
-    aiohttp = library()
+    aiohttp = import_aiohttp()
     try:
         async with session.ws_connect(
             url, params=query, heartbeat=PING_S, max_msg_size=MAX_EVENT_BYTES
@@ -68,7 +68,7 @@ async def plain_events(
     session: aiohttp.ClientSession, url: str, query: Mapping[str, str]
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield ``OPENED`` and then the events of a Server-Sent Events stream, which any proxy forwards."""
-    aiohttp = library()
+    aiohttp = import_aiohttp()
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S)
     headers = {"Accept": EVENT_STREAM_TYPE}
     async with session.get(

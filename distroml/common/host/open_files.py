@@ -76,7 +76,7 @@ class AcceptErrorHandler:
         if listener is None or not isinstance(error, OSError) or error.errno not in _EXHAUSTED:
             loop.default_exception_handler(context)
             return
-        if listener.family != socket.AF_UNIX and not self._turn_away(listener.fileno()):
+        if listener.family != socket.AF_UNIX and not self._reject_connection(listener.fileno()):
             # The backlog is empty. Leave a descriptor free, so that asyncio sees that too and stops
             # retrying. But never the last one: a connection that arrives just now takes it for good.
             if not self._reserve:
@@ -94,7 +94,7 @@ class AcceptErrorHandler:
                 self._turned_away,
             )
 
-    def _turn_away(self, listener: int) -> bool:
+    def _reject_connection(self, listener: int) -> bool:
         """Accept and close one connection using a reserved descriptor.
 
         Return False if accepting failed, in which case that descriptor is left free.

@@ -54,7 +54,7 @@ def parse(text: str, types: Types) -> Any:
         root = loader.get_single_node()
         if root is None:
             return None
-        _settle(root, "", types, set())
+        _check_and_coerce(root, "", types, set())
         return loader.construct_document(root)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
@@ -66,16 +66,16 @@ def parse(text: str, types: Types) -> Any:
         loader.dispose()
 
 
-def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
+def _check_and_coerce(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
     """Reject duplicate fields, and give each unquoted value its field's type."""
     if id(node) in seen or not isinstance(node, yaml.CollectionNode):
         return
     seen.add(id(node))  # an alias is the same node again
     if isinstance(node, yaml.SequenceNode):
         if types.get(path) is str:  # the words of a command
-            node.value = [_meant(element, path, str) for element in node.value]
+            node.value = [_coerced(element, path, str) for element in node.value]
         for element in node.value:
-            _settle(element, path, types, seen)
+            _check_and_coerce(element, path, types, seen)
         return
     names = set()
     for place, (key, value) in enumerate(node.value):
@@ -88,11 +88,11 @@ def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
         if key.tag.startswith(_TAG):  # as in JSON, every name is text
             key.tag = _TAG + "str"
         if kind := types.get(field) or types.get(f"{path}.*"):
-            node.value[place] = (key, _meant(value, field, kind))
-        _settle(value, field, types, seen)
+            node.value[place] = (key, _coerced(value, field, kind))
+        _check_and_coerce(value, field, types, seen)
 
 
-def _meant(node: yaml.Node, field: str, kind: type) -> yaml.Node:
+def _coerced(node: yaml.Node, field: str, kind: type) -> yaml.Node:
     """Return ``node`` converted to its field's type if it is an ambiguous unquoted scalar, otherwise unchanged."""
     if not isinstance(node, yaml.ScalarNode) or node.style or node.tag == _TAG + "null":
         return node

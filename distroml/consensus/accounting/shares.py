@@ -14,7 +14,7 @@ from distroml.consensus.state import ClusterState, KeyRecord
 from distroml.model.levels import Feature
 
 
-def equal_part(sizes: Iterable[int], room: int) -> int:
+def fair_share(sizes: Iterable[int], room: int) -> int:
     """Return the largest per-project size at which all projects together fit into ``room``."""
     ordered = sorted(sizes)
     for position, size in enumerate(ordered):
@@ -25,7 +25,7 @@ def equal_part(sizes: Iterable[int], room: int) -> int:
     return max(ordered, default=0) + room
 
 
-def beyond_their_part(
+def over_fair_share(
     sizes: Mapping[str, int], room: int, entries: Iterable[tuple[str, str, int]]
 ) -> Iterator[str]:
     """Yield the names of the entries to evict from projects that exceed their fair share.
@@ -33,7 +33,7 @@ def beyond_their_part(
     ``entries`` are (name, project, size) in eviction order. Each such project loses an extra 1% of its share, so that
     not every new entry causes an eviction.
     """
-    part = equal_part(sizes.values(), room)
+    part = fair_share(sizes.values(), room)
     excess = {name: size - part + part // 100 for name, size in sizes.items() if size > part}
     for name, project, size in entries:
         if excess.get(project, 0) > 0:
@@ -51,4 +51,4 @@ def keys_to_forget(state: ClusterState, keys: Mapping[str, KeyRecord], limit: in
     jobs = map(state.jobs.get, [record.outcome.job_id or "" for record in keys.values()])
     projects = [job.spec.project if job else "" for job in jobs]
     entries = ((key, project, 1) for key, project in zip(keys, projects, strict=True))
-    return list(beyond_their_part(Counter(projects), limit - limit // 100, entries))
+    return list(over_fair_share(Counter(projects), limit - limit // 100, entries))

@@ -64,7 +64,7 @@ def recorded(level: int, before: Job, job: Job) -> Job:
     ranks = _ranks_of(job, part)
     if part is not last.part or (ranks.number if ranks else 0) != last.generation:
         timeline = _bounded(_with_period(timeline, before, job, ranks))
-    elif ranks and before.at_work and ranks.reason != before.at_work.reason:
+    elif ranks and before.training_generation and ranks.reason != before.training_generation.reason:
         timeline = _with_reason(timeline, ranks)
     if job.checkpoints is not before.checkpoints and _has_committed(before, job):
         commits = (*timeline.commits, (job.changed_at, job.committed_step))
@@ -75,7 +75,7 @@ def recorded(level: int, before: Job, job: Job) -> Job:
 
 
 def _ranks_of(job: Job, part: TimePart | None) -> Generation | None:
-    return job.at_work if part in WITH_RANKS or job.waits_for_store else None
+    return job.training_generation if part in WITH_RANKS or job.waits_for_store else None
 
 
 def _has_committed(before: Job, job: Job) -> bool:

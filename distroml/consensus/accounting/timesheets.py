@@ -42,7 +42,7 @@ def part_of(job: Job) -> TimePart | None:
         return TimePart.WAITING
     if job.status in _PART_BY_STATUS:
         return _PART_BY_STATUS[job.status]
-    if job.at_work is not None and job.at_work.running_at is not None:
+    if job.training_generation is not None and job.training_generation.running_at is not None:
         return TimePart.TRAINING
     return TimePart.RECOVERING if _follows_failure(job) else TimePart.STARTING
 

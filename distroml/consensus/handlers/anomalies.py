@@ -16,9 +16,9 @@ from distroml.consensus.handlers.change import (
     Handlers,
     Refused,
     find_job,
-    moved,
     new_event,
     updated,
+    with_status,
 )
 from distroml.consensus.handlers.marks import marked
 from distroml.consensus.handlers.rollbacks import as_far_as_verified, rolled_back, withdrawn
@@ -49,7 +49,7 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
     _check(job, anomaly)
     if job.health.has_recorded(anomaly):
         return Change(state, job_id=job.job_id)
-    anomaly = as_far_as_verified(job, _as_the_log_knows(job, anomaly))
+    anomaly = as_far_as_verified(job, _with_verified_suspects(job, anomaly))
     incident = _incident(state, context, job, replace(command, anomaly=anomaly))
     if any(_is_same_cause(anomaly, earlier) for earlier in job.health.run.slowness):
         return _still_slow(state, context, job, anomaly)
@@ -60,7 +60,7 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
     change, job, remarks = marked(
         change, context, job, anomaly, can_spare_gpus=command.can_spare_gpus
     )
-    rollback_note = _way_back(job) if anomaly.remedy is Remedy.ROLL_BACK else ""
+    rollback_note = _describe_rollback(job) if anomaly.remedy is Remedy.ROLL_BACK else ""
     clauses = filter(None, (incident.reason, *remarks, command.why_they_stay, rollback_note))
     incident = replace(incident, reason="; ".join(clauses))
     event = new_event(
@@ -116,7 +116,7 @@ def _generation_of(job: Job, anomaly: Anomaly) -> Generation | None:
     )
 
 
-def _as_the_log_knows(job: Job, anomaly: Anomaly) -> Anomaly:
+def _with_verified_suspects(job: Job, anomaly: Anomaly) -> Anomaly:
     """Replace the suspects' nodes and GPUs with those assigned to their ranks.
 
     A job's code can report any names. If the generation is no longer recorded, the reported nodes are accepted, because
@@ -218,7 +218,7 @@ def _remedied(
     )
 
 
-def _way_back(job: Job) -> str:
+def _describe_rollback(job: Job) -> str:
     newest = job.newest_checkpoint()
     where = f"the checkpoint of step {newest.step}" if newest else "its beginning"
     return f"the run goes back to {where}"
@@ -264,10 +264,12 @@ def _ended(
         collateral=tuple(member.rank for member in members if member.rank != incident.cause.rank),
     )
     incidents = (*job.incidents, incident)[-MAX_INCIDENTS:]
-    return moved(state, job, context, status, reason, outgoing=None, incidents=incidents)
+    return with_status(state, job, context, status, reason, outgoing=None, incidents=incidents)
 
 
-def checked(state: ClusterState, job: Job, generation: Generation) -> tuple[Job, Generation]:
+def with_run_health(
+    state: ClusterState, job: Job, generation: Generation
+) -> tuple[Job, Generation]:
     """Carry the consequences of earlier anomalies into a new generation; return job and generation."""
     if state.level < Feature.HEALTH_CHECKS:
         return job, generation

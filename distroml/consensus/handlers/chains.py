@@ -64,7 +64,7 @@ def waiting_for(other: Job) -> str:
     return f"waiting for {_named(other)} to complete{why}"
 
 
-def with_followers_told(state: ClusterState, other: Job) -> ClusterState:
+def with_dependents_updated(state: ClusterState, other: Job) -> ClusterState:
     """Update the reasons of the jobs waiting for ``other`` to show what it has yet to store."""
     reason = waiting_for(other)
     followers = {
@@ -149,7 +149,7 @@ def _named(job: Job) -> str:
     return f"job {job.job_id} ({job.name})"
 
 
-def settled(context: Context, change: Change) -> Change:
+def resolve_dependents(context: Context, change: Change) -> Change:
     """Extend a change to release or cancel the jobs that wait for any job it finished."""
     state = change.state
     if state.level < Feature.JOB_CHAINS:

@@ -11,11 +11,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.shares import beyond_their_part
+from distroml.consensus.accounting.shares import over_fair_share
 from distroml.consensus.accounting.timelines import recorded
 from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
-from distroml.consensus.protected_checkpoints import begun_with_jobs
+from distroml.consensus.protected_checkpoints import init_source_jobs
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
 from distroml.model import ASSIGNED, TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus, levels
 from distroml.model.jobs.health import JobHealth
@@ -102,7 +102,7 @@ def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
     return jobs
 
 
-def forgotten(
+def move_to_leftovers(
     state: ClusterState,
     context: Context,
     job_ids: Sequence[str],
@@ -115,7 +115,7 @@ def forgotten(
     If ``evicted`` is true, no user requested the removal, so the jobs' results are preserved. ``arriving`` is the new
     job that they make room for.
     """
-    needed = {*needed_jobs(state), *begun_with_jobs(state)}
+    needed = {*needed_jobs(state), *init_source_jobs(state)}
     if arriving is not None and arriving.needs:
         needed.add(arriving.needs)
     jobs = [state.jobs[job_id] for job_id in job_ids]
@@ -194,16 +194,14 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
         for job in state.jobs.values():
             sizes[job.spec.project] += job.size_bytes
         entries = ((job.job_id, job.project, job.size_bytes) for job in ended)
-        ended = [
-            state.jobs[job_id] for job_id in beyond_their_part(sizes, MAX_ENDED_BYTES, entries)
-        ]
+        ended = [state.jobs[job_id] for job_id in over_fair_share(sizes, MAX_ENDED_BYTES, entries)]
     removed: list[str] = []
     for job in ended:
         if over_bytes <= 0:
             break
         over_bytes -= job.size_bytes
         removed.append(job.job_id)
-    return forgotten(state, context, removed, evicted=True)
+    return move_to_leftovers(state, context, removed, evicted=True)
 
 
 def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
@@ -249,7 +247,7 @@ def _with_hosts_released(state: ClusterState, job_id: str) -> ClusterState:
     return replace(state, nodes=state.nodes | released) if released else state
 
 
-def moved(
+def with_status(
     state: ClusterState, job: Job, context: Context, status: JobStatus, reason: str, **changes: Any
 ) -> Change:
     """Move a job to ``status`` and emit the event. Raises Refused if the transition is invalid."""
@@ -281,7 +279,9 @@ def moved(
     return Change(state, (*removed, event), job.job_id)
 
 
-def told(state: ClusterState, job: Job, context: Context, reason: str, **changes: Any) -> Change:
+def with_reason(
+    state: ClusterState, job: Job, context: Context, reason: str, **changes: Any
+) -> Change:
     """Update a job's reason and fields without changing its status, and emit a state event."""
     generation = changes.get("generation", job.generation)
     event = new_event(

@@ -20,13 +20,13 @@ from distroml.consensus.handlers.change import (
     current_job,
     find_job,
     make_room,
-    moved,
     new_event,
     updated,
+    with_status,
 )
 from distroml.consensus.handlers.jobs import with_new_job
-from distroml.consensus.handlers.leftovers import is_going, without_leftovers
-from distroml.consensus.protected_checkpoints import indispensable, leaving, referred
+from distroml.consensus.handlers.leftovers import is_being_deleted, without_leftovers
+from distroml.consensus.protected_checkpoints import deletable_checkpoints, indispensable, referred
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import ASSIGNED, Checkpoint, CheckpointStatus, Event, Job, JobStatus
 from distroml.model import commands as c
@@ -64,7 +64,9 @@ def _request_checkpoint(
 
 def _begin_checkpoint(state: ClusterState, context: Context, command: c.BeginCheckpoint) -> Change:
     job = current_job(state, command.job_id, command.generation, S.RUNNING, outgoing=True)
-    return moved(state, job, context, S.CHECKPOINTING, f"saving checkpoint of step {command.step}")
+    return with_status(
+        state, job, context, S.CHECKPOINTING, f"saving checkpoint of step {command.step}"
+    )
 
 
 def _commit_checkpoint(
@@ -116,7 +118,7 @@ def _commit_checkpoint(
 
 
 def _check_not_passed(job: Job, new: Checkpoint) -> None:
-    passed = job.passed_by(new.generation)
+    passed = job.commit_floor(new.generation)
     if new.step < passed:
         raise Refused(
             "conflict", f"step {new.step} is behind step {passed}, which was committed before it"
@@ -194,7 +196,7 @@ def _back_to_running(
 ) -> Change:
     if job.status is not S.CHECKPOINTING:
         return Change(updated(state, job, context, **changes), (event,), job.job_id)
-    change = moved(state, job, context, S.RUNNING, reason, **changes)
+    change = with_status(state, job, context, S.RUNNING, reason, **changes)
     return replace(change, events=(event, *change.events))
 
 
@@ -229,7 +231,7 @@ def _retire_checkpoints(
     job = find_job(state, command.job_id)
     newest = job.newest_checkpoint()
     protected_steps = {*indispensable(state, job), *([newest.step] if newest else ())}
-    gone = leaving(job.checkpoints, set(command.steps) - protected_steps)
+    gone = deletable_checkpoints(job.checkpoints, set(command.steps) - protected_steps)
     if not gone:
         return Change(state, job_id=job.job_id)
     remaining = tuple(checkpoint for checkpoint in job.checkpoints if checkpoint not in gone)
@@ -374,7 +376,7 @@ def _without_leftover(state: ClusterState, job_id: str) -> ClusterState:
     leftover = state.leftovers.get(job_id)
     if leftover is None:
         return state
-    if is_going(state, leftover):
+    if is_being_deleted(state, leftover):
         raise Refused(
             "conflict",
             f"Files of job '{job_id}' are being deleted; import again when 'distroml checkpoint leftovers' no longer says so.",

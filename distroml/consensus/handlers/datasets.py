@@ -118,7 +118,7 @@ def _fail_task(state: ClusterState, context: Context, command: c.FailDatasetTask
     return Change(state, job_id=task.job_id)
 
 
-def followed(context: Context, change: Change) -> Change:
+def fail_orphaned_tasks(context: Context, change: Change) -> Change:
     """Extend a change to fail the dataset tasks whose jobs it removed, failed or cancelled."""
     state = change.state
     for event in change.events:

@@ -7,16 +7,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.handlers.chains import with_followers_told
+from distroml.consensus.handlers.chains import with_dependents_updated
 from distroml.consensus.handlers.change import (
     Change,
     Context,
     Handlers,
     Refused,
     current_job,
-    told,
     updated,
     with_job,
+    with_reason,
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import Job, JobStatus, KeptFolder
@@ -66,7 +66,7 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
     # Not stamped as a change: writing files must not postpone timers that run from the job's last change.
     job = replace(job, folder=folder, unstored=unstored)
     state = with_job(state, job)
-    return Change(with_followers_told(state, job) if settled else state, job_id=job.job_id)
+    return Change(with_dependents_updated(state, job) if settled else state, job_id=job.job_id)
 
 
 def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored) -> Change:
@@ -94,7 +94,7 @@ def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored)
     # Only the start of a wait is stamped as a change, which ends the job's time in training.
     begins_to_wait = noted.waits_for_store and not job.waits_for_store
     state = updated(state, noted, context) if begins_to_wait else with_job(state, noted)
-    return Change(with_followers_told(state, noted), job_id=job.job_id)
+    return Change(with_dependents_updated(state, noted), job_id=job.job_id)
 
 
 def with_commits_lost(state: ClusterState, removed_nodes: Container[str]) -> ClusterState:
@@ -122,7 +122,7 @@ def postponed(
         return None
     ending = job.ending or Ending(reason=command.reason, result=command.result, at=context.at)
     reason = "its script has ended, and it completes once its files are stored"
-    return told(state, job, context, reason, ending=ending)
+    return with_reason(state, job, context, reason, ending=ending)
 
 
 HANDLERS: Final[Handlers] = {c.CommitFolder: _commit_folder, NoteUnstored: _note_unstored}

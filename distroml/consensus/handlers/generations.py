@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from distroml.consensus import restarts
 from distroml.consensus.handlers.admission import charged, check_ranks
-from distroml.consensus.handlers.anomalies import checked, remark_on_anomalies
-from distroml.consensus.handlers.chains import with_followers_told
+from distroml.consensus.handlers.anomalies import remark_on_anomalies, with_run_health
+from distroml.consensus.handlers.chains import with_dependents_updated
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -18,10 +18,10 @@ from distroml.consensus.handlers.change import (
     Refused,
     current_job,
     find_job,
-    moved,
     new_event,
-    told,
     updated,
+    with_reason,
+    with_status,
 )
 from distroml.consensus.handlers.folders import postponed
 from distroml.consensus.handlers.gpu_health import with_suspects
@@ -60,7 +60,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     job = current_job(state, command.job_id, before, S.QUEUED, S.RECOVERING)
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
-    job, generation = checked(state, _with_gpus(state, job, generation), generation)
+    job, generation = with_run_health(state, _with_gpus(state, job, generation), generation)
     newest = job.steps_in(job.origin())
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
@@ -68,7 +68,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
         job = replace(job, arithmetic=_initial_arithmetic(job, state.level))
     if job.unstored:  # the new generation commits what is left of those files
         job = replace(job, unstored=())
-        state = with_followers_told(state, job)
+        state = with_dependents_updated(state, job)
     incidents = job.incidents
     if job.status is S.QUEUED:
         job = replace(job, out_of_turn=command.out_of_turn)
@@ -84,7 +84,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
             resume_step=generation.resume_step if job.spec.script is None else None,
         )
         incidents = (*incidents[:-1], recovering)
-    return moved(
+    return with_status(
         state,
         job,
         context,
@@ -100,14 +100,21 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
     """Record a planned generation. The job's status is unchanged while its ranks switch over."""
     generation = command.generation
     job = current_job(state, command.job_id, generation.number - 1, *_TRAINING)
-    if job.at_work is not None and job.at_work.vacated:
+    if job.training_generation is not None and job.training_generation.vacated:
         raise Refused("wrong-status", f"the ranks of job '{job.job_id}' are about to end")
     if job.status is S.CHECKPOINTING and job.outgoing is None:
         raise Refused("wrong-status", f"job '{job.job_id}' is saving a checkpoint")
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
-    job, generation = checked(state, _with_gpus(state, job, generation), generation)
-    return told(state, job, context, generation.reason, generation=generation, outgoing=job.at_work)
+    job, generation = with_run_health(state, _with_gpus(state, job, generation), generation)
+    return with_reason(
+        state,
+        job,
+        context,
+        generation.reason,
+        generation=generation,
+        outgoing=job.training_generation,
+    )
 
 
 def _initial_arithmetic(job: Job, level: int) -> int:
@@ -157,7 +164,11 @@ def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
         return job
     _check_distinct(generation)
     used, models = state.gpus_used(), set()
-    own = job.at_work.gpus_of_ranks if generation.planned and job.at_work else ()
+    own = (
+        job.training_generation.gpus_of_ranks
+        if generation.planned and job.training_generation
+        else ()
+    )
     for member in generation.members:
         if not (uuid := generation.gpu_of(member)):
             continue
@@ -217,7 +228,7 @@ def _vacate_generation(
     if job.outgoing is not None:
         raise Refused("wrong-status", f"job '{job.job_id}' is about to change its ranks")
     generation = replace(job.generation, vacated=True)
-    return told(state, job, context, command.reason, generation=generation)
+    return with_reason(state, job, context, command.reason, generation=generation)
 
 
 def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning) -> Change:
@@ -242,7 +253,7 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
             source = restarts.source(recovered.resume_step, command.source)
             recovered = replace(recovered, source=source)
         incidents = (*incidents[:-1], recovered)
-    vacated = job.generation.vacated or job.is_to_release
+    vacated = job.generation.vacated or job.should_release_slots
     changes: dict[str, Any] = {
         "generation": replace(job.generation, running_at=context.at, vacated=vacated),
         "outgoing": None,
@@ -255,7 +266,7 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
     reason = f"generation {command.generation}: {workers} worker{'s'[: workers != 1]} training"
     if is_restart:
         reason = restarts.pending(reason)
-    return moved(state, job, context, S.RUNNING, reason, **changes)
+    return with_status(state, job, context, S.RUNNING, reason, **changes)
 
 
 def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped) -> Change:
@@ -294,7 +305,7 @@ def _record_outcome(
         return Change(updated(state, job, context, incidents=incidents), events, job.job_id)
     generation = replace(generation, reason=restarts.with_outcome(generation.reason, step))
     reason = restarts.with_outcome(job.reason, step)
-    change = told(state, job, context, reason, generation=generation, incidents=incidents)
+    change = with_reason(state, job, context, reason, generation=generation, incidents=incidents)
     return Change(change.state, (*change.events, *events), job.job_id)
 
 
@@ -314,9 +325,9 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
     )
     counted = command.cause.kind not in BLAMELESS
     attempt = command.attempt if state.level >= Feature.IN_PLACE_ATTEMPTS else None
-    is_strike = counted and not job.excuses(attempt)
+    is_strike = counted and not job.is_exempt_from_strikes(attempt)
     strikes = 0 if job.made_progress(command.highest_step, command.observed_at) else job.strikes
-    change = moved(
+    change = with_status(
         state,
         job,
         context,
@@ -359,7 +370,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         and (command.status is S.COMPLETED or restarts.is_recorded(job.generation))
     ):
         reason = restarts.at_the_end(reason, job.generation)
-    change = moved(
+    change = with_status(
         state,
         job,
         context,
@@ -384,7 +395,7 @@ def _limit_run(state: ClusterState, context: Context, command: c.LimitRun) -> Ch
         return Change(state, job_id=job.job_id)
     if job.status not in LIMITABLE:
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
-    return told(state, job, context, command.reason, limited=True)
+    return with_reason(state, job, context, command.reason, limited=True)
 
 
 def _with_incident(

@@ -18,7 +18,7 @@ from distroml.consensus.handlers.change import (
     Refused,
     find_job,
     new_event,
-    told,
+    with_reason,
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import GONE, FailureKind
@@ -163,7 +163,7 @@ def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> C
             first = job.first_strike or settled.reason
             job = replace(job, strikes=job.strikes + 1, first_strike=first)
     reason = f"generation {incident.generation}: {command.reason}"
-    return told(state, job, context, reason, incidents=incidents)
+    return with_reason(state, job, context, reason, incidents=incidents)
 
 
 HANDLERS: Final[Handlers] = {ReportGpu: _report, SettleGpuError: _settle}

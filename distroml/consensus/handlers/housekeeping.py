@@ -13,14 +13,14 @@ from distroml.consensus.handlers.change import (
     Handlers,
     Refused,
     find_job,
-    forgotten,
     make_room,
+    move_to_leftovers,
     needed_jobs,
     updated,
 )
 from distroml.consensus.handlers.leftovers import freed, is_empty
 from distroml.consensus.handlers.loose_files import without_run_directories_of
-from distroml.consensus.protected_checkpoints import begun_with_jobs
+from distroml.consensus.protected_checkpoints import init_source_jobs
 from distroml.consensus.state import ClusterState
 from distroml.model.commands.housekeeping import (
     PURGE_BATCH,
@@ -52,11 +52,11 @@ def _purge_jobs(state: ClusterState, context: Context, command: PurgeJobs) -> Ch
     selected = (job for job in state.jobs.values() if command.removes(job, needed))
     job_ids = tuple(job.job_id for job in islice(selected, PURGE_BATCH))
     state = without_run_directories_of(state, set(job_ids))
-    return Change(*forgotten(state, context, job_ids), job_ids=job_ids)
+    return Change(*move_to_leftovers(state, context, job_ids), job_ids=job_ids)
 
 
 def _delete_leftovers(state: ClusterState, context: Context, command: DeleteLeftovers) -> Change:
-    users, leftovers = begun_with_jobs(state), state.leftovers.copy()
+    users, leftovers = init_source_jobs(state), state.leftovers.copy()
     successors = needed_jobs(state)
     for job_id in command.job_ids:
         leftover = leftovers.get(job_id)

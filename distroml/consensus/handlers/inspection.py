@@ -12,7 +12,7 @@ from distroml.model.commands.inspection import ExecInJob
 
 def without_ranks(job: Job) -> str:
     """Return a message explaining why a job has no processes to inspect, or "" if it has some."""
-    if job.status in ASSIGNED and job.at_work is not None:
+    if job.status in ASSIGNED and job.training_generation is not None:
         return ""
     name = job.job_id
     if job.terminal:
@@ -31,8 +31,8 @@ def _exec_in_job(state: ClusterState, context: Context, command: ExecInJob) -> C
     job = find_job(state, command.job_id)
     if why := without_ranks(job):
         raise Refused("conflict", why)
-    assert job.at_work is not None
-    if not 0 <= command.rank < (count := len(job.at_work.members)):
+    assert job.training_generation is not None
+    if not 0 <= command.rank < (count := len(job.training_generation.members)):
         ranks = "only rank 0" if count == 1 else f"the ranks 0 to {count - 1}"
         raise Refused("conflict", f"Job '{job.job_id}' has {ranks}, not {command.rank}.")
     return Change(state, job_id=job.job_id)

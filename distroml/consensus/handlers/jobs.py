@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.shares import beyond_their_part, equal_part
+from distroml.consensus.accounting.shares import fair_share, over_fair_share
 from distroml.consensus.handlers.admission import check_submission, without_unnamed_gpus
 from distroml.consensus.handlers.chains import linked
 from distroml.consensus.handlers.change import (
@@ -19,11 +19,11 @@ from distroml.consensus.handlers.change import (
     Handlers,
     Refused,
     find_job,
-    forgotten,
-    moved,
+    move_to_leftovers,
     needed_jobs,
-    told,
     unstarted_event,
+    with_reason,
+    with_status,
 )
 from distroml.consensus.handlers.leftovers import with_evicted_removed
 from distroml.consensus.handlers.loose_files import without_run_directories_of
@@ -85,7 +85,7 @@ def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
     removed = _to_make_room(state, job)
     gone: tuple[Event, ...] = ()
     if removed:
-        state, gone = forgotten(state, context, removed, evicted=True, arriving=job)
+        state, gone = move_to_leftovers(state, context, removed, evicted=True, arriving=job)
     jobs = state.jobs if context.in_place or removed else state.jobs.copy()
     jobs[job.job_id] = job
     return Change(replace(state, jobs=jobs), (*gone, unstarted_event(context, job)), job.job_id)
@@ -165,13 +165,13 @@ def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[
         counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
     else:  # there is only the default one, since a project with jobs cannot be removed
         counts = Counter({project: len(state.jobs) + 1})
-    part = equal_part(counts.values(), MAX_JOBS)
+    part = fair_share(counts.values(), MAX_JOBS)
     largest = {name for name, number in counts.items() if number > part}
     candidates: Iterable[Job] = state.jobs.values()
     if len(largest) < len(counts):
         candidates = [job for job in candidates if job.spec.project in largest]
     entries = ((job.job_id, job.project, 1) for job in _dispensable(state, new, candidates))
-    oldest = list(islice(beyond_their_part(counts, MAX_JOBS, entries), count))
+    oldest = list(islice(over_fair_share(counts, MAX_JOBS, entries), count))
     if len(state.jobs) >= 2 * MAX_JOBS:
         part = MAX_JOBS // MAX_PROJECTS
     if not oldest and counts[project] > part:
@@ -189,7 +189,7 @@ def _cancel_job(state: ClusterState, context: Context, command: c.CancelJob) -> 
         return Change(state, job_id=job.job_id)
     if job.terminal:
         raise Refused("conflict", f"Job '{job.job_id}' is {job.status}; it cannot be cancelled.")
-    return moved(state, job, context, S.CANCELLED, command.reason)
+    return with_status(state, job, context, S.CANCELLED, command.reason)
 
 
 def _stop_job(state: ClusterState, context: Context, command: c.StopJob) -> Change:
@@ -201,8 +201,10 @@ def _stop_job(state: ClusterState, context: Context, command: c.StopJob) -> Chan
     if job.status in (S.QUEUED, S.PAUSED, S.RECOVERING):
         stopped = state.level >= Feature.STOPPED_JOBS
         reason = _stopped_at_once(job) if stopped else _stopped_at_once_before_level_2(job)
-        return moved(state, job, context, S.CANCELLED, reason, stop_requested=True, stopped=stopped)
-    return moved(state, job, context, S.STOPPING, command.reason, stop_requested=True)
+        return with_status(
+            state, job, context, S.CANCELLED, reason, stop_requested=True, stopped=stopped
+        )
+    return with_status(state, job, context, S.STOPPING, command.reason, stop_requested=True)
 
 
 def _stopped_at_once(job: Job) -> str:
@@ -231,7 +233,7 @@ def _stop_recovering(state: ClusterState, context: Context, command: c.StopRecov
         return _stop_job(state, context, stop)
     if job.stop_requested:
         return Change(state, job_id=job.job_id)
-    return told(state, job, context, command.reason, stop_requested=True)
+    return with_reason(state, job, context, command.reason, stop_requested=True)
 
 
 def _remove_job(state: ClusterState, context: Context, command: c.RemoveJob) -> Change:
@@ -247,7 +249,7 @@ def _remove_job(state: ClusterState, context: Context, command: c.RemoveJob) -> 
     state = without_run_directories_of(state, {job.job_id})
     if job.job_id not in state.jobs:
         return Change(with_evicted_removed(state, [job.job_id]), job_id=job.job_id)
-    return Change(*forgotten(state, context, [job.job_id]), job.job_id)
+    return Change(*move_to_leftovers(state, context, [job.job_id]), job.job_id)
 
 
 HANDLERS: Final[Handlers] = {

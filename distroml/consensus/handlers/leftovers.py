@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.shares import beyond_their_part
+from distroml.consensus.accounting.shares import over_fair_share
 from distroml.consensus.audit import REMOVED
 from distroml.consensus.state import ClusterState
 from distroml.model import GONE, Job, levels
@@ -162,7 +162,7 @@ def deletion_of(state: ClusterState, store: str, directories: Collection[str]) -
     return Deletion(directories=tuple(directories), pending=pending, index=state.index)
 
 
-def is_going(state: ClusterState, leftover: Leftover) -> bool:
+def is_being_deleted(state: ClusterState, leftover: Leftover) -> bool:
     """Return whether an available node has yet to delete some of a leftover's files.
 
     Unavailable nodes are ignored; they delete their copies if they return.
@@ -208,7 +208,7 @@ def _beyond_limits(
         leftover = records[key]
         has_run = leftover.job is not None and leftover.job.started_at is not None
         return (
-            bool(leftover.deletion) and is_going(state, leftover),
+            bool(leftover.deletion) and is_being_deleted(state, leftover),
             key in new,
             leftover.size_bytes,
             has_run,
@@ -224,7 +224,7 @@ def _beyond_limits(
         entries = ((key, records[key].project, weights[key]) for key in order)
         # Make room for several batches of evictions, so that few of them have to sort.
         room = limit - limit // 25
-        return {key: records[key] for key in beyond_their_part(by_project, room, entries)}
+        return {key: records[key] for key in over_fair_share(by_project, room, entries)}
 
     dropped: dict[str, Leftover] = {}
     for has_files, max_bytes in ((True, MAX_BYTES_WITH_FILES), (False, MAX_BYTES_WITHOUT_FILES)):
@@ -241,10 +241,11 @@ def _smallest_beyond_limit(state: ClusterState) -> Iterable[str]:
     if len(state.leftovers) <= MAX_LEFTOVERS:
         return ()
     order = sorted(
-        state.leftovers.items(), key=lambda item: (is_going(state, item[1]), item[1].size_bytes)
+        state.leftovers.items(),
+        key=lambda item: (is_being_deleted(state, item[1]), item[1].size_bytes),
     )
     counts = Counter(leftover.project for leftover in state.leftovers.values())
-    return beyond_their_part(
+    return over_fair_share(
         counts, MAX_LEFTOVERS, ((key, leftover.project, 1) for key, leftover in order)
     )
 

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
-from distroml.consensus.protected_checkpoints import begun_with_jobs
+from distroml.consensus.protected_checkpoints import init_source_jobs
 from distroml.consensus.state import ClusterState
 from distroml.model.commands.loose_files import (
     CopyLooseFiles,
@@ -82,7 +82,7 @@ def _request_copy(state: ClusterState, context: Context, command: CopyLooseFiles
 
 def _discard(state: ClusterState, context: Context, command: DiscardLooseFiles) -> Change:
     record = _find(state, command)
-    user = begun_with_jobs(state).get(record.directory.job_id)
+    user = init_source_jobs(state).get(record.directory.job_id)
     if user and record.directory.kind is LooseKind.UNLISTED:
         raise Refused(
             "conflict",

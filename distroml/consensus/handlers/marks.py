@@ -66,7 +66,7 @@ def marked(
         )
         failures = change.state.nodes[name].failures
         marks = _newest((*failures.marks_at(context.at), mark))
-        count = sum(_sort(other) == _sort(mark) for other in marks)
+        count = sum(_group_key(other) == _group_key(mark) for other in marks)
         is_repeated = mark.is_fault and (anomaly.is_faulty or count >= REPEATED)
         if is_repeated and excludes:
             marks = (*marks[:-1], replace(mark, is_repeated=True))
@@ -126,7 +126,7 @@ def _acquitted(change: Change, job: Job, kind: FailureKind) -> Change:
     return change
 
 
-def _sort(mark: Mark) -> tuple[str, str, bool]:
+def _group_key(mark: Mark) -> tuple[str, str, bool]:
     """Return the key by which marks are grouped for counting."""
     return mark.project, mark.gpu, mark.is_fault
 
@@ -136,8 +136,8 @@ def _newest(marks: Sequence[Mark]) -> tuple[Mark, ...]:
     counts: Counter[tuple[str, str, bool]] = Counter()
     newest = []
     for mark in reversed(marks):
-        counts[_sort(mark)] += 1
-        if counts[_sort(mark)] <= REPEATED:
+        counts[_group_key(mark)] += 1
+        if counts[_group_key(mark)] <= REPEATED:
             newest.append(mark)
     return tuple(reversed(newest[:MAX_MARKS]))
 

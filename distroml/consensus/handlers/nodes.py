@@ -63,7 +63,7 @@ def with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
         state = with_commits_lost(state, removed)
     # The roster is empty right after the level is raised, so first catch up with the previous nodes, by which readers
     # have placed their files.
-    roster = state.roster.following(state.nodes).following(nodes)
+    roster = state.roster.updated_for(state.nodes).updated_for(nodes)
     return without_unconfirmable(replace(state, nodes=nodes, roster=roster))
 
 
@@ -88,7 +88,7 @@ def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -
     Its proposer record stays, so that the node does not reuse an incarnation if it returns.
     """
     node = state.nodes.get(command.name)
-    if node is None or node.status not in GONE or node.name in with_ranks(state):
+    if node is None or node.status not in GONE or node.name in nodes_with_ranks(state):
         return Change(state)
     others = {name: other for name, other in state.nodes.items() if name != node.name}
     return Change(with_nodes(without_only_copies_on(state, node.name), others))
@@ -109,9 +109,9 @@ def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> 
         pool = with_host_given_up(pool, node.name, context.at, context.index)
         state = replace(state, pools=state.pools | {pool.name: pool})
         # The job may be waiting for this very host's replacement. The pool removes the node later.
-        if node.name in with_ranks(state):
+        if node.name in nodes_with_ranks(state):
             return Change(without_only_copies_on(state, node.name))
-    if node.name in with_ranks(state):
+    if node.name in nodes_with_ranks(state):
         raise Refused(
             "wrong-status",
             f"An active job last ran on node '{node.name}'. Try again once it runs elsewhere or has ended.",
@@ -120,7 +120,7 @@ def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> 
     return Change(with_nodes(without_only_copies_on(state, node.name), others))
 
 
-def with_ranks(state: ClusterState) -> set[str]:
+def nodes_with_ranks(state: ClusterState) -> set[str]:
     """Return the names of the nodes on which active jobs last ran."""
     return {
         member.node
@@ -132,7 +132,7 @@ def with_ranks(state: ClusterState) -> set[str]:
 
 def _longest_gone(state: ClusterState) -> str:
     """Return the node to evict: the one that has been gone the longest and has no rank."""
-    members = with_ranks(state)
+    members = nodes_with_ranks(state)
     gone = [
         node
         for node in state.nodes.values()

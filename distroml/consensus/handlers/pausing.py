@@ -17,8 +17,8 @@ from distroml.consensus.handlers.change import (
     Refused,
     current_job,
     find_job,
-    moved,
-    told,
+    with_reason,
+    with_status,
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import LIMITABLE, Job, JobStatus, Preemption, Release
@@ -36,37 +36,37 @@ _RESUMED: Final = "resumed on request"
 
 
 def _pause_job(state: ClusterState, context: Context, command: PauseJob) -> Change:
-    job = _going_on(state, command.job_id, "paused")
+    job = _find_active_job(state, command.job_id, "paused")
     if job.pause_requested:
         return Change(state, job_id=job.job_id)
     if job.status is S.QUEUED:
         reason = f"{_PAUSED} while it waited for its turn"
-        return moved(state, job, context, S.PAUSED, reason, pause_requested=True)
-    return told(
+        return with_status(state, job, context, S.PAUSED, reason, pause_requested=True)
+    return with_reason(
         state, _vacated(job), context, "it pauses once its state is saved", pause_requested=True
     )
 
 
 def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Change:
-    job = _going_on(state, command.job_id, "resumed")
+    job = _find_active_job(state, command.job_id, "resumed")
     if not job.pause_requested:
         return Change(state, job_id=job.job_id)
     if job.status is S.PAUSED:
         other = state.jobs.get(job.spec.after or "") if job.awaits else None
         reason = _RESUMED if other is None else f"{_RESUMED}; {waiting_for(other)}"
-        return moved(state, job, context, S.QUEUED, reason, pause_requested=False)
+        return with_status(state, job, context, S.QUEUED, reason, pause_requested=False)
     # A request to exit cannot be withdrawn from the ranks, so the run passes through the queue.
     ends = job.status is not S.RECOVERING and job.generation is not None and job.generation.vacated
     preempted = job.preempted or (
         Preemption(reason="paused and resumed on request") if ends else None
     )
-    return told(state, job, context, _RESUMED, pause_requested=False, preempted=preempted)
+    return with_reason(state, job, context, _RESUMED, pause_requested=False, preempted=preempted)
 
 
-def _going_on(state: ClusterState, job_id: str, wanted: str) -> Job:
+def _find_active_job(state: ClusterState, job_id: str, wanted: str) -> Job:
     """Return a job that is neither finished nor about to finish, or raise Refused."""
     job = find_job(state, job_id)
-    if job.terminal or job.is_to_end:
+    if job.terminal or job.should_stop:
         stands = job.outcome or "about to end"
         raise Refused("conflict", f"Job '{job_id}' is {stands}; it cannot be {wanted}.")
     return job
@@ -74,9 +74,9 @@ def _going_on(state: ClusterState, job_id: str, wanted: str) -> Job:
 
 def _preempt_run(state: ClusterState, context: Context, command: PreemptRun) -> Change:
     job = current_job(state, command.job_id, command.generation, *LIMITABLE)
-    if job.is_to_end or job.is_to_release:
+    if job.should_stop or job.should_release_slots:
         return Change(state, job_id=job.job_id)
-    return told(
+    return with_reason(
         state, _vacated(job), context, command.preemption.reason, preempted=command.preemption
     )
 
@@ -93,7 +93,7 @@ def _vacated(job: Job) -> Job:
 
 def _release_slots(state: ClusterState, context: Context, command: ReleaseSlots) -> Change:
     job = current_job(state, command.job_id, command.generation, *LIMITABLE)
-    if not job.is_to_release:
+    if not job.should_release_slots:
         raise Refused("wrong-status", f"job '{job.job_id}' is no longer asked to free its slots")
     status, why = S.PAUSED, _PAUSED
     if job.preempted is not None and not job.pause_requested:
@@ -103,7 +103,7 @@ def _release_slots(state: ClusterState, context: Context, command: ReleaseSlots)
     release = Release(
         generation=command.generation, index=context.index, step=command.step, ran_s=command.ran_s
     )
-    return moved(
+    return with_status(
         state, job, context, status, f"{why}; {command.kept}", outgoing=None, release=release
     )
 

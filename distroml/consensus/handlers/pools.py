@@ -8,7 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
-from distroml.consensus.handlers.nodes import with_nodes, with_ranks
+from distroml.consensus.handlers.nodes import nodes_with_ranks, with_nodes
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, GONE, Node, NodeStatus
 from distroml.model.commands.pools import (
@@ -246,7 +246,7 @@ def _forget(state: ClusterState, pool: Pool, names: list[str]) -> Change:
 
     Host names are never reused, so these records would otherwise accumulate.
     """
-    in_use = with_ranks(state) | {
+    in_use = nodes_with_ranks(state) | {
         name for name, node in state.nodes.items() if node.status not in GONE
     }
     gone = dict.fromkeys(name for name in names if name not in in_use or name not in state.nodes)

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.handlers.change import Change, Context, moved, new_event, told
+from distroml.consensus.handlers.change import Change, Context, new_event, with_reason, with_status
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Event, FailureKind, Job, JobStatus
 from distroml.model.jobs.health import Anomaly, Cutoff, Remedy, last_verified
@@ -99,5 +99,7 @@ def _without_initial(state: ClusterState, context: Context, job: Job, why: str) 
     initial = replace(job.initial, status=CheckpointStatus.CORRUPT, reason=why)
     reason = f"its init_from, the checkpoint of step {initial.step}, was {why}"
     if job.newest_checkpoint() is not None:
-        return told(state, job, context, reason, initial=initial)
-    return moved(state, job, context, JobStatus.FAILED, reason, initial=initial, outgoing=None)
+        return with_reason(state, job, context, reason, initial=initial)
+    return with_status(
+        state, job, context, JobStatus.FAILED, reason, initial=initial, outgoing=None
+    )

@@ -203,9 +203,9 @@ class RaftCore:
             return None
         self.begin()
         if type(message) is Append:
-            reply = raft.answer_to_heartbeat(node, message)
+            reply = raft.reply_to_heartbeat(node, message)
             return None if reply is None else [reply]
-        if type(message) is AppendReply and raft.hears_nothing_new(node, message):
+        if type(message) is AppendReply and raft.accept_heartbeat_reply(node, message):
             return []
         return None
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from distroml.consensus.raft.core import TRANSFER_LIMIT_S, RaftCore, Turn
-from distroml.consensus.raft.leader_transfer import Handover
+from distroml.consensus.raft.leader_transfer import LeaderTransfer
 from distroml.consensus.raft.log import Quarantine
 from distroml.consensus.raft.membership import Membership
 from distroml.consensus.raft.messages import Append, BadMessage, Message, decode, encode
@@ -116,7 +116,7 @@ class RaftNode:
         self._stopping = asyncio.Event()
         self._reads = ReadBarriers(self._rng)
         self._role_handlers: list[Callable[[RaftStatus], None]] = []
-        self._handover = Handover(self, links, self._post)
+        self._handover = LeaderTransfer(self, links, self._post)
         self._published: tuple[object, ...] = ()
         self._awaits = ""
         self._failure = ""

@@ -32,7 +32,7 @@ class _Node(Protocol):
     def is_leader(self) -> bool: ...
 
 
-class Handover:
+class LeaderTransfer:
     """The requesting side of a leadership transfer.
 
     `post` schedules an action for the start of the node's next turn.

@@ -108,12 +108,12 @@ class LinkSecurity(Struct, frozen=True, kw_only=True):
         matching = None
         for key in self.keys.all:
             secrets = derive_secrets(key, transcript)
-            if same(proof, secrets.acceptor_proof):
+            if constant_time_equal(proof, secrets.acceptor_proof):
                 matching = secrets
         return matching
 
 
-def same(actual: bytes, expected: bytes) -> bool:
+def constant_time_equal(actual: bytes, expected: bytes) -> bool:
     """Return whether two byte strings are equal, comparing in constant time."""
     return hmac.compare_digest(actual, expected)
 

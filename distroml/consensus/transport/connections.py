@@ -24,7 +24,7 @@ from distroml.consensus.transport.authentication import (
     FrameTags,
     LinkSecrets,
     LinkSecurity,
-    same,
+    constant_time_equal,
 )
 from distroml.consensus.transport.frames import (
     HEADER_BYTES,
@@ -476,7 +476,7 @@ class Inbound(_Connection):
 
     def _on_confirm(self, hello: Hello, proof: bytes) -> None:
         agreed = self._secrets
-        if not same(proof, agreed.dialer_proof):
+        if not constant_time_equal(proof, agreed.dialer_proof):
             self.refuse("wrong_key", f"{self.other} does not have this cluster's key")
             return
         limit_bytes = self.owner.limits.frame_bytes

@@ -443,7 +443,7 @@ class PeerLinks:
             return
         self._pending.discard(connection)
         if hello.learner_at:
-            self._take_in(hello)
+            self._add_learner(hello)
         elif hello.name not in self.peers:
             self._dial_at(hello.name, self._book.known_with(hello.membership)[hello.name])
         self._known_levels[hello.name] = hello.level
@@ -461,7 +461,7 @@ class PeerLinks:
             self._update_peers()
         self._refresh(connection.peer)
 
-    def _take_in(self, hello: Hello) -> None:
+    def _add_learner(self, hello: Hello) -> None:
         """Make an authenticated learner a peer, until it has been disconnected for too long."""
         if not self.learners.enter(hello, asyncio.get_running_loop().time()):
             return

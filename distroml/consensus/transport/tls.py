@@ -202,7 +202,7 @@ def _load(
         for purpose in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
     )
     try:
-        dialer = _meet(server, client)
+        dialer = _self_handshake(server, client)
     except BadFrame as error:
         raise ConfigError(
             f"TLS certificate {files.certificate} does not work with CA {files.authority}: {error}.",
@@ -305,7 +305,7 @@ def _words(error: Exception) -> str:
     return str(reason or error).replace("_", " ").lower()
 
 
-def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
+def _self_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
     """Run a full handshake in memory and return the dialing end. Raises BadFrame on failure."""
     dialer, acceptor = TlsEndpoint(client, server_side=False), TlsEndpoint(server, server_side=True)
     _greet(dialer, acceptor)

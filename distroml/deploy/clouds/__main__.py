@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         _warn(error.detail)
         return 2
-    except calls.Unanswered as error:
+    except calls.CloudRequestFailed as error:
         _warn(str(error))
         return 1
     print(msgspec.json.encode(answer).decode())

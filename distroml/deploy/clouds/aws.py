@@ -11,8 +11,8 @@ from msgspec import Struct
 from distroml.deploy.clouds.calls import (
     CLUSTER_TAG,
     POOL_TAG,
-    Found,
-    Unanswered,
+    CloudHost,
+    CloudRequestFailed,
     host_in,
     refusal,
     tags_of,
@@ -32,7 +32,7 @@ _SHORTAGES: Final = {
     "VcpuLimitExceeded",
     "VolumeLimitExceeded",
 }
-_SAY_NOTHING: Final = {"AuthFailure", "RequestExpired", "RequestLimitExceeded"}
+_RETRYABLE_CODES: Final = {"AuthFailure", "RequestExpired", "RequestLimitExceeded"}
 
 
 class AwsSettings(Struct, frozen=True, tag_field="cloud", tag="aws"):
@@ -43,7 +43,7 @@ class AwsSettings(Struct, frozen=True, tag_field="cloud", tag="aws"):
     s3_endpoint: str = ""
 
 
-class _Refused(Unanswered):
+class _Refused(CloudRequestFailed):
     """AWS rejected a request, so it certainly had no effect."""
 
     def __init__(self, code: str, message: str) -> None:
@@ -67,7 +67,7 @@ class Aws:
             s3 = self._client("s3", self._settings.s3_endpoint)
             return bytes(s3.get_object(Bucket=self._settings.bucket, Key=key)["Body"].read())
 
-    def hosts(self) -> list[Found]:
+    def hosts(self) -> list[CloudHost]:
         cluster_id = self._settings.cluster_id
         filters = [
             {"Name": f"tag:{CLUSTER_TAG}", "Values": [cluster_id]},
@@ -80,7 +80,7 @@ class Aws:
             )
             instances = list(pages.search("Reservations[].Instances[]"))
         return [
-            Found(name, instance["InstanceId"])
+            CloudHost(name, instance["InstanceId"])
             for instance in instances
             if (
                 name := host_in(
@@ -117,7 +117,7 @@ class Aws:
             return refusal(name, instance["InstanceId"], "it was started, and has ended since")
         return HostAnswer(name=name, state="exists", id=instance["InstanceId"])
 
-    def terminate(self, host: Found) -> HostAnswer:
+    def terminate(self, host: CloudHost) -> HostAnswer:
         try:
             with _errors():
                 self._ec2.terminate_instances(InstanceIds=[host.id])
@@ -145,7 +145,7 @@ class Aws:
 
 @contextlib.contextmanager
 def _errors() -> Iterator[None]:
-    """Translate botocore errors to ``_Refused`` if they are definitive, else to ``Unanswered``."""
+    """Translate botocore errors to ``_Refused`` if they are definitive, else to ``CloudRequestFailed``."""
     try:
         from botocore.exceptions import BotoCoreError, ClientError
     except ImportError:
@@ -158,8 +158,8 @@ def _errors() -> Iterator[None]:
         code, message = (error.response["Error"].get(key, "") for key in ("Code", "Message"))
         status = error.response["ResponseMetadata"]["HTTPStatusCode"]
         # EC2 reports capacity shortages with a 5xx status.
-        if code in _SHORTAGES or (status // 100 == 4 and code not in _SAY_NOTHING):
+        if code in _SHORTAGES or (status // 100 == 4 and code not in _RETRYABLE_CODES):
             raise _Refused(code, message) from None
-        raise Unanswered(str(error)) from None
+        raise CloudRequestFailed(str(error)) from None
     except BotoCoreError as error:
-        raise Unanswered(str(error)) from None
+        raise CloudRequestFailed(str(error)) from None

@@ -11,7 +11,7 @@ from urllib.parse import urlencode, urlsplit
 from msgspec import Struct
 
 from distroml.deploy.clouds import calls, rest
-from distroml.deploy.clouds.calls import Found, Unanswered, host_in, refusal, tags_of
+from distroml.deploy.clouds.calls import CloudHost, CloudRequestFailed, host_in, refusal, tags_of
 from distroml.model.nodes.provider_calls import HostAnswer
 
 _VERSION: Final = "api-version=2024-07-01"
@@ -53,20 +53,20 @@ class Azure:
         headers = self._authorization("https://storage.azure.com/") | {"x-ms-version": "2023-11-03"}
         return rest.send("GET", f"{self._settings.bucket}/{key}", headers).body()
 
-    def hosts(self) -> list[Found]:
+    def hosts(self) -> list[CloudHost]:
         """List the pool's machines, including failed creations, which remain until deleted."""
-        hosts: list[Found] = []
+        hosts: list[CloudHost] = []
         query = _VERSION
         for _ in range(rest.MAX_PAGES):
             page = rest.send("GET", f"{self._machines}?{query}", self._headers).document()
             for machine in page["value"]:
                 name = host_in(machine.get("tags") or {}, self._settings.cluster_id, self._pool)
                 if name and (state := machine["properties"]["provisioningState"]) != "Deleting":
-                    hosts.append(Found(name, machine["name"], is_settled=state == "Succeeded"))
+                    hosts.append(CloudHost(name, machine["name"], is_settled=state == "Succeeded"))
             if not page.get("nextLink"):
                 return hosts
             query = urlsplit(page["nextLink"]).query  # never send the token to another address
-        raise Unanswered(f"the list of machines has more than {rest.MAX_PAGES} pages")
+        raise CloudRequestFailed(f"the list of machines has more than {rest.MAX_PAGES} pages")
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
         body = copy.deepcopy(machine) | {
@@ -85,7 +85,7 @@ class Azure:
         is_quota = error[0] == "OperationNotAllowed" and "quota" in error[1].lower()
         return refusal(name, *error, is_shortage=is_quota or error[0] in _SHORTAGES)
 
-    def terminate(self, host: Found) -> HostAnswer:
+    def terminate(self, host: CloudHost) -> HostAnswer:
         response = rest.send("DELETE", f"{self._machines}/{host.id}?{_VERSION}", self._headers)
         if response.is_ok or response.status == 404:
             return HostAnswer(name=host.name, state="gone")

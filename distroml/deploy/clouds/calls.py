@@ -26,7 +26,7 @@ MAX_MESSAGE_CHARACTERS: Final = 400
 _VARIABLE: Final = re.compile(r"DISTROML_[A-Z0-9_]+")
 
 
-class Unanswered(Exception):
+class CloudRequestFailed(Exception):
     """A cloud request failed with an unknown outcome, so the call must be retried."""
 
 
@@ -39,7 +39,7 @@ class Pool(Struct, frozen=True):
     """The cloud-specific machine description or template reference."""
 
 
-class Found(Struct, frozen=True):
+class CloudHost(Struct, frozen=True):
     """An existing cloud machine that is tagged as belonging to this cluster and pool."""
 
     name: str
@@ -53,19 +53,19 @@ class Found(Struct, frozen=True):
 class Cloud(Protocol):
     """The cloud operations on the hosts of one pool.
 
-    Each method raises ``Unanswered`` if its outcome is unknown.
+    Each method raises ``CloudRequestFailed`` if its outcome is unknown.
     """
 
     def read(self, key: str) -> bytes:
         """Return the contents of a file in the setup bucket."""
 
-    def hosts(self) -> list[Found]:
+    def hosts(self) -> list[CloudHost]:
         """List all of the pool's machines. Raise rather than return a partial list."""
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
         """Create a machine. Idempotent, even while an earlier request is in progress."""
 
-    def terminate(self, host: Found) -> HostAnswer:
+    def terminate(self, host: CloudHost) -> HostAnswer:
         """Delete a machine together with its disk and IP address."""
 
 
@@ -92,7 +92,7 @@ def answer(call: Call, cloud: Cloud, warn: Callable[[str], None]) -> Answer:
 
     Raises:
         ConfigError: Terraform has no such pool, or has it in another zone.
-        Unanswered: no outcome is known.
+        CloudRequestFailed: no outcome is known.
     """
     machines = cloud.hosts()
     if call.action == "list":
@@ -143,7 +143,7 @@ def refusal(name: str, code: str, message: str, *, is_shortage: bool = False) ->
     return HostAnswer(name=name, state="no_capacity" if is_shortage else "failed", message=text)
 
 
-def _existing(host: Found) -> HostAnswer:
+def _existing(host: CloudHost) -> HostAnswer:
     return HostAnswer(name=host.name, state="exists", id=host.id)
 
 
@@ -176,7 +176,7 @@ def _each(
 ) -> tuple[HostAnswer, ...]:
     """Run tasks concurrently and return the known outcomes.
 
-    Warn about each unknown outcome, or raise ``Unanswered`` if all are unknown.
+    Warn about each unknown outcome, or raise ``CloudRequestFailed`` if all are unknown.
     """
     with ThreadPoolExecutor(max(1, len(tasks))) as threads:
         futures = [threads.submit(task) for task in tasks]
@@ -184,7 +184,7 @@ def _each(
     for future in futures:
         try:
             answers.append(future.result())
-        except Unanswered as error:
+        except CloudRequestFailed as error:
             unknown.append(error)
     if unknown and not answers:
         raise unknown[0]

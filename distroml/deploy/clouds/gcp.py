@@ -10,7 +10,14 @@ from urllib.parse import urlencode
 from msgspec import Struct
 
 from distroml.deploy.clouds import calls, rest
-from distroml.deploy.clouds.calls import POOL_TAG, Found, Unanswered, host_in, refusal, tags_of
+from distroml.deploy.clouds.calls import (
+    POOL_TAG,
+    CloudHost,
+    CloudRequestFailed,
+    host_in,
+    refusal,
+    tags_of,
+)
 from distroml.model.nodes.provider_calls import HostAnswer
 
 _SHORTAGES: Final = (
@@ -49,10 +56,10 @@ class Gcp:
     def read(self, key: str) -> bytes:
         return rest.send("GET", f"{self._settings.bucket}/{key}", self._headers).body()
 
-    def hosts(self) -> list[Found]:
+    def hosts(self) -> list[CloudHost]:
         """List the pool's instances in all of the cluster's zones, since the pool may have moved."""
         return [
-            Found(
+            CloudHost(
                 name,
                 f"zones/{zone}/instances/{instance['name']}",
                 is_leaving=instance["status"] == "STOPPING",
@@ -79,7 +86,7 @@ class Gcp:
             return HostAnswer(name=name, state="exists", id=f"{zone}/instances/{body['name']}")
         return refusal(name, *error, is_shortage=error[0].startswith(_SHORTAGES))
 
-    def terminate(self, host: Found) -> HostAnswer:
+    def terminate(self, host: CloudHost) -> HostAnswer:
         response = self._send("DELETE", host.id)
         if response.is_ok or response.status == 404:
             return HostAnswer(name=host.name, state="gone")
@@ -93,7 +100,7 @@ class Gcp:
             if not page.get("nextPageToken"):
                 return
             query["pageToken"] = page["nextPageToken"]
-        raise Unanswered(f"the list of instances has more than {rest.MAX_PAGES} pages")
+        raise CloudRequestFailed(f"the list of instances has more than {rest.MAX_PAGES} pages")
 
     def _outcome(self, zone: str, operation: dict[str, Any]) -> tuple[str, str] | None:
         """Poll an operation, and return its error code and message if it fails.

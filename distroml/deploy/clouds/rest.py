@@ -14,13 +14,13 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from distroml.deploy.clouds.calls import MAX_MESSAGE_CHARACTERS, Unanswered
+from distroml.deploy.clouds.calls import MAX_MESSAGE_CHARACTERS, CloudRequestFailed
 
 TIMEOUT_S: Final = 15.0
 MAX_BYTES: Final = 64 * 1024 * 1024
 MAX_PAGES: Final = 1000
 
-_SAY_NOTHING: Final = (401, 408, 429)
+_RETRYABLE_STATUSES: Final = (401, 408, 429)
 """The 4xx statuses that are retryable like a 5xx, and do not count as a rejection."""
 
 
@@ -34,15 +34,15 @@ class Response(Struct, frozen=True):
         return 200 <= self.status < 300
 
     def body(self) -> bytes:
-        """Return the response body, or raise ``Unanswered`` if the status is not 2xx."""
+        """Return the response body, or raise ``CloudRequestFailed`` if the status is not 2xx."""
         if not self.is_ok:
             raise self.unanswered()
         return self.content
 
     def document(self) -> dict[str, Any]:
-        """Parse the body of a successful response as a JSON object, or raise ``Unanswered``."""
+        """Parse the body of a successful response as a JSON object, or raise ``CloudRequestFailed``."""
         if (document := _object_in(self.body())) is None:
-            raise Unanswered(f"{self.request}: the response is no JSON object")
+            raise CloudRequestFailed(f"{self.request}: the response is no JSON object")
         return document
 
     def error(self) -> dict[str, Any]:
@@ -50,8 +50,8 @@ class Response(Struct, frozen=True):
         error = (_object_in(self.content) or {}).get("error")
         return error if isinstance(error, dict) else {"message": self._text()}
 
-    def unanswered(self) -> Unanswered:
-        return Unanswered(f"{self.request}: HTTP {self.status}: {self._text()}")
+    def unanswered(self) -> CloudRequestFailed:
+        return CloudRequestFailed(f"{self.request}: HTTP {self.status}: {self._text()}")
 
     def _text(self) -> str:
         return " ".join(self.content.decode(errors="replace").split())[:MAX_MESSAGE_CHARACTERS]
@@ -71,7 +71,7 @@ def authorization(url: str, headers: Mapping[str, str]) -> dict[str, str]:
     """
     response = send("GET", url, headers, direct=True)
     if not isinstance(token := response.document().get("access_token"), str):
-        raise Unanswered(f"{response.request}: the response has no token")
+        raise CloudRequestFailed(f"{response.request}: the response has no token")
     return {"Authorization": f"Bearer {token}"}
 
 
@@ -80,7 +80,7 @@ def send(
 ) -> Response:
     """Send an HTTP request and return the response if it is a success or a definitive 4xx.
 
-    Raise ``Unanswered`` otherwise. With ``direct``, configured proxies are bypassed.
+    Raise ``CloudRequestFailed`` otherwise. With ``direct``, configured proxies are bypassed.
     """
     description = f"{method} {url.partition('?')[0]}"
     request = urllib.request.Request(url, method=method, headers=dict(headers))
@@ -98,8 +98,8 @@ def send(
         with opened:
             response = Response(description, opened.status, opened.read(MAX_BYTES))
     except (OSError, http.client.HTTPException) as error:
-        raise Unanswered(f"{description}: {error}") from None
-    if response.status in _SAY_NOTHING or response.status // 100 not in (2, 4):
+        raise CloudRequestFailed(f"{description}: {error}") from None
+    if response.status in _RETRYABLE_STATUSES or response.status // 100 not in (2, 4):
         raise response.unanswered()
     return response
 

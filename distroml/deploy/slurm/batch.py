@@ -159,7 +159,7 @@ class Batch:
         if isinstance(wanted, str):
             job = self._taken_over(cluster, dict(await cluster.client.job(wanted)))
         else:
-            tagged = await runs.listed(cluster.client, tags=[request.TAG])
+            tagged = await runs.list_jobs(cluster.client, tags=[request.TAG])
             existing = request.earlier_job(wanted, tagged)
             job = (
                 self._taken_over(cluster, existing)
@@ -221,7 +221,7 @@ class Batch:
         """Save finished jobs' results, wait for trackers and webhooks, and return the exit code."""
         job = await client.job(job_id)
         self.say(_progress(job))
-        for ended in await runs.listed(client, status=",".join(TERMINAL)):
+        for ended in await runs.list_jobs(client, status=",".join(TERMINAL)):
             try:
                 where = str(await runs.keep_results(client, ended, self.state))
             except DistroMLError as error:
@@ -251,7 +251,7 @@ class Batch:
         await runs.pause_all(client, self.state)
         self._is_saved = True
         with contextlib.suppress(Unavailable):
-            for job in await runs.listed(client, status=JobStatus.PAUSED):
+            for job in await runs.list_jobs(client, status=JobStatus.PAUSED):
                 self.say(_progress(job))
 
 

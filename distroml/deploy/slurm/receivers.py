@@ -17,7 +17,7 @@ from yarl import URL
 
 from distroml.client import AsyncClient, Json
 from distroml.client.job_document import unfinished_trackers
-from distroml.deploy.slurm.runs import POLL_S, listed
+from distroml.deploy.slurm.runs import POLL_S, list_jobs
 from distroml.errors import Unavailable
 from distroml.model import TERMINAL
 from distroml.model.webhooks import DeliveryStatus
@@ -76,6 +76,6 @@ async def all_delivered(client: AsyncClient, limit_s: float = DELIVERY_TIMEOUT_S
 
 
 async def _is_anything_pending(client: AsyncClient) -> bool:
-    ended = await listed(client, status=",".join(TERMINAL))
+    ended = await list_jobs(client, status=",".join(TERMINAL))
     deliveries = [delivery["status"] for delivery in (await client.deliveries())["deliveries"]]
     return DeliveryStatus.PENDING in deliveries or any(map(unfinished_trackers, ended))

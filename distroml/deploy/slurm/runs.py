@@ -27,7 +27,7 @@ def slots_needed(spec: Json) -> int:
     return msgspec.convert(spec.get("resources", {}), Resources).fewest
 
 
-async def listed(
+async def list_jobs(
     client: AsyncClient, *, status: str | None = None, tags: Sequence[str] = ()
 ) -> list[Json]:
     """Return all matching jobs, newest first, following pagination."""
@@ -42,7 +42,7 @@ async def listed(
 
 async def running_or_waiting(client: AsyncClient) -> list[Json]:
     """Return the active jobs that are not paused."""
-    return await listed(client, status=",".join(ACTIVE - {JobStatus.PAUSED}))
+    return await list_jobs(client, status=",".join(ACTIVE - {JobStatus.PAUSED}))
 
 
 async def pause_all(client: AsyncClient, state: StateDirectory) -> None:

@@ -107,7 +107,7 @@ def on_each(
     return results, failures
 
 
-def listed(failures: Mapping[str, str]) -> str:
+def format_failures(failures: Mapping[str, str]) -> str:
     """Format failures as indented lines to append to a message, grouping identical errors."""
     names_by_error: dict[str, list[str]] = {}
     for name, why in failures.items():

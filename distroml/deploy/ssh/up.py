@@ -16,7 +16,13 @@ from msgspec.structs import asdict, replace
 
 from distroml.deploy import torch_build
 from distroml.deploy.ssh import plan
-from distroml.deploy.ssh.connection import CALL_TIMEOUT_S, address_of, call, listed, on_each
+from distroml.deploy.ssh.connection import (
+    CALL_TIMEOUT_S,
+    address_of,
+    call,
+    format_failures,
+    on_each,
+)
 from distroml.deploy.ssh.hosts_file import Host
 from distroml.deploy.ssh.plan import Cluster, down_command
 from distroml.deploy.ssh.saved import SavedCluster
@@ -62,7 +68,9 @@ def start_nodes(
         down, lambda host: call(cluster, host, "start", **setups[host.name])
     )
     if failures:
-        raise Unavailable(f"Not all nodes were started; fix this and try again.{listed(failures)}")
+        raise Unavailable(
+            f"Not all nodes were started; fix this and try again.{format_failures(failures)}"
+        )
     note(f"Started {', '.join(started)}." if started else "All nodes are running already.")
     if old := [name for name in current if not current[name] and name not in started]:
         note(
@@ -98,7 +106,7 @@ def wait_until_ready(cluster: Cluster, names: Sequence[str], wait_s: float) -> N
     _, failures = on_each((cluster.hosts[name] for name in names), wait)
     if failures:
         raise Unavailable(
-            f"Not all nodes are ready; '{down_command(cluster.name)}' stops those that run.{listed(failures)}"
+            f"Not all nodes are ready; '{down_command(cluster.name)}' stops those that run.{format_failures(failures)}"
         )
 
 
@@ -188,5 +196,5 @@ def _on_all(hosts: Sequence[Host], check: Callable[[Host], _T]) -> dict[str, _T]
 def _refuse(failures: Mapping[str, str]) -> None:
     if failures:
         raise ConfigError(
-            f"No node was started. Fix these hosts, or take them out of the file:{listed(failures)}"
+            f"No node was started. Fix these hosts, or take them out of the file:{format_failures(failures)}"
         )

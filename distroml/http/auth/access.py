@@ -12,7 +12,7 @@ from distroml.model.accounts import ALL_PROJECTS, Caller, Role
 _ROLES = {Access.READ: Role.READ, Access.SUBMIT: Role.SUBMIT, Access.ADMIN: Role.ADMIN}
 
 
-def finds_all(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
+def is_path_visible(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
     """Return whether the job or project named in the path, if any, exists and is visible to the caller."""
     roles = caller.roles
     if "job_id" in path:

@@ -88,7 +88,7 @@ class BrowserSignIn:
             raise Unavailable(
                 f"{endpoints.issuer} does not offer the authorization code flow over HTTPS. Sign in with a token."
             )
-        return code_flow.page_of(endpoints, params, redirect_uri, attempt.state)
+        return code_flow.authorization_url(endpoints, params, redirect_uri, attempt.state)
 
     async def caller_of(self, attempt: Attempt, redirect_uri: str, code: str) -> Caller:
         """Exchange an authorization code for tokens, and return the caller that they identify.

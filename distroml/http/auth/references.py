@@ -73,7 +73,7 @@ def with_predecessors(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, Inva
     for field, reference in (("after", spec.after), ("continues", spec.continues)):
         if reference is None:
             continue
-        matches = _meant(state, spec.project, reference)
+        matches = _matching_jobs(state, spec.project, reference)
         if len(matches) != 1:
             return spec, InvalidSpec(
                 f"{field}: {_why_none(state, spec, reference, matches)}", field=field
@@ -82,7 +82,7 @@ def with_predecessors(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, Inva
     return spec, None
 
 
-def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
+def _matching_jobs(state: ClusterState, project: str, reference: str) -> list[Job]:
     """Return the project's jobs that match a reference: by id, else by name, else by id prefix.
 
     The command line uses the same rules. Among jobs with the same name, active ones are preferred, then those that no
@@ -141,7 +141,9 @@ def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
         )
 
 
-def check_place(caller: Caller, state: ClusterState, project: str, url: str, field: str) -> None:
+def check_dataset_url(
+    caller: Caller, state: ClusterState, project: str, url: str, field: str
+) -> None:
     """Raise PermissionDenied if a dataset URL is outside the project's stores. Cluster admins may use any."""
     if caller.may(Role.ADMIN, ALL_PROJECTS):
         return

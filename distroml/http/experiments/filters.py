@@ -83,7 +83,7 @@ def parse_filter(text: str) -> list[Condition]:
     return conditions
 
 
-def spelled(value: Value) -> str:
+def format_literal(value: Value) -> str:
     """Format a value as a literal in filter syntax."""
     return in_quotes(value, "'") if isinstance(value, str) else str(value).lower()
 

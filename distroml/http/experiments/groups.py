@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
 from distroml.http.experiments.fields import NUMBERS, TIMES, Field, Kind, Run
-from distroml.http.experiments.filters import spelled
-from distroml.http.experiments.ordering import Order, place_of
+from distroml.http.experiments.filters import format_literal
+from distroml.http.experiments.ordering import Order, sort_key_of
 from distroml.http.experiments.params import Value, typed
 from distroml.http.experiments.scanner import Scanner
 
@@ -87,7 +87,7 @@ class Groups:
     def place(self, value: Value | None, orders: Sequence[Order]) -> list[tuple[int, float, bytes]]:
         """Return a group's sort key: its value for the grouping field, and the mean of its runs for others."""
         return [
-            place_of(
+            sort_key_of(
                 value if order.field == self._by else _mean(self.members[value], order.field),
                 order.descending,
             )
@@ -96,7 +96,7 @@ class Groups:
 
     def without_aggregates(self, value: Value | None) -> RunGroup:
         runs = self.members[value]
-        condition = "is null" if value is None else f"= {spelled(value)}"
+        condition = "is null" if value is None else f"= {format_literal(value)}"
         return RunGroup(
             value=value,
             filter=f"{self._by.text} {condition}",

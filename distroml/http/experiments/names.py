@@ -9,7 +9,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from distroml.http.experiments.fields import Field, Kind
-from distroml.http.experiments.filters import spelled
+from distroml.http.experiments.filters import format_literal
 from distroml.http.experiments.params import Value
 
 MAX_NAMES = 2000
@@ -83,7 +83,7 @@ class NameCounts:
                 runs=runs,
                 values=[
                     text
-                    for text in map(spelled, self._values.get(name, ()))
+                    for text in map(format_literal, self._values.get(name, ()))
                     if len(text) <= MAX_VALUE_CHARACTERS
                 ],
             )

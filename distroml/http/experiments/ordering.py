@@ -83,7 +83,7 @@ class Page:
     def add(self, run: Run) -> None:
         """Count a run, and keep it while it may be on this page."""
         self.total += 1
-        parts = [place_of(run.get(order.field), order.descending) for order in self._orders]
+        parts = [sort_key_of(run.get(order.field), order.descending) for order in self._orders]
         key = (*parts, (_NUMBER, -run.job.submit_index, b""))
         if key > self._after and (self._last is None or key < self._last):
             self._first.append((key, run.job))
@@ -116,7 +116,7 @@ class Page:
         )
 
 
-def place_of(held: Value | None, descending: bool) -> _Part:
+def sort_key_of(held: Value | None, descending: bool) -> _Part:
     """Return the sort key of a field value."""
     value = typed(held) if isinstance(held, str) else held  # sort numeric tags as numbers
     if value is None:

@@ -19,7 +19,7 @@ MAX_BYTES = 64 * 1024 * 1024
 """The size limit of the cache, enough for about 15,000 finished jobs. The oldest body is evicted first."""
 
 
-class _Kept(Struct, frozen=True, gc=False):
+class _CacheEntry(Struct, frozen=True, gc=False):
     """A cache entry: a serialized job and the inputs that it was built from."""
 
     job: Job
@@ -43,7 +43,7 @@ class JobBodies:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._kept: OrderedDict[str, _Kept] = OrderedDict()
+        self._kept: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._size_bytes = 0
 
     def of(self, job: Job, newest: Newest, *, keep: bool = True) -> bytes:
@@ -58,7 +58,7 @@ class JobBodies:
         if not (
             entry and entry.job is job and entry.level == level and entry.waits_for == waits_for
         ):
-            entry = _Kept(job, level, waits_for, _nodes_of(job))
+            entry = _CacheEntry(job, level, waits_for, _nodes_of(job))
         observed: object = newest
         reports: list[NodeReport | None] = []
         if entry.nodes:
@@ -73,7 +73,7 @@ class JobBodies:
                 self._keep(entry)
         return entry.body
 
-    def _keep(self, entry: _Kept) -> None:
+    def _keep(self, entry: _CacheEntry) -> None:
         previous = self._kept.pop(entry.job.job_id, None)
         self._kept[entry.job.job_id] = entry
         self._size_bytes += entry.size_bytes - (previous.size_bytes if previous else 0)
@@ -82,11 +82,11 @@ class JobBodies:
 
 
 def _nodes_of(job: Job) -> tuple[str, ...]:
-    generation = job.at_work if job.status in ACTIVE else None
+    generation = job.training_generation if job.status in ACTIVE else None
     return tuple({member.node for member in generation.members}) if generation else ()
 
 
-def _view(entry: _Kept, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
+def _view(entry: _CacheEntry, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
     job, now = entry.job, time.time()
     facts = {
         (fact.job_id, fact.generation, fact.rank, report.node): fact

@@ -105,7 +105,7 @@ def page_of(call: Call, query: ListQuery) -> tuple[list[Job], str | None]:
     return page, encode_cursor(b"j%d" % page[-1].submit_index) if len(matches) > len(page) else None
 
 
-async def in_turns(jobs: Iterable[_T]) -> AsyncIterator[_T]:
+async def iter_cooperatively(jobs: Iterable[_T]) -> AsyncIterator[_T]:
     """Iterate over jobs or other items, yielding to the event loop every ``TURN_S``."""
     until_s = time.monotonic() + TURN_S
     for job in jobs:
@@ -128,7 +128,7 @@ async def with_newest(
         to_read = list(filter(reads, batch))
         results = await newest_of_all(call, to_read, one_of_many=one_of_many)
         by_id = {job.job_id: newest for job, newest in zip(to_read, results, strict=True)}
-        async for job in in_turns(batch):
+        async for job in iter_cooperatively(batch):
             yield job, by_id.get(job.job_id, _NOT_READ)
         await asyncio.sleep(0)
 

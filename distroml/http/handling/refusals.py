@@ -39,7 +39,7 @@ _ANY = (InvalidRequest, DistroMLError, FORBIDDEN, MISDIRECTED, UNSUPPORTED_EXPEC
 _WITH_CREDENTIALS = (Unauthorized, PermissionDenied, TooManyRequests, Unavailable)
 """Errors from ``admission``. Unavailable occurs while the node catches up or cannot confirm a read."""
 _WITH_BODY = (REQUEST_TIMEOUT, BodyTooLarge, UnsupportedMedia, InvalidSpec)
-"""Errors from ``limits.read_body`` and ``limits.read_nothing``."""
+"""Errors from ``limits.read_body`` and ``limits.require_empty_body``."""
 _WITH_LOG = (Unavailable, OutcomeUnknown, Conflict, InvalidSpec)
 """Errors from proposing a command, which may find no leader, be rejected, or be too large for the log."""
 

@@ -32,12 +32,12 @@ async def respond_with_keepalive(call: Call, work: Coroutine[Any, Any, Any]) -> 
         await asyncio.wait([task], timeout=FIRST_WORD_S)
         if task.done():
             return json_response(task.result())
-        return await _beating(call, task)
+        return await _stream_keepalives(call, task)
     finally:
         await cancel_all([task])
 
 
-async def _beating(call: Call, task: asyncio.Task[Any]) -> web.StreamResponse:
+async def _stream_keepalives(call: Call, task: asyncio.Task[Any]) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": limits.JSON_TYPE})
     await begin_stream(call.request, response)
     closing = asyncio.create_task(call.closing_without_expiry.wait())

@@ -22,7 +22,7 @@ from distroml.http.auth.scope import ScopedServices
 from distroml.http.handling.job_bodies import JobBodies
 from distroml.http.metrics.telemetry import Telemetry
 from distroml.http.server import limits
-from distroml.http.server.closing import Closing, LastingRequests
+from distroml.http.server.closing import Closing, LongLivedRequests
 from distroml.http.server.limits import JSON_TYPE, HttpSettings, Query
 from distroml.http.server.throttling import Gate, Share
 from distroml.http.services import Services
@@ -57,7 +57,7 @@ class Shared(Struct, frozen=True, kw_only=True):
 
     requests: Gate
     streams: Gate
-    lasting: LastingRequests
+    lasting: LongLivedRequests
     telemetry: Telemetry
     job_bodies: JobBodies
     job_changes: JobChanges

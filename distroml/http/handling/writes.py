@@ -59,7 +59,7 @@ def write_fields(call: Call, body: object = None) -> dict[str, Any]:
     }
 
 
-def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
+def job_write_fields(call: Call, method: str, path: str = "") -> dict[str, Any]:
     """Return a job command's ``key``, ``request_sha256`` and ``job_id`` fields for a request without a body.
 
     Args:
@@ -72,18 +72,18 @@ def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
     }
 
 
-async def proposed(call: Call, command: AnyCommand) -> Outcome:
+async def propose_or_raise(call: Call, command: AnyCommand) -> Outcome:
     """Propose a command to the Raft log and return its outcome, or raise the error that it was rejected with."""
-    return accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    return check_outcome(await call.services.propose(command, call.settings.write_timeout_s))
 
 
-def accepted(outcome: Outcome) -> Outcome:
+def check_outcome(outcome: Outcome) -> Outcome:
     """Return the outcome of a write, or raise the corresponding error if the write was rejected."""
     if outcome.error:
         raise from_outcome(outcome.error, outcome.detail)
     return outcome
 
 
-def replayed(outcome: Outcome | None) -> dict[str, str]:
+def replay_headers(outcome: Outcome | None) -> dict[str, str]:
     """Return the ``Idempotent-Replayed`` header if the outcome was replayed, and no headers otherwise."""
     return {REPLAYED_HEADER: "true"} if outcome is not None and outcome.replayed else {}

@@ -92,10 +92,10 @@ def _workers(services: Services, jobs: Sequence[Job]) -> Metric:
         for fact in node.report.workers
     }
     ranks = (
-        (job, job.at_work, member)
+        (job, job.training_generation, member)
         for job in jobs
-        if job.status in ASSIGNED and job.at_work
-        for member in job.at_work.members
+        if job.status in ASSIGNED and job.training_generation
+        for member in job.training_generation.members
     )
     for job, generation, member in islice(ranks, MAX_RANKS):
         gpu = generation.gpu_of(member) or gpus.get(

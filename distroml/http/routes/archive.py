@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from distroml.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from distroml.http.handling.job_pages import NamePattern, ProjectName
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.routes.checkpoints import checkpoints_response
 from distroml.http.routes.job_records import MetricsQuery, MetricsView, metrics_response
 from distroml.http.server import limits
@@ -118,7 +118,7 @@ async def erase_run(call: Call, query: Query) -> web.StreamResponse:
     Its job must already be deleted from the cluster. The request is recorded in the audit trail before anything is
     erased.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     job = (await _run_of(call)).job
     await call.services.read_barrier(call.settings.write_timeout_s)
     runs = await _named(call, Role.ADMIN)
@@ -135,7 +135,7 @@ async def erase_run(call: Call, query: Query) -> web.StreamResponse:
     for run in runs:
         project = call.services.state().project(run.job.project)
         name = project.name if project and project.uid == run.project_uid else ""
-        await proposed(call, EraseRun(job_id=run.job.job_id, project=name))
+        await propose_or_raise(call, EraseRun(job_id=run.job.job_id, project=name))
         await _archive(call).erase(run)
     return web.Response(status=204)
 

@@ -12,9 +12,9 @@ from msgspec import Meta, Struct
 from distroml.errors import Conflict, NotBuilt
 from distroml.http.handling.attachments import attachment, send
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import body_as, proposed
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.server.connections import begin_stream
-from distroml.http.server.limits import BYTES_TYPE, Query, Read, read_nothing
+from distroml.http.server.limits import BYTES_TYPE, Query, Read, require_empty_body
 from distroml.http.views.diagnosis import BACKUP_AGE_S
 from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.http.views.restores import effects_of_confirming
@@ -91,10 +91,10 @@ async def confirm_restore(call: Call, query: Query) -> web.StreamResponse:
     The restored cluster then takes over the original's hosts, stores, database, trackers and webhooks. The request has
     no effect if no restore awaits confirmation.
     """
-    await read_nothing(call.request, call.settings)
+    await require_empty_body(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     if call.services.state().unconfirmed_restore:
-        await proposed(call, ConfirmRestore())
+        await propose_or_raise(call, ConfirmRestore())
     return web.Response(status=204)
 
 
@@ -123,7 +123,7 @@ async def get_backup(call: Call, query: BackupQuery) -> web.StreamResponse:
             if not services.state().uid:  # identifies the cluster in its backups
                 identify = IdentifyCluster(uid=secrets.token_hex(8))
                 await services.propose(identify, call.settings.write_timeout_s)
-            await proposed(call, BeginBackup(with_files=query.files))
+            await propose_or_raise(call, BeginBackup(with_files=query.files))
         else:  # backups must also work during an unfinished upgrade
             await services.read_barrier(call.settings.write_timeout_s)
 
@@ -139,7 +139,7 @@ async def note_backup(call: Call, query: Query) -> web.StreamResponse:
     """Record that a backup was written and verified, so that the cluster can warn when the next is overdue."""
     note = await body_as(call, BackupNote)
     backup = LastBackup(at=note.at, index=note.index, with_files=note.with_files)
-    await proposed(call, RecordBackup(backup=backup))
+    await propose_or_raise(call, RecordBackup(backup=backup))
     return web.Response(status=204)
 
 

@@ -39,7 +39,12 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_of
+from distroml.http.handling.writes import (
+    body_as,
+    job_write_fields,
+    propose_or_raise,
+    replay_headers,
+)
 from distroml.http.server import limits
 from distroml.http.server.connections import begin_stream
 from distroml.http.server.limits import Query, Read
@@ -206,7 +211,7 @@ async def verify(call: Call, query: Query) -> web.StreamResponse:
     Nothing is modified. A slow response starts with status 200 and whitespace; an error after that point arrives as a
     problem document in the body.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     job = file_owner_of(call)
     checkpoint = _checkpoint_of(call, job)
 
@@ -259,9 +264,9 @@ async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
     The response does not wait for the save. The checkpoint is committed once ``saved_request`` in the job's checkpoint
     list reaches the returned ``save_request``.
     """
-    await limits.read_nothing(call.request, call.settings)
-    command = RequestCheckpoint(**write_of(call, "POST", "/checkpoint"))
-    outcome = await proposed(call, command)
+    await limits.require_empty_body(call.request, call.settings)
+    command = RequestCheckpoint(**job_write_fields(call, "POST", "/checkpoint"))
+    outcome = await propose_or_raise(call, command)
     job = job_of(call)
     facts = job_views.facts_of(call.services.observed())
     reply = views.SaveRequestView(
@@ -272,7 +277,7 @@ async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
         status=job.status,
     )
     response = json_response(reply, status=202)
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 
@@ -281,11 +286,13 @@ async def remove_checkpoint(call: Call, query: Query) -> web.StreamResponse:
 
     The newest checkpoint of an unfinished job cannot be removed, nor can a checkpoint that is still needed.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     step = _step(call)
-    command = RemoveCheckpoint(**write_of(call, "DELETE", f"/checkpoints/{step}"), step=step)
-    outcome = await proposed(call, command)
-    return web.Response(status=204, headers=replayed(outcome))
+    command = RemoveCheckpoint(
+        **job_write_fields(call, "DELETE", f"/checkpoints/{step}"), step=step
+    )
+    outcome = await propose_or_raise(call, command)
+    return web.Response(status=204, headers=replay_headers(outcome))
 
 
 async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:

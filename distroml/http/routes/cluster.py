@@ -33,7 +33,7 @@ TRANSFER_TIMEOUT_S = 5.0
 RECORD_GRACE_S = 0.5
 """The extra time allowed for recording a leadership transfer in the audit trail."""
 _log = logging.getLogger(__name__)
-_Wish = TypeVar("_Wish", bound=Struct)
+_Body = TypeVar("_Body", bound=Struct)
 
 
 async def get_workers(call: Call, query: Read) -> web.StreamResponse:
@@ -133,7 +133,7 @@ async def get_digest(call: Call, query: Read) -> web.StreamResponse:
     return json_response(views.DigestView(self=call.services.name, index=index, sha256=sha256))
 
 
-async def _wish(call: Call, kind: type[_Wish], *, shape: str, field: str) -> _Wish:
+async def _parse_body(call: Call, kind: type[_Body], *, shape: str, field: str) -> _Body:
     """Decode the JSON request body as ``kind``. An empty body means all defaults."""
     body = await limits.read_body(call.request, call.settings)
     try:
@@ -153,7 +153,7 @@ async def post_leader(call: Call, query: Query) -> web.StreamResponse:
 
     Any node accepts this request. Naming the current leader has no effect.
     """
-    body = await _wish(call, LeaderRequest, shape='{"node": "name"}', field="node")
+    body = await _parse_body(call, LeaderRequest, shape='{"node": "name"}', field="node")
     deadline_s = time.monotonic() + TRANSFER_TIMEOUT_S
     leader = await call.services.transfer_leadership(body.node, TRANSFER_TIMEOUT_S)
     await _record_transfer(call, leader, max(0, deadline_s - time.monotonic()) + RECORD_GRACE_S)
@@ -195,7 +195,7 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
     again. For a node that is down, the change applies when it returns.
     """
     shape = '{"drain": true} or {"drain": false}'
-    body = await _wish(call, DrainRequest, shape=shape, field="drain")
+    body = await _parse_body(call, DrainRequest, shape=shape, field="drain")
     services, name = call.services, call.request.match_info["name"]
     # This node may not know yet that the target has restarted. After a rejected command it does, so retry once.
     for _ in range(2):

@@ -60,7 +60,7 @@ async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse
     nodes = _nodes_of_shards(job, generation) if job and generation else ()
     if pinned is None:
         state = call.services.state()
-        holdings = await asyncio.to_thread(placed, index, state.roster.following(state.nodes))
+        holdings = await asyncio.to_thread(placed, index, state.roster.updated_for(state.nodes))
     else:
         holdings = await asyncio.to_thread(read_by, index, pinned.lanes, nodes)
     files, next_at = _page(holdings, index.names, query)
@@ -83,9 +83,9 @@ def _ranks_of(call: Call, job_id: str) -> tuple[Job, Generation]:
     job = call.scope.job(job_id)
     if job is None:
         raise NotFound(f"There is no job '{job_id}'.", field="job")
-    if job.at_work is None:
+    if job.training_generation is None:
         raise Conflict(f"Job '{job_id}' has had no workers yet; ask again once it has started.")
-    return job, job.at_work
+    return job, job.training_generation
 
 
 def _pinned(call: Call, job: Job, project: str | None) -> PinnedDataset:

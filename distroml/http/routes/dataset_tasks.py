@@ -21,9 +21,9 @@ from distroml.errors import (
     QuotaExceeded,
     StoreError,
 )
-from distroml.http.auth.references import check_place, sender_of
+from distroml.http.auth.references import check_dataset_url, sender_of
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.routes.datasets import (
     DATASET_PARAMETERS,
     WriteQuery,
@@ -132,10 +132,10 @@ async def register(call: Call, query: Query) -> web.StreamResponse:
         shard_size=body.shard_size,
         shuffle=body.shuffle,
     )
-    check_place(call.caller, call.services.state(), order.project, order.url, "url")
+    check_dataset_url(call.caller, call.services.state(), order.project, order.url, "url")
     if not body.reread:
         order = await _with_previous(call, order)
-    return await _started(call, order, _as_hashed(body))
+    return await _start_task(call, order, _as_hashed(body))
 
 
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
@@ -146,7 +146,7 @@ async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
     body = await body_as(call, Verification)
     if (reply := await _replayed_response(call, body)) is not None:
         return reply
-    return await _started(call, verification(named_version(call, Role.SUBMIT)), body)
+    return await _start_task(call, verification(named_version(call, Role.SUBMIT)), body)
 
 
 async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
@@ -161,8 +161,8 @@ async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
     if (reply := await _replayed_response(call, hashed)) is not None:
         return reply
     order = preparing(named_version(call, Role.SUBMIT), name, body.preparation, target_url)
-    check_place(call.caller, call.services.state(), order.project, order.url, "to")
-    return await _started(call, order, hashed)
+    check_dataset_url(call.caller, call.services.state(), order.project, order.url, "to")
+    return await _start_task(call, order, hashed)
 
 
 async def get_task(call: Call, query: Read) -> web.StreamResponse:
@@ -228,7 +228,7 @@ async def _replayed_response(call: Call, body: object) -> web.Response | None:
     return None if first is None else _task_response(call, first)
 
 
-async def _started(
+async def _start_task(
     call: Call, order: Order, body: Registration | Verification | PrepareRequest
 ) -> web.Response:
     """Propose a dataset task with its job, and return the 202 response."""
@@ -252,7 +252,7 @@ async def _started(
         sender = sender_of(call.caller, state)
         code_bytes = await call.services.uploads.secure(command.spec.code, None, sender)
         command = replace(command, code_bytes=code_bytes)
-    return _task_response(call, await proposed(call, command))
+    return _task_response(call, await propose_or_raise(call, command))
 
 
 def _task_response(call: Call, outcome: Outcome) -> web.Response:
@@ -263,7 +263,7 @@ def _task_response(call: Call, outcome: Outcome) -> web.Response:
         )
     location = f"/api/dataset-tasks/{task.job_id}"
     response = json_response(task_view(task), status=202, Location=location)
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 

@@ -18,7 +18,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import proposed, replayed, write_fields
+from distroml.http.handling.writes import propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views import datasets as views
@@ -137,14 +137,14 @@ async def get_index(call: Call, query: DatasetQuery) -> web.StreamResponse:
 
 async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
     """Unregister a dataset version that no active job uses. Its files are not deleted."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     command = RemoveDataset(
         **write_fields(call),
         project=await project_to_write(call, query.project),
         name=call.request.match_info["name"][: MAX_REFERENCE_CHARACTERS + 1],
         all_versions=query.all,
     )
-    return web.Response(status=204, headers=replayed(await proposed(call, command)))
+    return web.Response(status=204, headers=replay_headers(await propose_or_raise(call, command)))
 
 
 async def project_to_write(call: Call, named: str | None) -> str:

@@ -21,7 +21,7 @@ from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json
 from distroml.http.handling.writes import body_as
 from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.server.limits import Read
-from distroml.http.views.files import without_set_aside
+from distroml.http.views.files import without_displaced
 from distroml.http.views.jobs import not_finite, with_result
 from distroml.http.views.series import check_steps
 from distroml.model import Job
@@ -86,7 +86,7 @@ async def get_run(call: Call, query: Read) -> web.StreamResponse:
         tree = await call.services.job_files.tree(job)
     except (FilesAway, FilesLost, StoreError) as error:
         return json_response(run_detail(job, run, (), error.detail))
-    return json_response(run_detail(job, run, without_set_aside(tree), None))
+    return json_response(run_detail(job, run, without_displaced(tree), None))
 
 
 async def compare(call: Call, query: Read) -> web.StreamResponse:

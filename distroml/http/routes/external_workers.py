@@ -27,7 +27,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.routes.worker_groups import (
     GROUP_PATH,
     PARAMETERS,
@@ -181,7 +181,7 @@ async def _propose(call: Call, command: c.WorkerGroupCommand) -> None:
     except TimeoutError:
         raise Unavailable("Too many workers wait for the log here; try again.") from None
     try:
-        await proposed(call, command)
+        await propose_or_raise(call, command)
     finally:
         slots.release()
 

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, InvalidRequest, NotBuilt, NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import body_as, proposed
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.gpus import GpuList, gpu_list
 from distroml.model.commands.gpus import SetGpuState
@@ -58,7 +58,7 @@ async def post_gpu_drain(call: Call, query: Query) -> web.StreamResponse:
         state=None if body.drain else GpuState.HEALTHY,
         drained=body.drain,
     )
-    await proposed(call, command)
+    await propose_or_raise(call, command)
     return await get_gpus(call, Read())
 
 

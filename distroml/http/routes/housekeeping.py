@@ -24,7 +24,7 @@ from distroml.http.handling.job_pages import (
     NamePattern,
     ProjectName,
     TagFilters,
-    in_turns,
+    iter_cooperatively,
     statuses,
 )
 from distroml.http.handling.table import (
@@ -36,7 +36,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.routes.jobs import job_response
 from distroml.http.server.limits import Query
 from distroml.http.views.jobs import JobView
@@ -101,7 +101,7 @@ async def label(call: Call, query: Query) -> web.StreamResponse:
         group=None if body.group is msgspec.UNSET else body.group or "",
     )
     command = LabelJob(**write_fields(call, change), job_id=call.job_id, change=change)
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     return await job_response(call, job_of(call), outcome=outcome)
 
 
@@ -124,13 +124,13 @@ async def purge(call: Call, query: Query) -> web.StreamResponse:
     )
     if body.dry_run:
         state = call.services.state()
-        needed, jobs = needed_jobs(state), in_turns(state.jobs.values())
+        needed, jobs = needed_jobs(state), iter_cooperatively(state.jobs.values())
         job_ids = [job.job_id async for job in jobs if command.removes(job, needed)]
         return json_response(PurgeView(job_ids, len(job_ids), dry_run=True))
     outcomes = await _in_batches(call, command)
     removed = [job_id for outcome in outcomes for job_id in outcome.job_ids]
     response = json_response(PurgeView(removed, len(removed), dry_run=False))
-    response.headers.update(replayed(outcomes[-1]))
+    response.headers.update(replay_headers(outcomes[-1]))
     return response
 
 
@@ -145,7 +145,7 @@ async def _in_batches(call: Call, command: PurgeJobs) -> list[Outcome]:
             replace(command, key=f"{command.key} {number}") if command.key and number else command
         )
         try:
-            outcomes.append(await proposed(call, batch))
+            outcomes.append(await propose_or_raise(call, batch))
         except (Unavailable, OutcomeUnknown, TooManyRequests) as error:
             if not outcomes:
                 raise

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from distroml.consensus.handlers.inspection import without_ranks
 from distroml.errors import Conflict, InvalidRequest, NotBuilt, NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
-from distroml.http.handling.writes import body_as, proposed
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
@@ -112,14 +112,14 @@ async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
     job, now = job_of(call), call.now
     if reason := without_ranks(job):
         raise Conflict(reason)
-    assert job.at_work is not None
+    assert job.training_generation is not None
     capture = await call.services.inspection.stacks(job)
     return json_response(
         StacksView(
             job_id=job.job_id,
-            generation=job.at_work.number,
+            generation=job.training_generation.number,
             taken_at=timestamp(now),
-            nodes=[member.node for member in job.at_work.members],
+            nodes=[member.node for member in job.training_generation.members],
             stacks=capture.stacks,
             unanswered=capture.unanswered,
             left_out=capture.left_out,
@@ -139,9 +139,9 @@ async def start_exec(call: Call, query: Query) -> web.StreamResponse:
             "command must begin with a program, and no word may have a NUL character.",
             field="command",
         )
-    await proposed(call, ExecInJob(job_id=call.job_id, rank=body.rank))
+    await propose_or_raise(call, ExecInJob(job_id=call.job_id, rank=body.rank))
     job = job_of(call)
-    generation = job.at_work
+    generation = job.training_generation
     if without_ranks(job) or generation is None or body.rank >= len(generation.members):
         raise Conflict(f"The ranks of job '{job.job_id}' have just changed; try again.")
     node = generation.members[body.rank].node
@@ -185,7 +185,7 @@ async def write_input(call: Call, query: Query) -> web.StreamResponse:
 
 async def end_exec(call: Call, query: Query) -> web.StreamResponse:
     """Terminate a command and all processes that it started, and discard its output."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     node, name = _exec_of(call)
     await call.services.inspection.end_exec(node, wire.EndExec(name))
     return web.Response(status=204)

@@ -35,7 +35,12 @@ from distroml.http.handling.table import (
     newest_of,
     newest_of_all,
 )
-from distroml.http.handling.writes import accepted, proposed, replayed, write_of
+from distroml.http.handling.writes import (
+    check_outcome,
+    job_write_fields,
+    propose_or_raise,
+    replay_headers,
+)
 from distroml.http.routes.job_admission import admit
 from distroml.http.server import limits
 from distroml.http.server.limits import JSON_TYPE, Query, Read
@@ -84,7 +89,7 @@ async def submit_spec(call: Call, body: bytes, document: Any) -> web.Response:
     outcome = await call.services.propose(admission.command, call.settings.write_timeout_s)
     if admission.unresolved and outcome.error == InvalidSpec.slug:
         raise admission.unresolved
-    accepted(outcome)
+    check_outcome(outcome)
     job_id = outcome.job_id or admission.command.job_id
     job = call.services.state().known_job(job_id)
     if job is None:
@@ -102,17 +107,17 @@ async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse
     Set ``only`` to allow just one of the two actions. If the job's state does not permit that action, the response is
     409.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     command = _deletion(call, query.only)
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     job = call.services.state().jobs.get(call.job_id)
     if job is None:
-        return web.Response(status=204, headers=replayed(outcome))
+        return web.Response(status=204, headers=replay_headers(outcome))
     return await job_response(call, job, status=202, outcome=outcome)
 
 
 def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
-    write = write_of(call, "DELETE", f"?only={only}" if only else "")
+    write = job_write_fields(call, "DELETE", f"?only={only}" if only else "")
     job = call.services.state().known_job(call.job_id)
     if only == "remove" or (only is None and job is not None and job.terminal):
         return RemoveJob(**write)
@@ -122,15 +127,15 @@ def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
 
 async def stop(call: Call, query: Query) -> web.StreamResponse:
     """Stop an active job after it saves a final checkpoint. Stopping a stopped job has no effect."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     reason = "stopped by the user, after a final checkpoint"
     command = _stop_of(call.services.state(), call.job_id)(
-        **write_of(call, "POST", "/stop"), reason=reason
+        **job_write_fields(call, "POST", "/stop"), reason=reason
     )
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
     job = call.services.state().jobs.get(call.job_id)
     if outcome.error != Conflict.slug or job is None or job.outcome != STOPPED:
-        accepted(outcome)
+        check_outcome(outcome)
     return await job_response(call, job_of(call), status=202, outcome=outcome)
 
 
@@ -175,7 +180,7 @@ async def job_response(
     body = call.shared.job_bodies.of(job, await newest_of(call, job), keep=outcome is None)
     response = web.Response(body=body, status=status, content_type=JSON_TYPE)
     if outcome is not None:
-        response.headers.update(replayed(outcome))
+        response.headers.update(replay_headers(outcome))
     return response
 
 

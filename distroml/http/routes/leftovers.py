@@ -9,8 +9,8 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.consensus.handlers.change import needed_jobs
-from distroml.consensus.handlers.leftovers import MAX_LEFTOVERS, is_going
-from distroml.consensus.protected_checkpoints import begun_with_jobs
+from distroml.consensus.handlers.leftovers import MAX_LEFTOVERS, is_being_deleted
+from distroml.consensus.protected_checkpoints import init_source_jobs
 from distroml.errors import InvalidRequest, NotFound, PermissionDenied
 from distroml.http.handling.job_pages import ProjectName
 from distroml.http.handling.table import (
@@ -21,7 +21,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.accounts import Role
@@ -111,11 +111,11 @@ async def list_leftovers(call: Call, query: LeftoverQuery) -> web.StreamResponse
             store=leftover.store,
             size_bytes=leftover.size_bytes,
             forgotten_at=timestamp(leftover.forgotten_at),
-            deleting=is_going(state, leftover),
+            deleting=is_being_deleted(state, leftover),
             evicted=leftover.evicted,
         )
         for job_id, leftover in _leftovers(call, Role.READ, query.project).items()
-        if leftover.size_bytes or is_going(state, leftover)
+        if leftover.size_bytes or is_being_deleted(state, leftover)
     ]
     dropped = [
         DroppedView(
@@ -151,7 +151,7 @@ async def free(call: Call, query: Query) -> web.StreamResponse:
     chosen = body.jobs or [job_id for job_id, leftover in leftovers.items() if leftover.size_bytes]
     # Do not skip explicitly named jobs: the state machine rejects them and reports which job needs their files.
     state = call.services.state()
-    in_use = {*begun_with_jobs(state), *needed_jobs(state)} & set(chosen) if body.all else set()
+    in_use = {*init_source_jobs(state), *needed_jobs(state)} & set(chosen) if body.all else set()
     freed = [job_id for job_id in dict.fromkeys(chosen) if job_id not in in_use]
     by_project: defaultdict[str, list[str]] = defaultdict(list)
     for job_id in freed:
@@ -159,7 +159,7 @@ async def free(call: Call, query: Query) -> web.StreamResponse:
     for project, job_ids in by_project.items():
         for start in range(0, len(job_ids), PURGE_BATCH):
             batch = tuple(job_ids[start : start + PURGE_BATCH])
-            await proposed(call, DeleteLeftovers(project=project, job_ids=batch))
+            await propose_or_raise(call, DeleteLeftovers(project=project, job_ids=batch))
     size_bytes = sum(leftovers[job_id].size_bytes for job_id in freed)
     waits = not state.may_act_outside and any(leftovers[job_id].store != LOCAL for job_id in freed)
     return json_response(

@@ -12,7 +12,7 @@ from distroml.common.text.quantities import first_of
 from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, NotBuilt, NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.routes.attention import diagnosis_for
 from distroml.http.routes.cluster import get_nodes
 from distroml.http.server import limits
@@ -81,7 +81,7 @@ async def get_node_history(call: Call, query: HistoryQuery) -> web.StreamRespons
 
 async def delete_node(call: Call, query: Query) -> web.StreamResponse:
     """Remove a learner (a non-voting node) that has left or is lost. If restarted, it joins as a new node."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     services = call.services
     await services.read_barrier(call.settings.write_timeout_s)
     state = services.state()
@@ -96,7 +96,7 @@ async def delete_node(call: Call, query: Query) -> web.StreamResponse:
             "Nodes cannot be removed this way while the cluster is being upgraded. End that with "
             f"'distroml upgrade finish', or use 'distroml voter remove {name}'."
         )
-    await proposed(call, RemoveNode(name=name))
+    await propose_or_raise(call, RemoveNode(name=name))
     return await get_nodes(call, Read())
 
 

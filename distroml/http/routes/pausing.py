@@ -6,7 +6,7 @@ from aiohttp import web
 
 from distroml.errors import NotBuilt
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of
-from distroml.http.handling.writes import proposed, write_fields
+from distroml.http.handling.writes import propose_or_raise, write_fields
 from distroml.http.routes.jobs import job_response
 from distroml.http.server import limits
 from distroml.http.server.limits import Query
@@ -19,17 +19,17 @@ async def pause(call: Call, query: Query) -> web.StreamResponse:
 
     Repeating the request has no effect.
     """
-    return await _ask(call, PauseJob)
+    return await _propose_and_respond(call, PauseJob)
 
 
 async def resume(call: Call, query: Query) -> web.StreamResponse:
     """Return a paused job to its former position in the queue. This has no effect on a job that is not paused."""
-    return await _ask(call, ResumeJob)
+    return await _propose_and_respond(call, ResumeJob)
 
 
-async def _ask(call: Call, kind: type[PauseJob | ResumeJob]) -> web.Response:
-    await limits.read_nothing(call.request, call.settings)
-    outcome = await proposed(call, kind(**write_fields(call), job_id=call.job_id))
+async def _propose_and_respond(call: Call, kind: type[PauseJob | ResumeJob]) -> web.Response:
+    await limits.require_empty_body(call.request, call.settings)
+    outcome = await propose_or_raise(call, kind(**write_fields(call), job_id=call.job_id))
     return await job_response(call, job_of(call), status=202, outcome=outcome)
 
 

@@ -56,7 +56,9 @@ def check_caches(
 ) -> None:
     """Raise InvalidSpec if the nodes' dataset caches cannot hold the job's working set."""
     rooms = {
-        name: budget.Room(slots=node.slots, cache_bytes=observed[name].report.data_cache_bytes)
+        name: budget.NodeCapacity(
+            slots=node.slots, cache_bytes=observed[name].report.data_cache_bytes
+        )
         for name, node in state.nodes.items()
         if name in observed and node.slots and node.status is NodeStatus.ALIVE and not node.drained
     }

@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta
 from distroml.common.text.quantities import first_of
 from distroml.errors import ConfigError, Conflict, InvalidRequest, NotBuilt, NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.pools import PoolList, PoolView, pool_view
@@ -102,9 +102,11 @@ async def set_pool(call: Call, query: Query) -> web.StreamResponse:
         )
     if patch.labels is not UNSET:
         _check_labels(name, patch.labels)
-    outcome = await proposed(call, SetPool(**write_fields(call, patch), name=name, patch=patch))
+    outcome = await propose_or_raise(
+        call, SetPool(**write_fields(call, patch), name=name, patch=patch)
+    )
     response = json_response(_view(call, _pool(call)))
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 
@@ -114,11 +116,13 @@ async def remove_pool(call: Call, query: RemovalQuery) -> web.StreamResponse:
     Its hosts are terminated as they become idle, and the pool stays listed until then. With ``force``, the pool is
     removed immediately and its hosts become ordinary nodes.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     name = call.request.match_info["pool"][:100]
-    outcome = await proposed(call, RemovePool(**write_fields(call), name=name, force=query.force))
+    outcome = await propose_or_raise(
+        call, RemovePool(**write_fields(call), name=name, force=query.force)
+    )
     response = await list_pools(call, Read())
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 

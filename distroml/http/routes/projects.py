@@ -23,7 +23,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.projects import (
@@ -91,7 +91,7 @@ async def create_project(call: Call, query: Query) -> web.StreamResponse:
     _check_stores(new)
     project = patched(Project(name=new.name, uid=secrets.token_hex(8)), new)
     command = CreateProject(**write_fields(call, new), project=project)
-    response = await _project_response(call, new.name, await proposed(call, command))
+    response = await _project_response(call, new.name, await propose_or_raise(call, command))
     response.set_status(201)
     response.headers["Location"] = f"/api/projects/{new.name}"
     return response
@@ -102,14 +102,16 @@ async def change_project(call: Call, query: Query) -> web.StreamResponse:
     patch = await body_as(call, ProjectPatch)
     _check_stores(patch)
     command = ChangeProject(**write_fields(call, patch), project=_named(call), patch=patch)
-    return await _project_response(call, command.project, await proposed(call, command))
+    return await _project_response(call, command.project, await propose_or_raise(call, command))
 
 
 async def remove_project(call: Call, query: Query) -> web.StreamResponse:
     """Remove a project that has no jobs. Tokens lose their roles in it."""
-    await limits.read_nothing(call.request, call.settings)
-    outcome = await proposed(call, RemoveProject(**write_fields(call), project=_named(call)))
-    return web.Response(status=204, headers=replayed(outcome))
+    await limits.require_empty_body(call.request, call.settings)
+    outcome = await propose_or_raise(
+        call, RemoveProject(**write_fields(call), project=_named(call))
+    )
+    return web.Response(status=204, headers=replay_headers(outcome))
 
 
 def _readable(call: Call, state: ClusterState) -> list[str]:
@@ -129,7 +131,7 @@ def _check_stores(patch: ProjectPatch) -> None:
 async def _project_response(call: Call, name: str, outcome: Outcome | None = None) -> web.Response:
     [view] = await _views(call.services.state(), [project_of(call, Role.READ, name)])
     response = json_response(view)
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 

@@ -18,7 +18,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, write_fields
 from distroml.http.routes.jobs import job_response
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import JobView
@@ -66,7 +66,7 @@ async def set_priority(call: Call, query: Query) -> web.StreamResponse:
     """Change the priority of an unfinished job. For a running job, the priority affects preemption."""
     body = await body_as(call, PriorityRequest)
     command = SetPriority(**write_fields(call, body), job_id=call.job_id, priority=body.priority)
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     return await job_response(call, job_of(call), outcome=outcome)
 
 

@@ -19,7 +19,13 @@ from distroml.http.experiments.ordering import Page, parse_sort
 from distroml.http.experiments.params import params_of_job
 from distroml.http.experiments.scanner import parse_columns
 from distroml.http.experiments.views import RunList, run_view, with_only
-from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_newest, with_views
+from distroml.http.handling.job_pages import (
+    JobsQuery,
+    iter_cooperatively,
+    selected,
+    with_newest,
+    with_views,
+)
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.views import positions
 from distroml.http.views.jobs import facts_of, step_of, with_result
@@ -114,7 +120,7 @@ async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
     jobs, cursor = page.finish()
     runs = [run_view(job, view) async for job, view in with_views(call, jobs)]
     if columns is not None:
-        runs = [with_only(run, columns) async for run in in_turns(runs)]
+        runs = [with_only(run, columns) async for run in iter_cooperatively(runs)]
     return json_response(RunList(runs, page.total + unread, cursor))
 
 
@@ -128,11 +134,13 @@ async def list_groups(call: Call, query: GroupsQuery) -> web.StreamResponse:
     fields = [by, *columns, *(order.field for order in orders)]
     async for run in _matching(call, query, _chosen(call, query), fields):
         groups.add(run)
-    sort_keys = {value: groups.place(value, orders) async for value in in_turns(groups.members)}
+    sort_keys = {
+        value: groups.place(value, orders) async for value in iter_cooperatively(groups.members)
+    }
     page = []
     for value in sorted(sort_keys, key=sort_keys.__getitem__)[query.offset :][: query.limit]:
         runs = groups.members[value]
-        aggregates = [aggregate(runs, field) async for field in in_turns(columns)]
+        aggregates = [aggregate(runs, field) async for field in iter_cooperatively(columns)]
         page.append(replace(groups.without_aggregates(value), aggregates=aggregates))
         await asyncio.sleep(0)
     count = sum(map(len, groups.members.values()))
@@ -171,7 +179,7 @@ async def _matching(
     facts = facts_of(call.services.observed()) if reads_step else {}
     level = call.services.state().level
     if words:
-        jobs = [job async for job in in_turns(jobs) if has_words(job, words)]
+        jobs = [job async for job in iter_cooperatively(jobs) if has_words(job, words)]
 
     def reads(job: Job) -> bool:
         return bool(metrics and needs_history(job, metrics)) or (reads_step and job.result is None)

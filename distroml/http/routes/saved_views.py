@@ -17,7 +17,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
@@ -80,26 +80,26 @@ async def save_view(call: Call, query: Query) -> web.StreamResponse:
     An existing view with the same name is replaced if the caller owns it or is an admin of the project.
     """
     body = await body_as(call, SaveViewRequest)
-    requester = _asker(call, body.project, body.name)
+    requester = _requester_fields(call, body.project, body.name)
     command = SaveView(**write_fields(call, body), **requester, name=body.name, query=body.query)
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     view = call.services.state().saved_views.get(command.project, {}).get(body.name)
     if view is None:
         raise NotFound(f"View '{body.name}' was saved by this request and has been removed since.")
     response = json_response(_shown(command.project, body.name, view))
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 
 async def remove_view(call: Call, query: RemovalQuery) -> web.StreamResponse:
     """Remove a saved view. The caller must own it or be an admin of its project."""
-    await limits.read_nothing(call.request, call.settings)
-    requester = _asker(call, query.project, query.name)
+    await limits.require_empty_body(call.request, call.settings)
+    requester = _requester_fields(call, query.project, query.name)
     command = RemoveView(**write_fields(call), **requester, name=query.name)
-    return web.Response(status=204, headers=replayed(await proposed(call, command)))
+    return web.Response(status=204, headers=replay_headers(await propose_or_raise(call, command)))
 
 
-def _asker(call: Call, named: str | None, name: str) -> dict[str, Any]:
+def _requester_fields(call: Call, named: str | None, name: str) -> dict[str, Any]:
     """Check that the caller may change a view, and return the command's project, owner and admin fields.
 
     Checking here keeps commands that the state machine would reject out of the log.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, PermissionDenied, TooManyRequests, Unauthorized, Unavailable
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.server import limits
 from distroml.http.server.addresses import network_of
 from distroml.http.server.limits import Query, Read
@@ -45,7 +45,7 @@ async def get_session(call: Call, query: Query) -> web.StreamResponse:
 
 async def sign_in(call: Call, query: Query) -> web.StreamResponse:
     """Exchange a bearer token for a session cookie, which expires after 12 hours or with the token if sooner."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     if not call.caller.subject:
         raise Conflict(ACCOUNTS_OFF)
     if call.caller.session:
@@ -61,7 +61,7 @@ async def open_session(call: Call, caller: Caller, lasts_s: float | None = None)
     now, secret = call.now, secrets.token_hex(tokens.SECRET_BYTES)
     expires_at = now + lasts_s if lasts_s else min(now + SESSION_S, caller.expires_at or math.inf)
     caller = replace(caller, session=tokens.digest(secret), expires_at=expires_at)
-    await proposed(call, OpenSession(caller=caller, by=caller.actor(call.address)))
+    await propose_or_raise(call, OpenSession(caller=caller, by=caller.actor(call.address)))
     response = json_response(caller_view(caller))
     set_cookie(
         call, response, call.services.authenticator.cookie, secret, math.ceil(expires_at - now)
@@ -71,7 +71,7 @@ async def open_session(call: Call, caller: Caller, lasts_s: float | None = None)
 
 async def sign_out(call: Call, query: Query) -> web.StreamResponse:
     """Close the browser's session on all nodes, if it has one, and clear its cookie."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     caller = await _caller(call)
     if caller.session:
         command = CloseSession(session=caller.session, by=caller.actor(call.address))

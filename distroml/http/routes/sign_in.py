@@ -54,7 +54,7 @@ class ProviderPage(Struct, frozen=True, kw_only=True):
     url: str
 
 
-class Place(Query, frozen=True, kw_only=True):
+class DashboardPrefixQuery(Query, frozen=True, kw_only=True):
     """Query parameters with the path prefix under which the browser loaded the dashboard."""
 
     prefix: Annotated[
@@ -91,12 +91,12 @@ async def get_sign_in(call: Call, query: Read) -> web.StreamResponse:
     return json_response(SignInView(accounts=call.services.authenticator.required, oidc=provider))
 
 
-async def begin(call: Call, query: Place) -> web.StreamResponse:
+async def begin(call: Call, query: DashboardPrefixQuery) -> web.StreamResponse:
     """Start a browser sign-in, and return the URL of the identity provider's page.
 
     The response sets a cookie that ties the sign-in to this browser for 15 minutes.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     attempt = Attempt.new()
     url = await _provider(call).page_for(attempt, _redirect_uri(call, query))
     response = json_response(ProviderPage(url=url))
@@ -118,7 +118,7 @@ async def callback(call: Call, query: ProviderResponse) -> web.StreamResponse:
     return web.Response(status=303, headers=headers)
 
 
-async def finish(call: Call, query: Place) -> web.StreamResponse:
+async def finish(call: Call, query: DashboardPrefixQuery) -> web.StreamResponse:
     """Finish a browser sign-in by exchanging the provider's authorization code for a session cookie.
 
     Any node accepts this request. A user who has no role in the cluster gets a 403 response.
@@ -149,7 +149,7 @@ def _provider(call: Call) -> BrowserSignIn:
     return provider
 
 
-def _redirect_uri(call: Call, query: Place) -> str:
+def _redirect_uri(call: Call, query: DashboardPrefixQuery) -> str:
     """Return the callback URL as the browser sees it.
 
     Behind a proxy, only the ``Origin`` header has the browser's address for this node. Admission has validated it.
@@ -184,7 +184,7 @@ ROUTES = (
         tag="accounts",
         access=Access.PUBLIC,
         handler=begin,
-        query=Place,
+        query=DashboardPrefixQuery,
         responses=(
             ResponseSpec(200, "The provider's page", ProviderPage, headers=("Set-Cookie",)),
         ),
@@ -209,7 +209,7 @@ ROUTES = (
         tag="accounts",
         access=Access.PUBLIC,
         handler=finish,
-        query=Place,
+        query=DashboardPrefixQuery,
         body=ProviderResponse,
         proposes=True,
         responses=(ResponseSpec(200, "The caller", CallerView, headers=("Set-Cookie",)),),

@@ -20,7 +20,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.routes.files import FilesQuery, file_page, file_response
 from distroml.http.server import limits
 from distroml.http.server.limits import BYTES_TYPE, Query, Read
@@ -92,11 +92,11 @@ async def get_loose(call: Call, query: Read) -> web.StreamResponse:
 
 async def copy_loose(call: Call, query: Query) -> web.StreamResponse:
     """Start replicating a set of loose files. Once replicated, they can be downloaded and are included in backups."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     name, record = _record(call)
     if record.is_only_copy:
-        await proposed(call, CopyLooseFiles(name=name, project=record.project))
+        await propose_or_raise(call, CopyLooseFiles(name=name, project=record.project))
     return await get_loose(call, Read())
 
 
@@ -105,10 +105,10 @@ async def discard_loose(call: Call, query: Query) -> web.StreamResponse:
 
     They immediately stop counting against the quota, and no longer prevent their host from being terminated.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     name, record = _record(call)
-    await proposed(call, DiscardLooseFiles(name=name, project=record.project))
+    await propose_or_raise(call, DiscardLooseFiles(name=name, project=record.project))
     return web.Response(status=204)
 
 

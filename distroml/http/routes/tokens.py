@@ -19,7 +19,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.services import Services
@@ -74,7 +74,7 @@ async def create(call: Call, query: Query) -> web.StreamResponse:
         roles=body.roles,
         expires_at=_expiry(call, body.expires_in_s),
     )
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     known = call.services.state().accounts.tokens.values()
     token = next((stored for stored in known if stored.create_index == outcome.index), None)
     if token is None:
@@ -88,7 +88,7 @@ async def create(call: Call, query: Query) -> web.StreamResponse:
     revealed = None if body.secret_sha256 else secret
     view = views.CreatedToken(**views.token_fields(token, call.now), token=revealed)
     response = json_response(view, status=201)
-    response.headers.update(replayed(outcome))
+    response.headers.update(replay_headers(outcome))
     return response
 
 
@@ -142,7 +142,7 @@ async def revoke(call: Call, query: RevokeQuery) -> web.StreamResponse:
     The request waits up to three seconds for all live nodes to apply the revocation. Nodes that have not confirmed it
     are listed in ``unconfirmed_nodes``.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     services, token_id = call.services, call.request.match_info["token_id"]
     if token_id not in services.state().accounts.tokens:
         await services.read_barrier(call.settings.write_timeout_s)
@@ -151,7 +151,7 @@ async def revoke(call: Call, query: RevokeQuery) -> web.StreamResponse:
         raise NotFound(
             "There is no token of that id; 'distroml token ls' lists yours.", field="token_id"
         )
-    outcome = await proposed(call, RevokeToken(token_id=token_id, force=query.force))
+    outcome = await propose_or_raise(call, RevokeToken(token_id=token_id, force=query.force))
     fields = views.token_fields(services.state().accounts.tokens.get(token_id, token), call.now)
     unconfirmed = await _unconfirmed(services, outcome.index)
     return json_response(views.RevokedToken(**fields, unconfirmed_nodes=unconfirmed))

@@ -6,7 +6,7 @@ from aiohttp import web
 
 from distroml.errors import Conflict
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.upgrade import ClusterView, cluster_view
@@ -30,7 +30,7 @@ async def finish(call: Call, query: Query) -> web.StreamResponse:
 
     This cannot be undone. The response is 409 while a node is not ready. Repeating the request has no effect.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     view = _view(call)
     if view.level == view.newest_level:
         return json_response(view)
@@ -39,7 +39,7 @@ async def finish(call: Call, query: Query) -> web.StreamResponse:
             f"{node.name}: {node.holds_back}" for node in view.nodes if node.holds_back
         )
         raise Conflict(f"The upgrade cannot be finished yet. {blockers}.")
-    await proposed(call, RaiseLevel(level=view.newest_level))
+    await propose_or_raise(call, RaiseLevel(level=view.newest_level))
     return json_response(_view(call))
 
 

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.errors import Conflict, NotBuilt, NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import proposed
+from distroml.http.handling.writes import propose_or_raise
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.services import Services
@@ -71,7 +71,7 @@ async def delete_voter(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResponse:
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     services, name = call.services, command.name
     await services.read_barrier(call.settings.write_timeout_s)
     if (error := levels.refusal(services.state().level, command)) is not None:
@@ -91,7 +91,7 @@ async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResp
             f"Node '{name}' is on a host that its pool is starting or giving up; choose another one."
         )
     await services.change_voters(name, votes=type(command) is AddVoter, timeout_s=CHANGE_TIMEOUT_S)
-    await proposed(call, command)
+    await propose_or_raise(call, command)
     return await get_voters(call, Read())
 
 

@@ -17,7 +17,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.handling.writes import body_as, propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views import webhooks as views
@@ -114,11 +114,11 @@ async def add(call: Call, query: Query) -> web.StreamResponse:
     webhook = Webhook(url=body.url, events=body.events, job_id=body.job_id)
     project = project_of(call, _role_for(webhook), _named_project(call, body))
     checked_url(body.url, call.services.state().notifications.allowed, "url")
-    outcome = await proposed(
+    outcome = await propose_or_raise(
         call, c.AddWebhook(**write_fields(call, body), project=project, webhook=webhook)
     )
     view = views.webhook_view(project, webhook_id_at(outcome.index), webhook)
-    return json_response(view, status=201, **replayed(outcome))
+    return json_response(view, status=201, **replay_headers(outcome))
 
 
 async def check_receiver(call: Call, url: str) -> None:
@@ -129,8 +129,8 @@ async def check_receiver(call: Call, url: str) -> None:
 
 async def remove(call: Call, query: Query) -> web.StreamResponse:
     """Remove a webhook and its pending notifications."""
-    outcome = await proposed(call, await _about_webhook(call, c.RemoveWebhook))
-    return web.Response(status=204, headers=replayed(outcome))
+    outcome = await propose_or_raise(call, await _about_webhook(call, c.RemoveWebhook))
+    return web.Response(status=204, headers=replay_headers(outcome))
 
 
 async def ping(call: Call, query: Query) -> web.StreamResponse:
@@ -140,9 +140,9 @@ async def ping(call: Call, query: Query) -> web.StreamResponse:
         raise Conflict(
             "This cluster was restored, and sends no notifications until an admin runs 'distroml restore confirm'."
         )
-    outcome = await proposed(call, command)
+    outcome = await propose_or_raise(call, command)
     return json_response(
-        views.QueuedPing(ping_id_at(outcome.index)), status=202, **replayed(outcome)
+        views.QueuedPing(ping_id_at(outcome.index)), status=202, **replay_headers(outcome)
     )
 
 
@@ -153,7 +153,7 @@ async def secret(call: Call, query: Query) -> web.StreamResponse:
     """
     body = await body_as(call, SecretRequest)
     project = project_of(call, Role.ADMIN if body.rotate else Role.SUBMIT, body.project)
-    await proposed(
+    await propose_or_raise(
         call,
         c.SetWebhookSecret(
             **write_fields(call, body), project=project, secret=new_secret(), rotate=body.rotate
@@ -176,7 +176,7 @@ async def allow(call: Call, query: Query) -> web.StreamResponse:
         add=tuple(str(parse_rule(rule, "add")) for rule in body.add),
         remove=tuple(str(parse_rule(rule, "remove")) for rule in body.remove),
     )
-    await proposed(call, command)
+    await propose_or_raise(call, command)
     return await get_allowed(call, Read())
 
 
@@ -212,7 +212,7 @@ async def _about_webhook(
     If the caller can see no such webhook, the command has no project. The state machine then rejects it or, for a
     retry, replays the original outcome.
     """
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     webhook_id, project = call.request.match_info["webhook_id"][:63], ""
     for name, outbox in _outboxes(call, None):

@@ -21,7 +21,7 @@ from distroml.http.handling.table import (
     json_response,
     project_of,
 )
-from distroml.http.handling.writes import proposed, replayed, write_fields
+from distroml.http.handling.writes import propose_or_raise, replay_headers, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.server.problems import from_outcome
@@ -112,11 +112,11 @@ async def get_group(call: Call, query: GroupQuery) -> web.StreamResponse:
 
 async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
     """Delete a group that has no live workers, including the record of its checkpoint. No files are deleted."""
-    await limits.read_nothing(call.request, call.settings)
+    await limits.require_empty_body(call.request, call.settings)
     project, name = project_of(call, Role.SUBMIT, query.project), group_name(call)
     command = RemoveWorkerGroup(**write_fields(call), project=project, group=name)
-    outcome = await proposed(call, command)
-    return web.Response(status=204, headers=replayed(outcome))
+    outcome = await propose_or_raise(call, command)
+    return web.Response(status=204, headers=replay_headers(outcome))
 
 
 async def get_shards(call: Call, query: ShardsQuery) -> web.StreamResponse:

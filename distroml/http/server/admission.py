@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from aiohttp import hdrs, web
 
 from distroml.errors import Unavailable
-from distroml.http.auth.access import authorize, finds_all
+from distroml.http.auth.access import authorize, is_path_visible
 from distroml.http.auth.lease import LEASE_S
 from distroml.http.auth.origin import check_origin
 from distroml.http.auth.scope import ScopedServices
@@ -23,7 +23,7 @@ from distroml.http.handling.table import Access, Call, Route, Shared
 from distroml.http.metrics.telemetry import Telemetry
 from distroml.http.server import limits
 from distroml.http.server.addresses import client_address, network_of
-from distroml.http.server.closing import LastingRequests
+from distroml.http.server.closing import LongLivedRequests
 from distroml.http.server.connections import Request
 from distroml.http.server.limits import Query, Read
 from distroml.http.server.throttling import Gate, RateLimit
@@ -55,7 +55,7 @@ class Admission:
         self.shared = Shared(
             requests=requests,
             streams=streams,
-            lasting=LastingRequests(services.authenticator.ended),
+            lasting=LongLivedRequests(services.authenticator.ended),
             telemetry=Telemetry((requests, streams, self._by_token, self._by_address)),
             job_bodies=JobBodies(services),
             job_changes=JobChanges(services),
@@ -78,7 +78,7 @@ class Admission:
         if not public:
             path, state = request.match_info, services.state()
             linearizable = isinstance(query, Read) and query.consistency == "linearizable"
-            if linearizable or not finds_all(caller, path, state):
+            if linearizable or not is_path_visible(caller, path, state):
                 absent_job = await self._catch_up(caller, path, query)
                 state = services.state()
             authorize(caller, route.access, path, state)
@@ -144,7 +144,7 @@ class Admission:
             return None  # allowed whichever project the job is in, so the log can decide
         else:
             await services.read_barrier(services.settings.write_timeout_s)
-        return None if finds_all(caller, path, services.state()) else path.get("job_id")
+        return None if is_path_visible(caller, path, services.state()) else path.get("job_id")
 
 
 def _max_age_s(route: Route, stale_reads_s: float) -> float:

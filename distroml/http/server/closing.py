@@ -18,7 +18,7 @@ class Closing(asyncio.Event):
     """The error that explains why the credentials are no longer accepted, or None if the node is stopping."""
 
 
-class LastingRequests:
+class LongLivedRequests:
     """A registry of long-lived requests and their ``Closing`` events.
 
     A request is registered only when its handler asks for the event, so other requests have no overhead.

@@ -12,7 +12,7 @@ from distroml.http.server.limits import HttpSettings
 from distroml.http.server.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, new_request_id
 
 
-def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
+def fit_to_file_limit(settings: HttpSettings, open_files: int) -> HttpSettings:
     """Return the settings with the connection limits lowered to fit a limit on open files.
 
     Half of the files are reserved for the node's other work. Excess connections also exist briefly, up to a few times

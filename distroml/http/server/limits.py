@@ -276,7 +276,7 @@ async def body_chunks(request: web.Request, settings: HttpSettings) -> AsyncIter
         yield chunk
 
 
-async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
+async def require_empty_body(request: web.Request, settings: HttpSettings) -> None:
     """Check that the request has no body, or only an empty JSON object.
 
     Raises:

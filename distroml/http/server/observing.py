@@ -100,18 +100,18 @@ class Observer:
         attributes = {
             "http.request.method": request.method if request.method in METHODS else "_OTHER",
             "http.route": route.path if route else "",
-            "url.path": _harmless(request.rel_url.path_safe) if route else "",
+            "url.path": _sanitize(request.rel_url.path_safe) if route else "",
             "url.scheme": request.scheme,
             "network.protocol.version": "{}.{}".format(*request.version),
             "client.address": client_address(request.remote or "", hops, proxies),
-            "user_agent.original": _harmless(request.headers.get(hdrs.USER_AGENT, "")),
+            "user_agent.original": _sanitize(request.headers.get(hdrs.USER_AGENT, "")),
             "distroml.request.id": ids["request_id"],
             "distroml.job.id": ids.get("job_id"),
         }
         return {name: value for name, value in attributes.items() if value}
 
 
-def _harmless(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Redact tokens, truncate and escape a string for use as a span attribute.
 
     Users sometimes paste a token where its id belongs, and invalid UTF-8 cannot be exported.

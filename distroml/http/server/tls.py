@@ -85,7 +85,7 @@ class TlsListener:
                 _log.debug("cannot accept a connection: %s", error)
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
-            task = asyncio.create_task(self._greet(connection))
+            task = asyncio.create_task(self._handshake(connection))
             self._handshakes[task] = connection
             task.add_done_callback(lambda done: self._handshakes.pop(done).close())
             if len(self._handshakes) > self._handshakes_max:
@@ -94,7 +94,7 @@ class TlsListener:
                 oldest.cancel()
                 await asyncio.wait([oldest])
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         with contextlib.suppress(OSError):  # a client that fails, leaves or takes too long
             connection.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):

@@ -23,7 +23,7 @@ from distroml.model.accounts import ALL_PROJECTS, Caller
 
 MAX_IDS = 1000
 """The maximum length of each list of job ids in a message."""
-MAX_LOOKS = 16
+MAX_DIFFS = 16
 """The number of retained diffs. A reader that falls further behind is notified that any job may have changed."""
 CHANGES = "changes"
 
@@ -50,7 +50,7 @@ class ChangesMessage(Struct, frozen=True, tag=CHANGES, tag_field="type", kw_only
 _ANYTHING = ChangesMessage(changed=[], progressed=[], removed=[], complete=False)
 
 
-class _Look(Struct, frozen=True):
+class _JobDiff(Struct, frozen=True):
     """The jobs that changed, progressed or were removed between two polls."""
 
     changed: _Projects
@@ -64,7 +64,7 @@ class JobChanges:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._readers = 0
-        self._looks: deque[_Look] = deque(maxlen=MAX_LOOKS)
+        self._diffs: deque[_JobDiff] = deque(maxlen=MAX_DIFFS)
         self._count = 0
         self._due_s = 0.0
         self._jobs: Mapping[str, Job] = {}
@@ -81,7 +81,7 @@ class JobChanges:
             yield _encoded(_ANYTHING)
             while True:
                 await asyncio.sleep(settings.stream_resource_s)
-                self._look()
+                self._poll()
                 message, seen = self._since(seen, caller), self._count
                 if message is not None:
                     yield _encoded(message)
@@ -92,14 +92,14 @@ class JobChanges:
             self._readers -= 1
             if not self._readers:
                 self._jobs, self._workers = {}, set()
-                self._looks.clear()
+                self._diffs.clear()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if time.monotonic() < self._due_s:
             return
         self._due_s = time.monotonic() + self._services.settings.stream_resource_s
         before, jobs, workers = self._jobs, self._services.state().jobs, self._worker_facts()
-        diff = _Look({}, {}, {})
+        diff = _JobDiff({}, {}, {})
         if jobs is not before:
             diff.changed.update(
                 (key, job.project) for key, job in jobs.items() if before.get(key) is not job
@@ -108,7 +108,7 @@ class JobChanges:
         moved = {str(job_id) for job_id, *_ in workers ^ self._workers}
         diff.progressed.update((key, jobs[key].project) for key in moved if key in jobs)
         self._jobs, self._workers = jobs, workers
-        self._looks.append(diff)
+        self._diffs.append(diff)
         self._count += 1
 
     def _worker_facts(self) -> set[tuple[object, ...]]:
@@ -120,9 +120,9 @@ class JobChanges:
 
     def _since(self, seen: int, caller: Caller) -> ChangesMessage | None:
         missed = self._count - seen
-        if missed > len(self._looks):
+        if missed > len(self._diffs):
             return _ANYTHING
-        diffs = list(self._looks)[len(self._looks) - missed :]
+        diffs = list(self._diffs)[len(self._diffs) - missed :]
         removed = _readable([diff.removed for diff in diffs], caller)
         changed = _readable([diff.changed for diff in diffs], caller)
         progressed = _readable([diff.progressed for diff in diffs], caller)

@@ -152,7 +152,7 @@ HEARTBEAT = Message("heartbeat", b"")
 """The keep-alive message for idle SSE connections. WebSockets use pings instead."""
 
 
-class Wanted(Struct, frozen=True):
+class MessageFilter(Struct, frozen=True):
     """A reader's filter on the messages of a stream."""
 
     types: frozenset[MessageType]
@@ -185,7 +185,9 @@ class Reader:
         Unavailable: the cursor is ahead of this node, which has yet to catch up.
     """
 
-    def __init__(self, services: Services, job: Job, cursor: Cursor | None, wanted: Wanted) -> None:
+    def __init__(
+        self, services: Services, job: Job, cursor: Cursor | None, wanted: MessageFilter
+    ) -> None:
         self._services = services
         self._history = services.history
         self._job = job
@@ -195,12 +197,14 @@ class Reader:
         self._from_now = False
         self._position = cursor.position if cursor else Position(index + 1)
         self._at = cursor.history if cursor else None
-        self._told: tuple[str, str, int] | None = None
+        self._last_sent_state: tuple[str, str, int] | None = None
         self._resource: ResourceMessage | None = None
         self._resource_due = 0.0
 
     @classmethod
-    async def open(cls, services: Services, job: Job, cursor: str | None, wanted: Wanted) -> Reader:
+    async def open(
+        cls, services: Services, job: Job, cursor: str | None, wanted: MessageFilter
+    ) -> Reader:
         """Create a reader that starts at ``cursor``.
 
         With None, the reader gets the current state and all retained records; with ``now``, the state and only new
@@ -282,7 +286,7 @@ class Reader:
             self._position = position
             messages += self._event(event)
         present = (job.status.value, job.reason, job.generation_number)
-        if self._told is not None and self._told != present:
+        if self._last_sent_state is not None and self._last_sent_state != present:
             messages += self._filtered(self._state_now())
         return messages
 
@@ -291,7 +295,7 @@ class Reader:
         data = event.data
         if event.type == MessageType.STATE:
             reported = (str(data["status"]), str(data["reason"]), int(data["generation"]))
-            self._told = reported
+            self._last_sent_state = reported
             status, reason, generation = reported
             state = StateMessage(
                 status=status,
@@ -318,7 +322,7 @@ class Reader:
         state = self._services.state()
         job = state.jobs.get(self._job.job_id, self._job)
         self._position = Position(state.index + 1)
-        self._told = (job.status.value, job.reason, job.generation_number)
+        self._last_sent_state = (job.status.value, job.reason, job.generation_number)
         message = StateMessage(
             status=job.status.value,
             outcome=job.outcome,

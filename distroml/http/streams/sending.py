@@ -21,7 +21,7 @@ from distroml.errors import InvalidRequest, Unavailable
 from distroml.http.handling.table import Call, ResponseSpec, job_of
 from distroml.http.server.connections import begin_stream
 from distroml.http.server.limits import Read
-from distroml.http.streams.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
+from distroml.http.streams.messages import HEARTBEAT, Message, MessageFilter, MessageType, Reader
 
 AS_WEBSOCKET = ResponseSpec(101, "WebSocket: one JSON message per text frame")
 AS_EVENTS = ResponseSpec(200, "Server-Sent Events", content_type="text/event-stream")
@@ -72,7 +72,7 @@ async def stream(call: Call, query: StreamQuery) -> web.StreamResponse:
     comma-separated list of the message types to send. Pass a message's ``cursor`` to resume after it at any node, or
     ``cursor=now`` to get only the current state and new messages.
     """
-    return await _either(call, query.cursor, Wanted(_types(query.types)))
+    return await _stream_job(call, query.cursor, MessageFilter(_types(query.types)))
 
 
 async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
@@ -81,7 +81,9 @@ async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
     Resume with ``cursor`` or with the ``Last-Event-ID`` header, which takes precedence.
     """
     cursor = call.request.headers.get("Last-Event-ID") or query.cursor
-    reader = await Reader.open(call.services, job_of(call), cursor, Wanted(_types(query.types)))
+    reader = await Reader.open(
+        call.services, job_of(call), cursor, MessageFilter(_types(query.types))
+    )
     return await _events(call, reader.follow)
 
 
@@ -90,7 +92,9 @@ async def log_stream(call: Call, query: LogStreamQuery) -> web.StreamResponse:
 
     Each line is a ``log`` event. An ``end`` event follows the last line of a finished job.
     """
-    return await _either(call, query.cursor, Wanted(frozenset({MessageType.LOG}), query.rank))
+    return await _stream_job(
+        call, query.cursor, MessageFilter(frozenset({MessageType.LOG}), query.rank)
+    )
 
 
 async def send(call: Call, source: _Source) -> web.StreamResponse:
@@ -102,7 +106,7 @@ def _upgrades(call: Call) -> bool:
     return call.request.headers.get("Upgrade", "").lower() == "websocket"
 
 
-async def _either(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
+async def _stream_job(call: Call, cursor: str | None, wanted: MessageFilter) -> web.StreamResponse:
     last = None if _upgrades(call) else call.request.headers.get("Last-Event-ID")
     reader = await Reader.open(call.services, job_of(call), last or cursor, wanted)
     return await send(call, reader.follow)

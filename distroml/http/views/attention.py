@@ -178,8 +178,12 @@ def of_jobs(
             if (ended := job.finished_at or job.changed_at) >= now - failed_within_s:
                 advice = "'distroml incidents {job}' and 'distroml logs {job}' show more."
                 yield Trouble("job_failed", "error", job, job.reason, advice, ended)
-        elif job.status not in TERMINAL and job.status not in WITHOUT_SLOTS and job.at_work:
-            job_ranks = ranks.get((job.job_id, job.at_work.number), [])
+        elif (
+            job.status not in TERMINAL
+            and job.status not in WITHOUT_SLOTS
+            and job.training_generation
+        ):
+            job_ranks = ranks.get((job.job_id, job.training_generation.number), [])
             if (
                 trouble := _not_recovering(job, now)
                 or _not_training(job, job_ranks, now)

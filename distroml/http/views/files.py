@@ -48,7 +48,7 @@ class JobFileList(Struct, frozen=True, kw_only=True):
     ] = []
 
 
-def without_set_aside(tree: Tree) -> list[Entry]:
+def without_displaced(tree: Tree) -> list[Entry]:
     """Return the tree's entries, except files that restarts displaced."""
     return [entry for entry in tree.entries if not is_within(entry.path, SET_ASIDE)]
 
@@ -65,7 +65,7 @@ def file_list(
 ) -> JobFileList:
     """Return a page of the entries at or below ``path``, starting after ``after``. Totals include all levels."""
     path = "/".join(_parts(path))
-    matches = _below(tree, path) if path else without_set_aside(tree)
+    matches = _below(tree, path) if path else without_displaced(tree)
     if needle := search.casefold():
         matches = [entry for entry in matches if needle in entry.path.casefold()]
     rows, contents = _one_level(matches, path) if folders else (matches, {})

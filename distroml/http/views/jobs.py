@@ -376,7 +376,11 @@ def skipped_steps(job: Job) -> Ranges:
 
 def audits_everything(job: Job) -> bool:
     """Return whether the job currently audits every step because it runs on a faulty host."""
-    health = job.at_work.health if job.at_work and job.status in ASSIGNED else None
+    health = (
+        job.training_generation.health
+        if job.training_generation and job.status in ASSIGNED
+        else None
+    )
     return health is not None and health.audits_all
 
 
@@ -512,7 +516,7 @@ def _reason(job: Job, waiting: Callable[[], Mapping[str, str]]) -> str:
 
 
 def _workers(job: Job, facts: Facts) -> list[WorkerView]:
-    generation = job.at_work
+    generation = job.training_generation
     if generation is None or job.terminal or job.ending or job.status in WITHOUT_SLOTS:
         return []
     views = []

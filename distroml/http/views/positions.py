@@ -14,7 +14,7 @@ Facts = Mapping[WorkerKey, WorkerFact]
 
 
 def facts_of_job(job: Job, facts: Facts) -> list[WorkerFact]:
-    generation = job.at_work
+    generation = job.training_generation
     members = generation.members if generation else ()
     return [fact for m in members if (fact := fact_of(job, m, facts)) is not None]
 
@@ -65,7 +65,7 @@ def eta_s(
     if job.status not in ASSIGNED or generation is None or generation.running_at is None:
         return None
     done = step - generation.resume_step
-    if total is None or done <= 0 or job.is_to_end:
+    if total is None or done <= 0 or job.should_stop:
         return None
     steps_s = [fact.timing.step_s for fact in job_facts if fact.timing is not None]
     # Prefer the workers' measurements, since the times in the log may come from another node's clock.

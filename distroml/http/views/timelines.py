@@ -183,7 +183,7 @@ def _recorded_periods(periods: Sequence[Period]) -> Iterator[PeriodView]:
             )
 
 
-class _Turn(NamedTuple):
+class _Transition(NamedTuple):
     """A job's transition to an activity, inferred from its incidents. None marks an unknown time or activity."""
 
     at: float | None
@@ -198,11 +198,11 @@ def _inferred_periods(job: Job, timeline: Timeline) -> Iterator[PeriodView]:
     until = timeline.periods[0].since if timeline.periods else job.finished_at or job.changed_at
     transitions = [
         (transition.at, transition)
-        for transition in _turns(job)
+        for transition in _transitions(job)
         if transition.at is not None and transition.at < until
     ]
     for (began_at, transition), (ended_at, _) in pairwise(
-        [*transitions, (until, _Turn(until, None))]
+        [*transitions, (until, _Transition(until, None))]
     ):
         if transition.part is not None and began_at < ended_at:
             yield PeriodView(
@@ -215,22 +215,22 @@ def _inferred_periods(job: Job, timeline: Timeline) -> Iterator[PeriodView]:
             )
 
 
-def _turns(job: Job) -> Iterator[_Turn]:
+def _transitions(job: Job) -> Iterator[_Transition]:
     numbers = {incident.number for incident in job.incidents}
 
     def training_after(number: int) -> TimePart | None:
         """Return TRAINING for the period after an incident, or None if the next incident is no longer retained."""
         return TimePart.TRAINING if number == job.failures or number + 1 in numbers else None
 
-    yield _Turn(job.created_at, TimePart.QUEUED)
-    yield _Turn(job.started_at, training_after(0))
+    yield _Transition(job.created_at, TimePart.QUEUED)
+    yield _Transition(job.started_at, training_after(0))
     for incident in job.incidents:
-        yield _Turn(incident.decided_at, TimePart.WAITING, None, incident.reason)
-        yield _Turn(incident.formed_at, TimePart.RECOVERING, incident.next_generation)
+        yield _Transition(incident.decided_at, TimePart.WAITING, None, incident.reason)
+        yield _Transition(incident.formed_at, TimePart.RECOVERING, incident.next_generation)
         if training_after(incident.number) or incident.recovered_at is not None:
-            yield _Turn(incident.recovered_at, training_after(incident.number))
+            yield _Transition(incident.recovered_at, training_after(incident.number))
         else:
-            yield _Turn(incident.formed_at or incident.decided_at, None)
+            yield _Transition(incident.formed_at or incident.decided_at, None)
 
 
 def _generations(timeline: Timeline) -> list[PastGenerationView]:

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from distroml.http.views.jobs import timestamp
 from distroml.model.webhooks import Delivery, DeliveryStatus, Occasion, Webhook
-from distroml.runtime.integrations.webhooks.destinations import shown
+from distroml.runtime.integrations.webhooks.destinations import redact_url
 
 
 class WebhookView(Struct, frozen=True, kw_only=True):
@@ -72,7 +72,7 @@ def webhook_view(project: str, webhook_id: str, webhook: Webhook) -> WebhookView
         webhook_id=webhook_id,
         project=project,
         job_id=webhook.job_id,
-        url=shown(webhook.url),
+        url=redact_url(webhook.url),
         events=webhook.events,
     )
 
@@ -86,7 +86,7 @@ def delivery_view(project: str, delivery: Delivery) -> DeliveryView:
         webhook_id=delivery.webhook_id,
         job_id=delivery.job.job_id if delivery.job else None,
         event=delivery.event,
-        url=shown(delivery.url),
+        url=redact_url(delivery.url),
         status=delivery.status,
         attempts=delivery.attempts,
         result=delivery.result,

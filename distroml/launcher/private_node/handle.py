@@ -22,7 +22,7 @@ START_TIMEOUT_S: Final = 600.0
 """Timeout for the node to start. Imports from a busy network file system can take minutes."""
 STOP_TIMEOUT_S: Final = 45.0
 POLL_S: Final = 0.01
-LAST_WORDS_BYTES: Final = 2000
+LOG_TAIL_BYTES: Final = 2000
 
 
 class PrivateNode:
@@ -99,7 +99,7 @@ class PrivateNode:
     def check(self) -> None:
         """Raise ``Unavailable``, quoting the node's log, if the node has exited and will not be restarted."""
         if self._supervisor.poll() is not None:
-            self._log.seek(max(0, self._log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES))
+            self._log.seek(max(0, self._log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
             log_tail = self._log.read().decode(errors="replace").strip()
             raise Unavailable(f"this host's node has ended: {log_tail or 'it was killed'}")
 

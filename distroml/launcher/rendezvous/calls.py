@@ -15,10 +15,10 @@ from distroml.consensus.transport.frames import Address
 from distroml.launcher.rendezvous import network
 from distroml.launcher.rendezvous.gathering import Gathering
 from distroml.launcher.rendezvous.keys import HOW_TO_GIVE, Access
-from distroml.launcher.rendezvous.knowledge import Knowledge
+from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.messages import Peer, Status
 from distroml.launcher.rendezvous.options import difference
-from distroml.launcher.rendezvous.wire import Channel, OtherKey
+from distroml.launcher.rendezvous.wire import Channel, KeyMismatch
 
 TICK_S: Final = 0.1
 VOTER_PAUSE_S: Final = 0.25
@@ -28,15 +28,15 @@ MAX_WARNINGS: Final = 16
 STOP_LIMIT_S: Final = 2.0
 
 
-class Calls:
-    """A background thread that exchanges statuses with other launchers to keep ``Knowledge`` up to date.
+class StatusExchange:
+    """A background thread that exchanges statuses with other launchers to keep ``RendezvousState`` up to date.
 
     It takes ownership of ``contact``, the launcher's bound socket.
     """
 
     def __init__(
         self,
-        knowledge: Knowledge,
+        knowledge: RendezvousState,
         access: Access,
         contact: socket.socket,
         say: Callable[[str], None],
@@ -57,8 +57,8 @@ class Calls:
         self._thread.start()
 
     @contextlib.contextmanager
-    def knowledge(self) -> Iterator[Knowledge]:
-        """Acquire the lock and yield the shared ``Knowledge``."""
+    def knowledge(self) -> Iterator[RendezvousState]:
+        """Acquire the lock and yield the shared ``RendezvousState``."""
         with self._lock:
             yield self._knowledge
 
@@ -110,7 +110,7 @@ class Calls:
             cannot_listen = f"; this host cannot listen there: {network.described(error)}"
         try:
             reply = await self._call(endpoint)
-        except OtherKey as error:
+        except KeyMismatch as error:
             with self.knowledge() as state:
                 state.error = f"The rendezvous at {endpoint} {error}: {HOW_TO_GIVE}."
         except (OSError, EOFError) as error:
@@ -131,7 +131,7 @@ class Calls:
         try:
             with contextlib.suppress(ConnectionRefusedError):
                 reply = await self._call(peer.contact)
-        except OtherKey as error:
+        except KeyMismatch as error:
             with self.knowledge() as state:
                 state.error = f"The run on {peer.host} {error}: {HOW_TO_GIVE}."
         except (OSError, EOFError):
@@ -167,7 +167,7 @@ class Calls:
             if self._callers <= MAX_CALLERS:
                 async with asyncio.timeout(self._options.exchange_timeout_s):
                     await self._answer(Channel(reader, writer))
-        except OtherKey as error:
+        except KeyMismatch as error:
             caller = (writer.get_extra_info("peername") or "?")[0].removeprefix("::ffff:")
             self._warn(f"turned away {caller}, which {error}")
         except (OSError, EOFError, asyncio.CancelledError):

@@ -33,7 +33,7 @@ class Gathering:
         self._opened_s = opened_s
         self._callers: dict[str, _Caller] = {}
 
-    def hear(self, status: Status, now_s: float) -> str:
+    def record_call(self, status: Status, now_s: float) -> str:
         """Record a launcher's call, and return the reason if it is refused, or else an empty string."""
         peer = status.peer
         caller = self._callers.setdefault(peer.name, _Caller(status, now_s, now_s))
@@ -74,7 +74,7 @@ class Gathering:
             )
         return "word of a run that has already begun" if now_s < self._opened_s + QUIET_S else ""
 
-    def found(self, cluster_id: str, address: str) -> Run:
+    def create_run(self, cluster_id: str, address: str) -> Run:
         """Create a run from the waiting launchers. Those that called over loopback get the endpoint's ``address``."""
         peers = [self._callers[name].status.peer for name in sorted(self._callers)]
         founders = tuple(

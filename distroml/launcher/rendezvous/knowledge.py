@@ -16,7 +16,7 @@ from distroml.security.trust import is_loopback
 FORGET_S: Final = 600.0
 
 
-class Knowledge:
+class RendezvousState:
     """One launcher's view of the rendezvous.
 
     Args:
@@ -82,7 +82,7 @@ class Knowledge:
         self._hear(caller, now_s)
         if self.gathering is None or self.status.run or caller.terms != self.status.terms:
             return self.status
-        refusal = self.gathering.hear(caller, now_s)
+        refusal = self.gathering.record_call(caller, now_s)
         return replace(self.status, waits_for=self.waits_for, refusal=refusal)
 
     def endpoint_replied(self, reply: Status, now_s: float) -> None:
@@ -111,12 +111,14 @@ class Knowledge:
         """Create the run if this launcher listens at the endpoint and nothing remains to wait for."""
         if self.gathering is None or self.status.run or self.status.end or self.error:
             return
-        self.gathering.hear(self.status, now_s)
+        self.gathering.record_call(self.status, now_s)
         self.waits_for = self.gathering.waits_for(now_s)
         if not self.waits_for:
             host = self.options.endpoint.host
             host = "127.0.0.1" if host == "localhost" or is_wildcard(host) else host
-            self._join(self.gathering.found(cluster_id, self.status.peer.address or host), host)
+            self._join(
+                self.gathering.create_run(cluster_id, self.status.peer.address or host), host
+            )
             # The others have to join before there can be a leader.
             self._update(has_quorum=True)
 

@@ -11,15 +11,15 @@ from typing import Any, Final
 from distroml.common.files import write_durably
 from distroml.consensus.transport.frames import Address
 from distroml.errors import ConfigError, Unavailable
-from distroml.launcher.cluster import Cluster, Ended, Host, MeetAgain
+from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import say
 from distroml.launcher.rendezvous import network
-from distroml.launcher.rendezvous.calls import Calls
+from distroml.launcher.rendezvous.calls import StatusExchange
 from distroml.launcher.rendezvous.keys import Access, access_of
-from distroml.launcher.rendezvous.knowledge import Knowledge
+from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.member import POLL_S, Member, QuorumLost
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
-from distroml.launcher.rendezvous.notes import Note, cache_directory
+from distroml.launcher.rendezvous.notes import VoterCache, cache_directory
 from distroml.launcher.rendezvous.options import Options, options_of
 from distroml.launcher.rendezvous.waits import Wait
 from distroml.node.config.own_name import host_name
@@ -29,7 +29,7 @@ NODE_TIMEOUTS_MS: Final = (3000, 600_000)
 """The range to which the timeout for an unresponsive node is clamped."""
 
 
-def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
+def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Cluster:
     """Create a run with the other hosts or join their existing one, and return its cluster.
 
     Args:
@@ -44,7 +44,7 @@ def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
     access = access_of(line, host, options.endpoint.host)
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
-    note = Note(cache_directory(host.environ), options)
+    note = VoterCache(cache_directory(host.environ), options)
     lost = after if isinstance(after, QuorumLost) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
@@ -60,8 +60,10 @@ def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
             node_port=for_node.getsockname()[1],
         )
         status = Status(peer=peer, terms=options.terms, has_lost_run=bool(lost and lost.had_job))
-        knowledge = Knowledge(options, status, lost.run if lost else note.read())
-        calls = stack.enter_context(contextlib.closing(Calls(knowledge, access, contact, say)))
+        knowledge = RendezvousState(options, status, lost.run if lost else note.read())
+        calls = stack.enter_context(
+            contextlib.closing(StatusExchange(knowledge, access, contact, say))
+        )
         peer, run = _admitted(calls, options)
         settings = _node_settings(peer, run, options, access) | _link_security(access, host)
         return Member(
@@ -69,7 +71,7 @@ def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
         )
 
 
-def _admitted(calls: Calls, options: Options) -> tuple[Peer, Run]:
+def _admitted(calls: StatusExchange, options: Options) -> tuple[Peer, Run]:
     """Wait until this launcher has joined a run, and return its own ``Peer`` and the run."""
     wait = Wait(options.join_timeout_s, "join_timeout")
     while True:

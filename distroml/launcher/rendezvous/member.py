@@ -7,13 +7,13 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from distroml.errors import DistroMLError, KeyReused, Unauthorized, Unavailable
-from distroml.launcher.cluster import Cluster, Ended, MeetAgain
+from distroml.launcher.cluster import Cluster, Ended, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
-from distroml.launcher.rendezvous.calls import Calls
+from distroml.launcher.rendezvous.calls import StatusExchange
 from distroml.launcher.rendezvous.gathering import named
 from distroml.launcher.rendezvous.messages import End, Run
 from distroml.launcher.rendezvous.network import gloo_variables
-from distroml.launcher.rendezvous.notes import Note
+from distroml.launcher.rendezvous.notes import VoterCache
 from distroml.launcher.rendezvous.options import RUN_ID, Options
 from distroml.launcher.rendezvous.voters import Change, before_leaving, next_change
 from distroml.launcher.rendezvous.waits import Wait
@@ -29,7 +29,7 @@ CATCH_UP_S: Final = 3.0
 HAND_OVER_S: Final = 5.0
 
 
-class QuorumLost(MeetAgain):
+class QuorumLost(RendezvousRestart):
     """This host cannot reach a majority of the voters of ``run``."""
 
     def __init__(self, why: str, run: Run, *, had_job: bool) -> None:
@@ -45,8 +45,8 @@ class Member(Cluster):
         settings: dict[str, Any],
         token: str,
         options: Options,
-        calls: Calls,
-        note: Note,
+        calls: StatusExchange,
+        note: VoterCache,
         held: contextlib.ExitStack,
     ) -> None:
         super().__init__(run_id=options.terms[RUN_ID], settings=settings, token=token)
@@ -99,7 +99,7 @@ class Member(Cluster):
         if time.monotonic() < self._next_look_s:
             return
         self._next_look_s = time.monotonic() + self._options.pause_s * (2 if job else 0.5)
-        self._look(client)
+        self._refresh(client)
         self._check_other_launchers()
         if not self._nodes:
             self._wait_for_quorum()
@@ -118,7 +118,7 @@ class Member(Cluster):
                 state.end(End(exit_code, job["reason"]))
             has_ended = state.status.end is not None
         if has_ended:
-            self._spread_end()
+            self._announce_end()
         else:
             self._hand_over(client)
 
@@ -133,7 +133,7 @@ class Member(Cluster):
     def _alive(self) -> set[str]:
         return {node["name"] for node in self._nodes if node["status"] in ("ALIVE", "DRAINING")}
 
-    def _look(self, client: Client) -> None:
+    def _refresh(self, client: Client) -> None:
         """Query the local node for voters and nodes, and update the status that other launchers receive."""
         self._nodes = []
         with contextlib.suppress(DistroMLError):
@@ -153,7 +153,7 @@ class Member(Cluster):
             self._for_node.reset()
         elif self._for_node.overdue("this host's node"):
             if end:
-                self._spread_end()
+                self._announce_end()
                 raise Ended(end.exit_code, end.reason)
             why = f"The run has lost its quorum with {named(gone)}."
             self._give_up_cluster(why)
@@ -188,7 +188,7 @@ class Member(Cluster):
         if why := self._for_hosts.overdue(what, quietly=alive >= fewest):
             with self._calls.knowledge() as state:
                 state.end(End(FAILED_EXIT, why))
-            self._spread_end()
+            self._announce_end()
             raise Ended(FAILED_EXIT, why)
 
     def _announce_role(self, job: JobView) -> None:
@@ -208,7 +208,7 @@ class Member(Cluster):
             say(f"{len(alive)} hosts take part, and the run can lose any one host")
         self._is_spare, self._is_safe = is_spare, is_safe
 
-    def _spread_end(self) -> None:
+    def _announce_end(self) -> None:
         """Wait, up to ``close_timeout``, until the launchers that rely on this one know that the run has finished."""
         self._note.remove()
         wait = Wait(self._options.close_timeout_s, "close_timeout")
@@ -226,7 +226,7 @@ class Member(Cluster):
         """Change the voters so that the other hosts keep a quorum after this one leaves."""
         deadline_s = time.monotonic() + HAND_OVER_S
         while self._had_quorum and time.monotonic() < deadline_s:
-            self._look(client)
+            self._refresh(client)
             with self._calls.knowledge() as state:
                 if state.is_majority_gone:
                     return

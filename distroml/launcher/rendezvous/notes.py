@@ -32,7 +32,7 @@ def cache_directory(environ: Mapping[str, str]) -> Path:
     return Path(os.path.expanduser(environ.get("XDG_CACHE_HOME") or "~/.cache"), "distroml", "run")
 
 
-class Note:
+class VoterCache:
     """The file that caches the latest run, with its voters, for one endpoint and ``--rdzv-id``."""
 
     def __init__(self, directory: Path, options: Options) -> None:

@@ -17,8 +17,8 @@ from distroml.consensus.transport.authentication import (
     SECRET_BYTES,
     TAG_BYTES,
     FrameTags,
+    constant_time_equal,
     derive_secrets,
-    same,
 )
 from distroml.errors import UNDECODABLE
 from distroml.launcher.rendezvous.messages import Status
@@ -30,7 +30,7 @@ _GREETING: Final = struct.Struct(f">{len(_MAGIC)}s?{_NONCE_BYTES}s")
 _LENGTH: Final = struct.Struct(">I")
 
 
-class OtherKey(Exception):
+class KeyMismatch(Exception):
     """The peer does not share this launcher's key. The message completes a sentence whose subject is the peer."""
 
 
@@ -48,7 +48,7 @@ class Channel:
         self.local_address: str = writer.get_extra_info("sockname")[0].removeprefix("::ffff:")
 
     async def authenticate(self, key: bytes, *, is_caller: bool) -> None:
-        """Authenticate both ends with the shared key (empty with ``--insecure``). Raises ``OtherKey`` on a mismatch."""
+        """Authenticate both ends with the shared key (empty with ``--insecure``). Raises ``KeyMismatch`` on a mismatch."""
         greeting = _GREETING.pack(_MAGIC, bool(key), secrets.token_bytes(_NONCE_BYTES))
         self._writer.write(greeting)
         peer_greeting = await self._reader.readexactly(_GREETING.size)
@@ -57,9 +57,9 @@ class Channel:
         if magic != _MAGIC or peer_greeting == greeting:
             raise ConnectionError("another program answers there")
         if has_key and not key:
-            raise OtherKey("has a key, while this host has --insecure")
+            raise KeyMismatch("has a key, while this host has --insecure")
         if key and not has_key:
-            raise OtherKey("has --insecure, while this host has a key")
+            raise KeyMismatch("has --insecure, while this host has a key")
         derived = derive_secrets(
             key, greeting + peer_greeting if is_caller else peer_greeting + greeting
         )
@@ -68,8 +68,8 @@ class Channel:
         proof, self._sent = caller if is_caller else callee
         expected, self._received = callee if is_caller else caller
         self._writer.write(proof)
-        if not same(await self._reader.readexactly(SECRET_BYTES), expected):
-            raise OtherKey("has another key than this host")
+        if not constant_time_equal(await self._reader.readexactly(SECRET_BYTES), expected):
+            raise KeyMismatch("has another key than this host")
 
     async def send(self, status: Status) -> None:
         body = msgspec.json.encode(status)
@@ -83,7 +83,9 @@ class Channel:
         if length > MAX_STATUS_BYTES:
             raise ConnectionError(f"a message has {length} bytes")
         body = await self._reader.readexactly(length)
-        if not same(await self._reader.readexactly(TAG_BYTES), self._received.next(header, body)):
+        if not constant_time_equal(
+            await self._reader.readexactly(TAG_BYTES), self._received.next(header, body)
+        ):
             raise ConnectionError("a message was changed on its way")
         try:
             return msgspec.json.decode(body, type=Status)

@@ -25,7 +25,7 @@ from distroml.local_cluster import LocalCluster
 from distroml.local_cluster.demo import report
 from distroml.local_cluster.demo.leftovers import Mark
 from distroml.local_cluster.demo.progress_timeout import NO_PROGRESS_S, ProgressTimeout
-from distroml.local_cluster.demo.story import EVERY_N_STEPS, DemoFailed, Facts, Story
+from distroml.local_cluster.demo.story import EVERY_N_STEPS, DemoFailed, Facts, Scenario
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -88,7 +88,7 @@ class Screen:
 async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Screen) -> str:
     """Run the demo for as long as it makes progress, and return an error message or an empty string."""
     deadline = asyncio.timeout(NO_PROGRESS_S)
-    story = Story(cluster, mark, facts, screen.say, screen.watch, ProgressTimeout(deadline))
+    story = Scenario(cluster, mark, facts, screen.say, screen.watch, ProgressTimeout(deadline))
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

@@ -54,7 +54,7 @@ class Facts(Struct):
     wall_s: float = 0.0
 
 
-class Story:
+class Scenario:
     """The demo's scenario: submit a job, kill a worker and then the leader, and wait for the job to finish.
 
     Args:

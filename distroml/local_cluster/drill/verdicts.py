@@ -87,7 +87,7 @@ def needs_second_calm_run(calm: Run, killed: Run) -> bool:
 
     That is the case if the final weights differ although the steps before the kill matched.
     """
-    return _same_weights(calm, killed) is False and not _why_apart(calm, killed)
+    return _same_weights(calm, killed) is False and not _explain_early_divergence(calm, killed)
 
 
 def judge(calm: Run, killed: Run | None = None, again: Run | None = None) -> Report:
@@ -156,7 +156,9 @@ def _verdict(
 
 def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tuple[Verdict, str]:
     """Return the verdict and explanation for a drill whose final weights differ."""
-    if apart := _why_apart(calm, killed) or (_why_apart(calm, again) if again else None):
+    if apart := _explain_early_divergence(calm, killed) or (
+        _explain_early_divergence(calm, again) if again else None
+    ):
         return apart
     if again is None or not again.digests:
         return Verdict.INCONCLUSIVE, "The weights differ, and a second calm run did not finish."
@@ -179,7 +181,7 @@ def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tup
     )
 
 
-def _why_apart(calm: Run, other: Run) -> tuple[Verdict, str] | None:
+def _explain_early_divergence(calm: Run, other: Run) -> tuple[Verdict, str] | None:
     """Return a verdict and explanation if two runs already differ before any kill, or else ``None``."""
     known = {(record.rank, record.step): record for record in calm.undisturbed}
     for record in sorted(other.undisturbed, key=lambda record: record.step):

@@ -353,7 +353,7 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
     )
 
 
-def runs_the_program(spec: JobSpec) -> bool:
+def is_dataset_job(spec: JobSpec) -> bool:
     """Return whether a job runs the dataset program, whose ranks work independently on lots.
 
     Any user can submit such a script, so this must not be used to grant permissions.

@@ -309,7 +309,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
             return None
         return last.attempt
 
-    def excuses(self, attempt: Attempt | None) -> bool:
+    def is_exempt_from_strikes(self, attempt: Attempt | None) -> bool:
         """Return whether a failure is exempt from ``strikes``. In-place recovery attempts are, until one of them gives
         up.
         """
@@ -321,20 +321,20 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return 0 < generation < self.health.run.valid_since
 
     @property
-    def at_work(self) -> Generation | None:
+    def training_generation(self) -> Generation | None:
         """The generation that should be training now: the outgoing one during a planned change, otherwise the newest."""
         return self.outgoing or self.generation
 
     @property
-    def is_to_end(self) -> bool:
+    def should_stop(self) -> bool:
         """Whether the ranks must save their state at the next step boundary and exit."""
         return self.limited or self.stop_requested
 
     @property
-    def is_to_release(self) -> bool:
+    def should_release_slots(self) -> bool:
         """Whether the job must still save its state and free its slots. A stop request or time limit takes precedence."""
         asked = self.pause_requested or self.preempted is not None
-        return asked and self.status in LIMITABLE and not self.is_to_end
+        return asked and self.status in LIMITABLE and not self.should_stop
 
     @property
     def admitted_generation(self) -> int:
@@ -347,7 +347,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return self.release.resumed_at if self.release else self.started_at
 
     @property
-    def is_to_save(self) -> bool:
+    def has_pending_save(self) -> bool:
         """Whether a requested checkpoint has yet to be committed."""
         return self.save_request > self.saved_request
 
@@ -358,9 +358,9 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         committed = any(
             checkpoint.generation in self.generation_numbers for checkpoint in self.checkpoints
         )
-        return committed or highest_step > self.highest_step or self._has_endured(until)
+        return committed or highest_step > self.highest_step or self._ran_long_enough(until)
 
-    def _has_endured(self, until: float) -> bool:
+    def _ran_long_enough(self, until: float) -> bool:
         """Return whether a script that does not report its resume step has run long enough to count as progress."""
         running_at = self.generation.running_at if self.generation else None
         shows_steps = bool(self.incidents) and self.incidents[-1].resume_step is not None
@@ -372,7 +372,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """Return whether a rollback has barred all processes of ``generation`` from getting another rank."""
         return 0 < generation < self.health.renewed_since
 
-    def is_to_blame(self, node: str, worker: int) -> bool:
+    def is_culprit(self, node: str, worker: int) -> bool:
         """Return whether a worker process caused a generation to fail."""
         culprit = Culprit(node, worker)
         return any(culprit in incident.culprits for incident in self.incidents)
@@ -415,7 +415,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         known = self.result or self.newest_checkpoint()
         return known.not_finite_step if known else None
 
-    def passed_by(self, generation: int) -> int:
+    def commit_floor(self, generation: int) -> int:
         """Return the step below which ``generation`` can no longer commit a checkpoint, or -1 if there is none.
 
         Unlisted checkpoints below it are garbage, and their files may be gone. That stays true even

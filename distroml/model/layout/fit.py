@@ -78,7 +78,7 @@ class Estimate:
         resident.
         """
         memory = self.memory
-        if self._is_beside_gpu:
+        if self._is_host_memory_of_gpu_job:
             return False
         least = sum(least_bytes(certain, self.spec, load) for load in memory.loads)
         return least > memory.size_bytes + memory.swap_bytes
@@ -105,12 +105,12 @@ class Estimate:
         return same | more | dict(self._first_that_fits(self._with_lora()))
 
     @property
-    def _is_beside_gpu(self) -> bool:
+    def _is_host_memory_of_gpu_job(self) -> bool:
         """Whether this budget is the host memory of a GPU job, which holds only copies."""
         return self.spec.backend == "nccl" and self.memory.kind is not Kind.GPU
 
     def _advice(self) -> str:
-        if self._is_beside_gpu:
+        if self._is_host_memory_of_gpu_job:
             return "Data loaders need more. With more workers, each writes a smaller part of a checkpoint."
         if self.share <= ADVISED_SHARE:
             if self.spec.huggingface is None:

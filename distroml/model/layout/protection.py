@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.common.text.losses import cost_text
 from distroml.model import ASSIGNED, Generation, Job
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.placement import layout_in
 from distroml.model.layout.script_facts import Recovery, Resumption, Risk, ScriptFact, StoredSave
 from distroml.model.reports import WorkerFact
@@ -67,8 +67,8 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
         None if the job has no ranks, does not train, or no rank has reported on its script. Older versions never
             report.
     """
-    generation = job.at_work
-    if generation is None or job.status not in ASSIGNED or runs_the_program(job.spec):
+    generation = job.training_generation
+    if generation is None or job.status not in ASSIGNED or is_dataset_job(job.spec):
         return None
     if job.spec.script is None:
         protection, risk = _of_adapter(job, generation, ranks), state_risk(ranks)

@@ -111,7 +111,7 @@ class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
         """Return whether the host is set aside for this user's jobs, because several have failed there."""
         return any(exclusion.is_for_user(project, user) for exclusion in self.exclusions)
 
-    def is_doubtful_for(self, project: str, now: float) -> bool:
+    def is_suspect_for(self, project: str, now: float) -> bool:
         """Return whether this project should prefer other hosts, because of other jobs' wrong results or failures here."""
         has_erred = any(mark.is_repeated and mark.project == project for mark in self.marks_at(now))
         return has_erred or any(exclusion.user is not None for exclusion in self.exclusions)

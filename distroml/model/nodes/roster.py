@@ -21,7 +21,7 @@ class Roster(Struct, frozen=True, gc=False, kw_only=True):
     vacant: tuple[int, ...] = ()
     """The vacant positions, in the order in which they were vacated."""
 
-    def following(self, nodes: Mapping[str, Node]) -> Roster:
+    def updated_for(self, nodes: Mapping[str, Node]) -> Roster:
         """Return the roster updated to the nodes that are alive and have slots. Changes are applied in a deterministic
         order.
         """

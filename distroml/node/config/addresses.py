@@ -21,7 +21,7 @@ _NAME = re.compile(r"[A-Za-z0-9\[](?:[A-Za-z0-9._:\[\]-]{0,61}[A-Za-z0-9\]])?\Z"
 _HOST = re.compile(r"(?!-)[^\s/\[\]@?#,;:=%\"'.]+(\.[^\s/\[\]@?#,;:=%\"'.]+)*\.?\Z")
 
 
-class Place(Struct, frozen=True, kw_only=True):
+class PeerIdentity(Struct, frozen=True, kw_only=True):
     """A node's name and peer addresses, and the voters of its cluster."""
 
     name: str
@@ -37,7 +37,7 @@ class Place(Struct, frozen=True, kw_only=True):
         return self.advertise or self.voters[self.name]
 
 
-def place_of(settings: NodeSettings) -> Place:
+def resolve_identity(settings: NodeSettings) -> PeerIdentity:
     """Determine this node's identity and its peers.
 
     Raises:
@@ -46,7 +46,7 @@ def place_of(settings: NodeSettings) -> Place:
     return _learner(settings) if settings.join else _voter(settings)
 
 
-def _voter(settings: NodeSettings) -> Place:
+def _voter(settings: NodeSettings) -> PeerIdentity:
     if settings.advertise:
         raise ConfigError(
             "advertise is for learners (--join); a voter is reached at its entry in peers.",
@@ -60,7 +60,7 @@ def _voter(settings: NodeSettings) -> Place:
                 "listen is for other nodes, but peers names none; leave it out for a one-node cluster.",
                 field="listen",
             )
-        return Place(name=name, voters={name: Address("127.0.0.1", 0)})
+        return PeerIdentity(name=name, voters={name: Address("127.0.0.1", 0)})
     me = _own_name(settings, voters, named=named)
     _check_number(voters, "peers")
     listen = (
@@ -69,10 +69,10 @@ def _voter(settings: NodeSettings) -> Place:
         else to_listen_at(voters[me], voters.values())
     )
     _check_others(me, voters, listen)
-    return Place(name=me, voters=dict(sorted(voters.items())), listen=listen)
+    return PeerIdentity(name=me, voters=dict(sorted(voters.items())), listen=listen)
 
 
-def _learner(settings: NodeSettings) -> Place:
+def _learner(settings: NodeSettings) -> PeerIdentity:
     if settings.peers:
         raise ConfigError(
             "peers makes a node a voter and join makes it a learner; set one of them.", field="join"
@@ -98,7 +98,9 @@ def _learner(settings: NodeSettings) -> Place:
             "--peers, and a learner needs a name and an address of its own.",
             field="name" if name in voters else "listen",
         )
-    return Place(name=name, voters=dict(sorted(voters.items())), listen=listen, advertise=advertise)
+    return PeerIdentity(
+        name=name, voters=dict(sorted(voters.items())), listen=listen, advertise=advertise
+    )
 
 
 def _voters(text: str, field: str) -> tuple[dict[str, Address], bool]:

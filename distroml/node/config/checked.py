@@ -28,7 +28,12 @@ from distroml.consensus.raft.types import RaftSettings
 from distroml.consensus.transport.authentication import LinkSecurity, load_link_security
 from distroml.consensus.transport.peers import Address, LinkLimits
 from distroml.errors import ConfigError, InvalidSpec
-from distroml.node.config.addresses import check_loopback, http_url_of, parse_address, place_of
+from distroml.node.config.addresses import (
+    check_loopback,
+    http_url_of,
+    parse_address,
+    resolve_identity,
+)
 from distroml.node.config.api_security import certificate_of, check_guarded, oidc_of
 from distroml.node.config.database import check_database
 from distroml.node.config.distance import check_round_trip
@@ -47,7 +52,7 @@ from distroml.spec.store_urls import StoreSettings, check_endpoint
 
 REPORTS_PER_TIMEOUT = 3
 """The minimum number of missed reports before a node counts as unresponsive."""
-AS_OTEL_SAYS = "env"
+OTLP_FROM_ENV = "env"
 """The ``otlp_endpoint`` value that selects the collector in ``OTEL_EXPORTER_OTLP_ENDPOINT``."""
 _HOME = Path("~/.distroml")
 _HOST_NAME = re.compile(r"\*|[a-z0-9_-]+(\.[a-z0-9_-]+)*")
@@ -105,14 +110,14 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> NodeConfig:
     """
     settings = read(argv, environ)
     try:
-        return resolve(_as_it_lived(settings, environ))
+        return resolve(_with_stored_cluster_id(settings, environ))
     except ConfigError as error:
         value = getattr(settings, error.field or "", None)
         cause = lookalike(value) if isinstance(value, str) else ""
         raise ConfigError(error.detail + cause, field=error.field) from None
 
 
-def _as_it_lived(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSettings:
+def _with_stored_cluster_id(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSettings:
     """Restore the cluster id's env-file quotes if the data directory was created with them."""
     raw_id = environ.get(f"{ENV_PREFIX}CLUSTER_ID", settings.cluster_id)
     if raw_id == settings.cluster_id or unwrapped(raw_id) not in ("", settings.cluster_id):
@@ -120,7 +125,7 @@ def _as_it_lived(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSett
     with_raw_id = _with_name(replace(settings, cluster_id=raw_id))
     return (
         with_raw_id
-        if belongs_to(_data_dir(with_raw_id, place_of(with_raw_id).name), raw_id)
+        if belongs_to(_data_dir(with_raw_id, resolve_identity(with_raw_id).name), raw_id)
         else settings
     )
 
@@ -157,7 +162,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     command_of(settings, "provider_command")
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
-    place = place_of(settings)
+    place = resolve_identity(settings)
     http = parse_address(settings.http, "http")
     security = load_link_security(
         name=place.name,
@@ -318,7 +323,7 @@ def command_of(settings: NodeSettings, field: str) -> list[str]:
 
 def _check_endpoint(endpoint: str) -> None:
     """Raise ConfigError unless the OTLP endpoint is empty, ``env``, or a URL without credentials."""
-    if endpoint in ("", AS_OTEL_SAYS):
+    if endpoint in ("", OTLP_FROM_ENV):
         return
     try:
         url = urlsplit(endpoint)
@@ -328,7 +333,7 @@ def _check_endpoint(endpoint: str) -> None:
     if not is_valid or url.query or url.fragment:
         raise ConfigError(
             f"otlp_endpoint '{endpoint}' must be the URL of a collector, such as "
-            f"http://127.0.0.1:4318, or '{AS_OTEL_SAYS}' to use OTEL_EXPORTER_OTLP_ENDPOINT.",
+            f"http://127.0.0.1:4318, or '{OTLP_FROM_ENV}' to use OTEL_EXPORTER_OTLP_ENDPOINT.",
             field="otlp_endpoint",
         )
     if url.username is not None or url.password is not None:

@@ -73,7 +73,7 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
         (_ENVIRONMENT, variables),
         ("flags", {name: value for name, value in flags.items() if value is not None}),
     ):
-        parsed = _as_meant(source, values, environ)
+        parsed = _parse_values(source, values, environ)
         _check_types(source, parsed)
         merged.update(parsed)
     return msgspec.convert(merged, NodeSettings, strict=False)
@@ -173,7 +173,9 @@ def _plain_name(variable: str) -> str:
     return name.upper() if name.startswith(ENV_PREFIX) else variable
 
 
-def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
+def _parse_values(
+    source: str, values: Mapping[str, Any], environ: Mapping[str, str]
+) -> dict[str, Any]:
     """Convert text values to their settings' types, dropping empty ones that mean "not set"."""
     parsed: dict[str, Any] = {}
     for name, value in values.items():

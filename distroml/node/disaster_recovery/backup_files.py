@@ -28,7 +28,7 @@ from distroml.runtime.checkpoint.replicas.fetching import Fetcher
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
 from distroml.runtime.checkpoint.replicas.leftovers import locate
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.blobs import roots
 from distroml.runtime.storage.blobs.local.disk import Disk
@@ -74,7 +74,7 @@ class BackupFiles:
     """
 
     def __init__(
-        self, copies: Copies, blobs: Blobs, store_dir: Path, spool: Path, missing: Missing
+        self, copies: ReplicaService, blobs: Blobs, store_dir: Path, spool: Path, missing: Missing
     ) -> None:
         self._copies, self._blobs, self._missing = copies, blobs, missing
         self._store_dir, self._spool = store_dir, spool

@@ -37,7 +37,7 @@ MAX_NAMED = 20
 _log = logging.getLogger("distroml.node")
 
 
-def found(
+def create_cluster_from_state(
     config: NodeConfig,
     state: ClusterState,
     *,
@@ -87,7 +87,7 @@ def found(
         "them with --join: with their old logs, they may continue as a second cluster.",
         reason,
     )
-    for line in (undone_since(as_of), *not_here(config, state)):
+    for line in (undone_since(as_of), *missing_file_warnings(config, state)):
         _log.warning("%s", line)
 
 
@@ -98,11 +98,11 @@ def warn_if_unconfirmed(state: ClusterState) -> None:
             "This cluster was restored from its backup of %s. Its jobs run, but it leaves the hosts of its pools alone, "
             "deletes nothing in shared stores, and writes to no webhook, tracker or database. Unless this is a drill, "
             "run 'distroml restore confirm'.",
-            shown(restore.backup_at),
+            format_utc(restore.backup_at),
         )
 
 
-def shown(at: float) -> str:
+def format_utc(at: float) -> str:
     """Format a Unix timestamp as a UTC date and time."""
     return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
@@ -110,12 +110,12 @@ def shown(at: float) -> str:
 def undone_since(at: float) -> str:
     """Return the warning that explains what is lost by rolling the cluster back to time ``at``."""
     return (
-        f"What the cluster did after {shown(at)} is undone: tokens that were revoked since then work again, later "
+        f"What the cluster did after {format_utc(at)} is undone: tokens that were revoked since then work again, later "
         "jobs and versions of datasets are unknown, and jobs that have ended since run and notify their webhooks again."
     )
 
 
-def not_here(config: NodeConfig, state: ClusterState) -> list[str]:
+def missing_file_warnings(config: NodeConfig, state: ClusterState) -> list[str]:
     """Return warnings about files in ``state`` that this node is missing, and who may have them."""
     store, blobs = FileStore(config.store_dir), BlobDirectory(config.store_dir / "blobs")
     jobs = [

@@ -20,7 +20,7 @@ from distroml.model import backup_file
 from distroml.model.backup_file import HISTORY, Backup
 from distroml.model.backups import LastBackup, UnconfirmedRestore
 from distroml.node.config.checked import NodeConfig
-from distroml.node.disaster_recovery.founding import found, shown
+from distroml.node.disaster_recovery.founding import create_cluster_from_state, format_utc
 from distroml.node.disaster_recovery.stopped_log import StoppedLog
 from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 
@@ -44,7 +44,7 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
                 f"data_dir {config.data_dir} has the log of a cluster already, so {path} is not restored. Leave out "
                 f"--restore to continue with that cluster, or move {config.data_dir / 'raft'} away."
             )
-        _log.info("%s was restored on %s, and is not read again", path, shown(earlier.at))
+        _log.info("%s was restored on %s, and is not read again", path, format_utc(earlier.at))
         return
     if config.settings.join:
         raise _refused("restore creates a cluster, and join joins one; set one of them.")
@@ -68,7 +68,7 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
     _leave_receipt(path, receipt)
     has_all_files = header.with_files and not backup.missing.count
     paused = state.unconfirmed_restore.paused if state.unconfirmed_restore else ()
-    found(
+    create_cluster_from_state(
         config,
         replace(
             state,
@@ -78,7 +78,7 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
             ),
         ),
         request=request,
-        reason=f"the cluster was restored from its backup of {shown(header.at)}",
+        reason=f"the cluster was restored from its backup of {format_utc(header.at)}",
         as_of=header.at,
         term=header.term,
         timeline=header.timeline,
@@ -99,14 +99,12 @@ def _check_receipt(path: Path, backup: Backup) -> str:
     the running one.
     """
     receipt = Path(f"{path}{RECEIPT}")
-    text = (
-        f"The backup of {shown(backup.header.at)} (log index {backup.header.index}) was restored.\n"
-    )
+    text = f"The backup of {format_utc(backup.header.at)} (log index {backup.header.index}) was restored.\n"
     if receipt.is_file() and receipt.read_bytes() == text.encode():
         at = receipt.stat().st_mtime
         if time.time() - at > AGAIN_WITHIN_S:
             raise _refused(
-                f"A cluster was created from {path} on {shown(at)}. If it is running and only this node has lost its "
+                f"A cluster was created from {path} on {format_utc(at)}. If it is running and only this node has lost its "
                 f"directory, leave out --restore and join it. To restore this backup again, delete {receipt}."
             )
     return text

@@ -17,7 +17,12 @@ from distroml.common.text.quantities import counted
 from distroml.consensus.transport.peers import Address
 from distroml.errors import ConfigError
 from distroml.node.config.checked import NodeConfig
-from distroml.node.disaster_recovery.founding import found, not_here, shown, undone_since
+from distroml.node.disaster_recovery.founding import (
+    create_cluster_from_state,
+    format_utc,
+    missing_file_warnings,
+    undone_since,
+)
 from distroml.node.disaster_recovery.stopped_log import StoppedLog
 
 SHOW = "show"
@@ -40,11 +45,15 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
             f"data_dir {config.data_dir} has no log, so no cluster can be revived from it. Leave out --revive."
         )
     if (earlier := log.refounding(request)) is not None:
-        _log.info("the cluster was revived on %s, and is not revived again", shown(earlier.at))
+        _log.info("the cluster was revived on %s, and is not revived again", format_utc(earlier.at))
         return
     offer = f"To revive the cluster from this node, start it with --revive {_code(log, now)}"
     if code == SHOW:
-        lines = (*_described(config, log), undone_since(log.last_at), *not_here(config, log.state))
+        lines = (
+            *_described(config, log),
+            undone_since(log.last_at),
+            *missing_file_warnings(config, log.state),
+        )
         print(*lines, offer, sep="\n")
         sys.exit(0)
     if code not in (_code(log, now), _code(log, now - DAY_S)):
@@ -55,7 +64,7 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
     _check_no_majority(config, log)
     for line in _described(config, log):
         _log.warning("%s", line)
-    found(
+    create_cluster_from_state(
         config,
         log.state,
         request=request,
@@ -75,7 +84,7 @@ def _described(config: NodeConfig, log: StoppedLog) -> list[str]:
     others = ", ".join(name for name in log.voters if name != config.name) or "none"
     lines = [
         f"The log of node {config.name} ends in term {log.last_term} at index {log.last_index}, on "
-        f"{shown(log.last_at)}. It has {counted(len(log.state.jobs), 'job')}.",
+        f"{format_utc(log.last_at)}. It has {counted(len(log.state.jobs), 'job')}.",
         f"Later writes that were acknowledged may be on the other voters, which will be fenced: {others}.",
     ]
     if log.unconfirmed:

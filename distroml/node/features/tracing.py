@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from distroml import __version__
 from distroml.consensus.replica import Replica
 from distroml.errors import ConfigError
-from distroml.node.config.checked import AS_OTEL_SAYS, NodeConfig
+from distroml.node.config.checked import OTLP_FROM_ENV, NodeConfig
 from distroml.runtime.coordinator.traces.incidents import IncidentWatch
 from distroml.runtime.coordinator.traces.jobs import JobWatch
 
@@ -73,6 +73,6 @@ def _open(endpoint: str, environ: Mapping[str, str], resource: Mapping[str, str]
 
 def traces_url(endpoint: str) -> str | None:
     """Return the OTLP traces URL for a base URL, or None to defer to the ``OTEL_*`` variables."""
-    if endpoint == AS_OTEL_SAYS:
+    if endpoint == OTLP_FROM_ENV:
         return None
     return endpoint.rstrip("/").removesuffix(TRACES_PATH) + TRACES_PATH

@@ -29,7 +29,7 @@ def main() -> None:
     try:
         copier = Copier(Service(CLOUDS[args.cloud], args.metadata), args.file, args.vm_name)
         while True:
-            copier.turn()
+            copier.poll_once()
             time.sleep(POLL_S)
     except ConfigError as error:
         parser.error(error.detail)

@@ -41,7 +41,7 @@ class NoticeFile:
 
     Args:
         vm_name: this machine's Azure name, used to filter events. See ``notice_in``.
-        clock: the clock in which ``look`` returns deadlines.
+        clock: the clock in which ``poll`` returns deadlines.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class NoticeFile:
         """The deadline parsed from ``_text``."""
         self._lapses_at = -math.inf
 
-    def look(self) -> float | None:
+    def poll(self) -> float | None:
         """Read the file and return the deadline of the notice in effect, or None. This may block."""
         now = self._clock()
         try:

@@ -127,7 +127,7 @@ class Copier:
         """The latest parsed notice and raw text of each path that has responded."""
         self._problems: dict[str, str] = {}
 
-    def turn(self) -> None:
+    def poll_once(self) -> None:
         """Poll each metadata path once and update the file. Raise OSError if it cannot be written."""
         for path in self._service.cloud.paths:
             self._ask(path)

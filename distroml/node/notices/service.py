@@ -57,7 +57,7 @@ class Notices:
         settings = self._config.settings
         file = NoticeFile(Path(settings.notice_file), settings.notice_vm_name)
         while True:
-            ends_at = await asyncio.to_thread(file.look)
+            ends_at = await asyncio.to_thread(file.poll)
             if ends_at != self._by_file:
                 self._by_file = ends_at
                 status = "has ended" if ends_at is None else f"leaves {ends_at - host_time():.0f} s"

@@ -18,7 +18,7 @@ from distroml.http.auth.authenticator import Authenticator
 from distroml.http.auth.browser import BrowserSignIn
 from distroml.http.metrics.tally import Tally
 from distroml.http.server.addresses import parse_proxies
-from distroml.http.server.crowd import fitting
+from distroml.http.server.crowd import fit_to_file_limit
 from distroml.http.server.group_waits import GroupWaits
 from distroml.http.server.limits import HttpSettings
 from distroml.http.services import Counter
@@ -79,7 +79,7 @@ class NodeServices:
             certificate=parts.config.certificate,
             oidc=parts.config.oidc,
         )
-        self.settings = fitting(settings, open_files.limit())
+        self.settings = fit_to_file_limit(settings, open_files.limit())
         self.groups = GroupWaits(parts.replica, self.settings, parts.heartbeats.take)
         self.version = __version__
         verify_jwt = browser_sign_in = None

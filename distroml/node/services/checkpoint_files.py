@@ -170,7 +170,7 @@ class CheckpointFiles:
         ``work`` receives a function that returns True once the caller has been cancelled.
         """
         stop = threading.Event()
-        with self._place():
+        with self._concurrency_slot():
             future = asyncio.get_running_loop().run_in_executor(self._workers, work, stop.is_set)
             try:
                 return await asyncio.shield(future)
@@ -180,7 +180,7 @@ class CheckpointFiles:
                 raise
 
     @contextmanager
-    def _place(self) -> Iterator[None]:
+    def _concurrency_slot(self) -> Iterator[None]:
         if self._busy >= MAX_AT_ONCE:
             raise TooManyRequests(
                 f"This node already reads {MAX_AT_ONCE} checkpoints, which is its limit; "

@@ -161,7 +161,7 @@ class News(JobQuery[int], frozen=True):
     seen: int
 
     async def answer(self, view: HistoryView) -> int:
-        return await view.records_other_than(self.job_id, self.seen)
+        return await view.wait_for_new_records(self.job_id, self.seen)
 
 
 class FileNames(JobQuery[list[str]], frozen=True):

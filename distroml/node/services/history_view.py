@@ -146,7 +146,7 @@ class HistoryView:
     def watch(self, job_id: str, wake: asyncio.Event) -> AbstractContextManager[None]:
         return self._wakes.watch(job_id, wake)
 
-    async def records_other_than(self, job_id: str, seen: int) -> int:
+    async def wait_for_new_records(self, job_id: str, seen: int) -> int:
         """Wait up to ``NEWS_WAIT_S`` for a job's record count to differ from ``seen``, and return it."""
         wake = asyncio.Event()
         with self.watch(job_id, wake), suppress(TimeoutError):

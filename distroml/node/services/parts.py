@@ -12,13 +12,13 @@ from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.replica import Replica
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.node.config.checked import NodeConfig
-from distroml.node.divergence import Agreement
+from distroml.node.divergence import DivergenceDetector
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator
 from distroml.runtime.coordinator.monitoring.observations import Observations
@@ -54,13 +54,13 @@ class Parts(Struct, frozen=True, kw_only=True):
     coordinator: Coordinator
     collector: Collector
     files: CheckpointFiles
-    copies: Copies
+    copies: ReplicaService
     blobs: Blobs
     datasets: NodeDatasets
     inspection: Inspection
     reporter: Reporter
     barriers: BarrierRelay
     heartbeats: Heartbeats
-    agreement: Agreement
+    agreement: DivergenceDetector
     notifier: Notifier
     archive: NodeArchive | None

@@ -64,7 +64,7 @@ class Smi:
         output = await self._query()
         self.lacks_handle = smi_output.NO_HANDLE in output
         cards = smi_output.cards(output, self._fields)
-        if smi_output.tells_of_loss(output):
+        if smi_output.reports_lost_gpu(output):
             # Older drivers stop at the first lost GPU, but the others can still be queried by id.
             rest = (await self.listed()).keys() - {card.device.uuid for card in cards}
             if rest:

@@ -82,7 +82,7 @@ def _card(row: dict[str, str]) -> Card:
             utilization_percent=_number(row.get("utilization.gpu", "")),
             memory_used_bytes=None if used is None else used * MIB,
             ecc_errors=_number(row.get("ecc.errors.uncorrected.volatile.total", "")),
-            lost=any(map(tells_of_loss, row.values())),
+            lost=any(map(reports_lost_gpu, row.values())),
             recovery_action=action or ("Reset" if _NEEDS_RESET in row.values() else ""),
         ),
         bus_id=_text(row.get("pci.bus_id", "")),
@@ -107,7 +107,7 @@ def unknown_field(output: str) -> str | None:
     return match[1] if match else None
 
 
-def tells_of_loss(output: str) -> bool:
+def reports_lost_gpu(output: str) -> bool:
     return _LOST.search(output) is not None
 
 
@@ -117,7 +117,7 @@ def names_as_lost(output: str, bus_id: str) -> bool:
     The address is shortened, because its PCI domain has eight digits in queries but four in errors.
     """
     address = bus_id[-len("0000:00:00.0") :].lower()
-    lines = filter(tells_of_loss, output.splitlines())
+    lines = filter(reports_lost_gpu, output.splitlines())
     return bool(address) and any(address in line.lower() for line in lines)
 
 

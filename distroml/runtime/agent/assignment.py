@@ -362,7 +362,7 @@ def _between_generations(
         )
         if process.usable
         and own.status is not NodeStatus.LOST
-        and not job.is_to_blame(own.name, process.worker)
+        and not job.is_culprit(own.name, process.worker)
         and not job.has_discarded(process.told)
         and not access.is_anothers(process.gpu, job)
     ][: max(0, free_slots)]
@@ -416,7 +416,7 @@ def _ranks(
         joining = {rank: worker for rank, worker in ranks.items() if rank in generation.joining}
         return _filled(staying, moving, gpus) | _filled(joining, new, gpus)
     return _filled(
-        ranks, [process for process in able if not job.is_to_blame(own.name, process.worker)], gpus
+        ranks, [process for process in able if not job.is_culprit(own.name, process.worker)], gpus
     )
 
 

@@ -26,19 +26,19 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import (
     MAX_EARLY,
+    AgentBarriers,
     Arrived,
     Asked,
     Awaited,
     Barrier,
     BarrierMessage,
-    Gatherings,
-    NotTaken,
+    BarrierMessageRejected,
+    LeaderBarriers,
     Outgoing,
     Released,
     Rosters,
     RunGeneration,
-    Standing,
-    is_to_come,
+    is_future_generation,
 )
 
 REPEAT = Backoff(first_s=0.25, limit_s=1.0)
@@ -75,8 +75,8 @@ class BarrierRelay:
     ) -> None:
         self._node, self._links, self._raft = node, links, raft
         self._state, self._tell, self._monotonic = state, told, monotonic
-        self._standing = Standing()
-        self._gatherings = Gatherings()
+        self._standing = AgentBarriers()
+        self._gatherings = LeaderBarriers()
         self._rosters = Rosters()
         self._early: dict[tuple[Barrier, int], int] = {}
         """Values of ranks that arrived before their generation appeared in the state."""
@@ -97,11 +97,11 @@ class BarrierRelay:
         appears in the state.
 
         Raises:
-            NotTaken: the rank is already waiting at ``barrier.MAX_OPEN`` barriers.
+            BarrierMessageRejected: the rank is already waiting at ``barrier.MAX_OPEN`` barriers.
         """
         state, generation = self._state(), barrier.generation
         roster = self._rosters.of(state, generation)
-        if roster is None and is_to_come(state.jobs.get(generation.job_id), generation):
+        if roster is None and is_future_generation(state.jobs.get(generation.job_id), generation):
             if len(self._early) < MAX_EARLY:
                 self._early.setdefault((barrier, rank), value)
             else:
@@ -145,7 +145,7 @@ class BarrierRelay:
         for (barrier, rank), value in early.items():
             try:
                 self.arrive(barrier, rank, value)
-            except NotTaken as error:
+            except BarrierMessageRejected as error:
                 self._count(f"refused_{error.reason}")
         if not len(self._rosters):
             return
@@ -185,7 +185,7 @@ class BarrierRelay:
                 case Asked():
                     known = self._standing.answer(message)
                     self._send_all([(peer, known)] if known else [])
-        except NotTaken as error:
+        except BarrierMessageRejected as error:
             self._count(f"refused_{error.reason}")
 
     def _on_released(self, message: Released) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Generation, Job, Node
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.spec.gpus import VISIBLE_GPUS
 
 
@@ -81,7 +81,7 @@ class GpuAccess:
             return ""
         if spec.is_given_gpus:
             return f"the GPUs of node {self._own.name} are not known, so none is assigned: the script sees all of them, as other jobs do"
-        if not count or runs_the_program(spec):
+        if not count or is_dataset_job(spec):
             return ""
         visible = self.visible(job, "")
         seen = count if visible is None else len(visible)

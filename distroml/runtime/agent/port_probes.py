@@ -22,7 +22,7 @@ from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Address
 from distroml.model import GONE, Node
 from distroml.model.reports import NodeReport, Reach
-from distroml.runtime.agent.reachability import RETRY, Other, ReachTable, names_of
+from distroml.runtime.agent.reachability import RETRY, PeerProbeState, ReachTable, names_of
 
 TRY_TIMEOUT_S = 2.0
 POLL_S = 0.6
@@ -61,7 +61,7 @@ class PortProbes:
         self._node, self._incarnation = node, incarnation
         self._links, self._nodes, self._changed = links, nodes, changed
         self._monotonic = monotonic
-        self._word = secrets.token_hex(16)
+        self._token = secrets.token_hex(16)
         self._servers: dict[str, asyncio.Server] = {}
         """The open probe listeners, by address."""
         self._unusable: dict[str, float] = {}
@@ -106,7 +106,7 @@ class PortProbes:
             doors=tuple(
                 str(Address(host, _port(listener))) for host, listener in self._servers.items()
             ),
-            word=self._word,
+            word=self._token,
             host=self.host,
             settled=self._table.is_settled(self.host, now_s),
             apart=names_of(self._table.apart(self.host, now_s)),
@@ -175,17 +175,17 @@ class PortProbes:
         with contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 token, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
-                if secrets.compare_digest(token.encode(), self._word.encode()):
+                if secrets.compare_digest(token.encode(), self._token.encode()):
                     host = next(
                         h for h, listener in self._servers.items() if _is_of(writer, listener)
                     )
-                    self._table.came(name, int(incarnation), host)
+                    self._table.record_incoming_probe(name, int(incarnation), host)
                     writer.write(WELCOME)
                     await writer.drain()
                     self._due.set()
         writer.close()
 
-    async def _try(self, other: Other) -> None:
+    async def _try(self, other: PeerProbeState) -> None:
         """Probe every listener of another node; one failure does not rule out the others."""
         failed = ""
         try:

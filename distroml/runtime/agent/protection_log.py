@@ -109,7 +109,11 @@ class ProtectionLog:
         """Stop tracking jobs that finished or whose rank 0 moved, writing finished jobs' last lines."""
         for job_id, (last, announcer) in list(self._followed.items()):
             job = jobs.get(job_id)
-            if job and job.at_work and job.at_work.members[0].node == self._node:
+            if (
+                job
+                and job.training_generation
+                and job.training_generation.members[0].node == self._node
+            ):
                 continue
             del self._followed[job_id]
             local = next((worker for worker in workers if _is_first_rank(worker.fact, last)), None)
@@ -119,9 +123,9 @@ class ProtectionLog:
                     self._write(local, lines)
 
     def _ranks(self, job: Job, workers: Collection[LocalWorker]) -> list[WorkerFact]:
-        assert job.at_work is not None
+        assert job.training_generation is not None
         facts = [local.fact for local in workers]
-        for node in {member.node for member in job.at_work.members} - {self._node}:
+        for node in {member.node for member in job.training_generation.members} - {self._node}:
             if report := self._report_of(node):
                 facts += report.workers
         by_rank = {fact.rank: fact for fact in facts if _is_at_work(fact, job)}
@@ -129,7 +133,7 @@ class ProtectionLog:
 
 
 def _is_at_work(fact: WorkerFact, job: Job) -> bool:
-    number = job.at_work.number if job.at_work else None
+    number = job.training_generation.number if job.training_generation else None
     return (fact.run_id, fact.generation) == (job.run_id, number)
 
 
@@ -139,12 +143,12 @@ def _is_first_rank(fact: WorkerFact, job: Job) -> bool:
 
 def _is_settled(job: Job, ranks: Sequence[WorkerFact]) -> bool:
     """Return whether startup or recovery is over; transient states before that are not logged."""
-    assert job.at_work is not None
+    assert job.training_generation is not None
     if job.spec.script is None:
-        return has_begun(job.at_work, ranks)
+        return has_begun(job.training_generation, ranks)
     known = [fact.script.recovery for fact in ranks if fact.script is not None]
     protected = known.count(Recovery.SURVIVORS) + known.count(Recovery.MEMORY)
-    return Recovery.RESTART in known or protected == len(job.at_work.members)
+    return Recovery.RESTART in known or protected == len(job.training_generation.members)
 
 
 def _kind_of(line: str) -> str:

@@ -27,7 +27,7 @@ MAX_APART = 64
 """The most unreachable nodes that a report lists; beyond that it declares all unreachable."""
 
 
-class Other(Struct, kw_only=True):
+class PeerProbeState(Struct, kw_only=True):
     """The probe state for one other node."""
 
     incarnation: int
@@ -65,7 +65,7 @@ class ReachTable:
         self._began_s = began_s
         self._heard: set[str] = set()
         self._settled = False
-        self._others: dict[str, Other] = {}
+        self._others: dict[str, PeerProbeState] = {}
         self._names: frozenset[str] = frozenset()
         self._gone: Collection[str] = ()
         self._came: dict[str, tuple[int, set[str]]] = {}
@@ -79,7 +79,7 @@ class ReachTable:
         if not report.reach.doors:
             return self._others.pop(report.node, None) is not None
         if known is None or known.incarnation < report.incarnation:
-            self._others[report.node] = Other(
+            self._others[report.node] = PeerProbeState(
                 incarnation=report.incarnation, reach=report.reach, since_s=now_s, due_s=now_s
             )
             return True
@@ -107,7 +107,7 @@ class ReachTable:
             self._came.pop(name, None)
         self._names = present
 
-    def due(self, now_s: float) -> list[tuple[str, Other]]:
+    def due(self, now_s: float) -> list[tuple[str, PeerProbeState]]:
         """Return the nodes to probe now, and schedule their next attempts."""
         targets = [
             (name, other)
@@ -120,7 +120,7 @@ class ReachTable:
             other.again = False
         return targets
 
-    def came(self, name: str, incarnation: int, host: str) -> None:
+    def record_incoming_probe(self, name: str, incarnation: int, host: str) -> None:
         """Record that another node's probe reached the local address ``host``."""
         newest, hosts = self._came.get(name, (0, set()))
         if incarnation > newest:
@@ -168,12 +168,12 @@ class ReachTable:
             return name in self._heard  # it has no ranks, or an earlier version
         return name in apart or (other.is_reached and self._has_come(name, other, host))
 
-    def _has_come(self, name: str, other: Other, host: str) -> bool:
+    def _has_come(self, name: str, other: PeerProbeState, host: str) -> bool:
         incarnation, hosts = self._came.get(name, (0, set()))
         return incarnation == other.incarnation and host in hosts
 
 
-def _waited(other: Other, now_s: float, *, linked: bool) -> bool:
+def _waited(other: PeerProbeState, now_s: float, *, linked: bool) -> bool:
     return now_s - other.since_s >= (PROBE_TIMEOUT_S if linked else RELAYED_PROBE_TIMEOUT_S)
 
 

@@ -44,9 +44,14 @@ from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
 from distroml.runtime.agent.protection_log import ProtectionLog
-from distroml.runtime.checkpoint.replicas.for_workers import ALONE, ForWorkers
+from distroml.runtime.checkpoint.replicas.for_workers import ALONE, WorkerReplication
 from distroml.runtime.control import messages as control
-from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
+from distroml.runtime.control.barrier import (
+    MAX_OPEN,
+    Barrier,
+    BarrierMessageRejected,
+    RunGeneration,
+)
 from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
@@ -93,7 +98,7 @@ class Supervisor:
         rank_host: Callable[[], str] = lambda: "",
         notice_s: Callable[[str], float | None] = lambda node: None,
         report_of: Callable[[str], NodeReport | None] = lambda node: None,
-        copies: ForWorkers = ALONE,
+        copies: WorkerReplication = ALONE,
         folders: FolderService | None = None,
         sandboxes: Sandboxes | None = None,
         spawner: Callable[[Path, SpawnEvents, Path], Spawner] | None = None,
@@ -336,13 +341,13 @@ class Supervisor:
             self._awaited.add((job.run_id, join.generation))
         if _needs_commits(job.spec):
             local.send_committed(job.newest_checkpoint())
-        if job.is_to_end:
+        if job.should_stop:
             local.send_stop()
         elif job.generation is not None and job.generation.vacated:
             notices = map(self._notice_s, {member.node for member in job.generation.members})
             notice_s = min((seconds for seconds in notices if seconds is not None), default=None)
             local.send_vacate(job.generation.number, notice_s, self._monotonic())
-        elif job.is_to_save:
+        elif job.has_pending_save:
             local.send_save(job.save_request)
         if local.fact.anomalies:
             local.forget_anomalies(job.health)
@@ -364,7 +369,7 @@ class Supervisor:
         if local.told != join.generation:
             self._output.ship_log(local)  # earlier output belongs to the previous generation
         leaving = job.outgoing.number if job.outgoing else None
-        if local.tell(join, leaving=leaving):
+        if local.send_join(join, leaving=leaving):
             local.send_keys(keys)
             self._changed()
 
@@ -381,13 +386,13 @@ class Supervisor:
 
     def _on_running(self, running: Running) -> None:
         """Adopt a previous agent's worker and start the timeout for it to reconnect."""
-        local = self._roster.taken_over(running, self._monotonic())
+        local = self._roster.adopt(running, self._monotonic())
         local.timeout_at_s = self._monotonic() + ADOPT_TIMEOUT_S
 
     def _on_exited(self, pid: int, status: int) -> None:
         local = self._roster.ended(pid)
         if local is not None and local.alive:
-            local.excuse = self._confinement.limits.explain(local.fact.worker, status)
+            local.exit_reason = self._confinement.limits.explain(local.fact.worker, status)
             self._exits.gone(local, status)
 
     # --- messages from workers ---
@@ -426,7 +431,7 @@ class Supervisor:
         local = self._workers.get(worker)
         if local is None or not local.alive:
             return
-        local.heard_s = self._monotonic()
+        local.last_message_s = self._monotonic()
         message = self._confinement.checked(local.fact, message)
         if isinstance(
             message, control.Progress | control.Parked | control.Failed | control.Finished
@@ -465,7 +470,7 @@ class Supervisor:
         generation = RunGeneration(fact.job_id, fact.run_id, fact.generation)
         try:
             self._arrived(Barrier(generation, name), fact.rank, value)
-        except NotTaken:
+        except BarrierMessageRejected:
             raise ProtocolViolation(f"it waits at more than {MAX_OPEN} barriers") from None
 
     def share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:

@@ -140,16 +140,18 @@ class Assembly:
         """Return the file's contents as buffers in order. Call ``hash`` first."""
         return [self.header(), *(piece for draft in self._drafts for piece in draft.pieces)]
 
-    def _places(self) -> Iterator[_Place]:
+    def _places(self) -> Iterator[_PieceLocation]:
         at = self.header_bytes
         for draft in self._drafts:
             for number, piece in enumerate(draft.pieces):
-                yield _Place(draft, number, at)
+                yield _PieceLocation(draft, number, at)
                 at += len(piece)
 
     def _refer(self, base: Base) -> None:
         """Replace tensors that are unchanged since ``base`` with references to their earlier files."""
-        self._each(_hash, (_Place(d, n, 0) for d in self._drafts for n in range(len(d.pieces))))
+        self._each(
+            _hash, (_PieceLocation(d, n, 0) for d in self._drafts for n in range(len(d.pieces)))
+        )
         changed = []
         for draft in self._drafts:
             tensor, digests = draft.tensor, tuple(draft.blake3)
@@ -196,7 +198,7 @@ class Assembly:
 
 
 @dataclass(frozen=True)
-class _Place:
+class _PieceLocation:
     """One piece of a tensor and its offset in the shard file."""
 
     draft: Draft
@@ -213,21 +215,21 @@ def _draft(tensor: TensorBytes) -> Draft:
     return Draft(tensor, pieces, [_UNKNOWN] * len(pieces))
 
 
-def _hash(place: _Place) -> None:
+def _hash(place: _PieceLocation) -> None:
     if place.draft.blake3[place.number] == _UNKNOWN:
         place.draft.blake3[place.number] = blake3(place.data).hexdigest()
 
 
-def _hash_and_write(write: Callable[[int, Buffer], None], batch: Sequence[_Place]) -> None:
+def _hash_and_write(write: Callable[[int, Buffer], None], batch: Sequence[_PieceLocation]) -> None:
     for place in batch:
         _hash(place)
     data = batch[0].data if len(batch) == 1 else b"".join(place.data for place in batch)
     write(batch[0].offset, data)
 
 
-def _batches(places: Iterable[_Place]) -> Iterator[list[_Place]]:
+def _batches(places: Iterable[_PieceLocation]) -> Iterator[list[_PieceLocation]]:
     """Group adjacent pieces into batches of up to ``BATCH_BYTES``."""
-    batch: list[_Place] = []
+    batch: list[_PieceLocation] = []
     size = 0
     for place in places:
         if batch and size + len(place.data) > BATCH_BYTES:

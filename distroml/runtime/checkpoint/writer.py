@@ -216,7 +216,7 @@ class ShardWriter:
         self._on_durable(identity, fact)
 
     def _store_shard(self, identity: ShardIdentity, step: int, shard: Assembly) -> str:
-        own = _own_name(
+        own = _unique_shard_name(
             identity.rank
         )  # shared by all attempts: an earlier one may have made the file
         for attempt in range(1, MAX_ATTEMPTS + 1):
@@ -261,7 +261,7 @@ class ShardWriter:
             return staged.publish()
 
 
-def _own_name(rank: int) -> str:
+def _unique_shard_name(rank: int) -> str:
     """Return a random shard name, for stores that cannot stop two writers from using the same name.
 
     It looks like a generation's name, so every version can read it, but no real generation has so
@@ -270,7 +270,7 @@ def _own_name(rank: int) -> str:
     return f"worker_{rank}.g{secrets.randbelow(9 * 10**11) + 10**11}.safetensors"
 
 
-class _Here(Executor):
+class _InlineExecutor(Executor):
     """An executor that runs each call synchronously in the submitting thread."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -285,5 +285,5 @@ class _Here(Executor):
 def _threads(size_bytes: int) -> Executor:
     """Return an inline executor for a small shard, or a low-priority thread pool for a large one."""
     if size_bytes < SMALL_BYTES:
-        return _Here()
+        return _InlineExecutor()
     return ThreadPoolExecutor(WRITE_THREADS, "shard-write", initializer=give_way)

@@ -1,8 +1,8 @@
 """The pure state machines of control-plane barriers, which synchronize a generation's ranks.
 
 A rank *arrives* at a named barrier with a value. Once every rank has arrived, all are *released* with the largest
-value, so ranks can also use a barrier to agree on a step. Each agent tracks its own ranks (``Standing``), the leader
-collects the arrivals (``Gatherings``), and ``agent.barrier_relay`` carries the messages.
+value, so ranks can also use a barrier to agree on a step. Each agent tracks its own ranks (``AgentBarriers``), the leader
+collects the arrivals (``LeaderBarriers``), and ``agent.barrier_relay`` carries the messages.
 
 Both facts, "these ranks have arrived" and "all have arrived", stay true forever. So any message may be lost,
 duplicated, delayed or sent by a deposed leader, and only the generation is needed for fencing.
@@ -33,7 +33,7 @@ MAX_GATHERED: Final = 64
 MAX_EARLY: Final = 1024
 """The most arrivals that an agent buffers for generations that it does not know yet."""
 MAX_KEPT: Final = 256
-"""The number of recently released barriers remembered per generation. See ``Standing``."""
+"""The number of recently released barriers remembered per generation. See ``AgentBarriers``."""
 MAX_NAMED: Final = 16
 """The most missing ranks listed in one ``Awaited`` message."""
 ASK_S: Final = 0.2
@@ -143,7 +143,7 @@ def is_present(job: Job | None, generation: RunGeneration) -> bool:
     )
 
 
-def is_to_come(job: Job | None, generation: RunGeneration) -> bool:
+def is_future_generation(job: Job | None, generation: RunGeneration) -> bool:
     """Return whether ``generation`` is newer than the local state, as after an agent's restart."""
     return job is None or (
         job.status not in TERMINAL
@@ -152,7 +152,7 @@ def is_to_come(job: Job | None, generation: RunGeneration) -> bool:
     )
 
 
-class Standing:
+class AgentBarriers:
     """An agent's barrier state: where its ranks are waiting, and which barriers they have passed.
 
     A passed barrier is needed only until every other rank has received its release. Evicting it takes ``MAX_KEPT``
@@ -172,14 +172,14 @@ class Standing:
         Return ``Released`` if the barrier was already passed, else the ``Arrived`` to send to the leader.
 
         Raises:
-            NotTaken: the rank is already waiting at ``MAX_OPEN`` other barriers.
+            BarrierMessageRejected: the rank is already waiting at ``MAX_OPEN`` other barriers.
         """
         passed = self._passed.value(barrier)
         if passed is not None:
             return Released(barrier, passed)
         ranks = self._waiting.get(barrier, {})
         if rank not in ranks and self._open_to(barrier.generation, rank) >= MAX_OPEN:
-            raise NotTaken("too_many_open")
+            raise BarrierMessageRejected("too_many_open")
         ranks.setdefault(rank, value)
         self._waiting[barrier] = ranks
         return _arrived(barrier, ranks)
@@ -237,7 +237,7 @@ class _Gathering(Struct):
     asked_s: float
 
 
-class Gatherings:
+class LeaderBarriers:
     """The leader's barrier state, which collects arrivals and releases complete barriers."""
 
     def __init__(self) -> None:
@@ -252,14 +252,14 @@ class Gatherings:
             now_s: the current monotonic time.
 
         Raises:
-            NotTaken: the ranks are not that node's, or too many barriers are open.
+            BarrierMessageRejected: the ranks are not that node's, or too many barriers are open.
         """
         barrier = message.barrier
         value = self._released.value(barrier)
         if value is not None:
             return [(node, Released(barrier, value))]
         if not message.ranks or not roster.get(node, frozenset()).issuperset(message.ranks):
-            raise NotTaken("not_a_member")
+            raise BarrierMessageRejected("not_a_member")
         gathering = self._gathering(roster, message, now_s)
         repeats = node in gathering.nodes
         gathering.missing.difference_update(message.ranks)
@@ -304,7 +304,7 @@ class Gatherings:
         gathering = barriers.get(message.barrier)
         if gathering is None:
             if len(barriers) >= MAX_GATHERED:
-                raise NotTaken("too_many_open")
+                raise BarrierMessageRejected("too_many_open")
             gathering = _Gathering(set().union(*roster.values()), message.value, set(), now_s)
             barriers[message.barrier] = gathering
         return gathering
@@ -316,7 +316,7 @@ class Gatherings:
         return [(node, message) for node in gathering.nodes] if gathering else []
 
 
-class NotTaken(Exception):
+class BarrierMessageRejected(Exception):
     """The rejection of a barrier message. ``reason`` names the counter that records it."""
 
     def __init__(self, reason: str) -> None:

@@ -67,7 +67,7 @@ class Turn(Struct, frozen=True, kw_only=True):
     """Target placement of ranks and spares for the running jobs that should change."""
 
 
-class Running(Struct, frozen=True, kw_only=True):
+class RunView(Struct, frozen=True, kw_only=True):
     """A job, one of its generations, and the reported state of that generation's ranks."""
 
     job: Job
@@ -85,7 +85,7 @@ class Running(Struct, frozen=True, kw_only=True):
         return max(steps, default=self.generation.resume_step)
 
 
-def at_work(job: Job, facts: Facts) -> Running:
+def at_work(job: Job, facts: Facts) -> RunView:
     """Return the job's view of the training generation: the outgoing one if any, else the newest.
 
     Raises:
@@ -94,10 +94,10 @@ def at_work(job: Job, facts: Facts) -> Running:
     if job.outgoing is None:
         return running(job, facts)
     ranks = ranks_of(job, job.outgoing, facts)
-    return Running(job=job, generation=job.outgoing, ranks=ranks)
+    return RunView(job=job, generation=job.outgoing, ranks=ranks)
 
 
-def running(job: Job, facts: Facts) -> Running:
+def running(job: Job, facts: Facts) -> RunView:
     """Return the job with its newest generation and the reported state of its ranks.
 
     Raises:
@@ -105,4 +105,4 @@ def running(job: Job, facts: Facts) -> Running:
     """
     if job.generation is None:
         raise ValueError(f"job '{job.job_id}' is {job.status} but has no generation")
-    return Running(job=job, generation=job.generation, ranks=members_facts(job, facts))
+    return RunView(job=job, generation=job.generation, ranks=members_facts(job, facts))

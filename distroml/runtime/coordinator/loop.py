@@ -60,7 +60,7 @@ from distroml.runtime.coordinator.reconciler import reconcile, schedule_of
 from distroml.runtime.coordinator.rotation import Rotation
 from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
 from distroml.runtime.coordinator.scheduling.pending_reason import FAR_BEHIND
-from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
+from distroml.runtime.coordinator.scheduling.queue_window import RelevantStateCache, only_queues
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.storage.stores.opening import Stores
 
@@ -181,7 +181,7 @@ class Coordinator:
         )
         self._clocks = RunClocks()
         self._storage = StorageMeter()
-        self._present = PresentPart()
+        self._present = RelevantStateCache()
         self._rotation = Rotation()
         self._is_steady = False
         """Whether the last turn found nothing that needs frequent turns."""

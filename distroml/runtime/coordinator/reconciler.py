@@ -49,7 +49,7 @@ from distroml.runtime.coordinator.checkpoints.storage_quota import requeue_if_fu
 from distroml.runtime.coordinator.checkpoints.store_waits import note_final_shard, start_delay
 from distroml.runtime.coordinator.decisions import (
     Decision,
-    Running,
+    RunView,
     Turn,
     WriteManifest,
     at_work,
@@ -78,10 +78,10 @@ from distroml.runtime.coordinator.lifecycle.failing import (
 )
 from distroml.runtime.coordinator.lifecycle.failure_cause import Evidence
 from distroml.runtime.coordinator.lifecycle.forming import (
-    change,
     on_recovering,
     on_waiting,
     request_of,
+    start_planned_change,
     undo,
 )
 from distroml.runtime.coordinator.lifecycle.migration import (
@@ -269,7 +269,7 @@ def _turn(
     return replace(turn, changes={} if seen.unheard or plan.is_partial else changes(turn))
 
 
-def _nobody_changed_over(run: Running) -> bool:
+def _nobody_changed_over(run: RunView) -> bool:
     """Return whether a planned change is pending and no existing rank has switched generations yet."""
     return run.job.outgoing is not None and set(run.ranks) <= set(run.generation.joining)
 
@@ -322,7 +322,7 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _still_written(
-    turn: Turn, work: Running, at: Progress, failing: list[Decision]
+    turn: Turn, work: RunView, at: Progress, failing: list[Decision]
 ) -> list[Decision]:
     """Return manifest writes for a failing generation's complete checkpoints, if the run will recover."""
     recovers = bool(failing) and isinstance(failing[-1].action, FailGeneration)
@@ -330,16 +330,16 @@ def _still_written(
 
 
 def _ended(
-    turn: Turn, run: Running, done: Running, outcomes: dict[int, WorkerOutcome]
+    turn: Turn, run: RunView, done: RunView, outcomes: dict[int, WorkerOutcome]
 ) -> list[Decision]:
     """Return the decisions once all ranks of ``done`` have finished; none while a commit is pending."""
     checkpoints = progress(turn, done)
     stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
-    leaves = stopped and not run.job.is_to_end  # to resume elsewhere, or later
+    leaves = stopped and not run.job.should_stop  # to resume elsewhere, or later
     if leaves and not done.generation.vacated:
         return fail_generation(turn, run, unasked_stop(turn, run), [])
     if leaves and not have_diverged(outcomes):
-        end = release_when_saved if run.job.is_to_release else end_when_vacated
+        end = release_when_saved if run.job.should_release_slots else end_when_vacated
         return end(turn, done, outcomes, checkpoints)
     if ending := conclude(turn, done, outcomes, checkpoints):
         return [ending]
@@ -349,7 +349,7 @@ def _ended(
     return fail_generation(turn, run, lost, []) if lost else []
 
 
-def _supervise(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decision]:
+def _supervise(turn: Turn, run: RunView, work: RunView, at: Progress) -> list[Decision]:
     """Check a healthy generation for hangs, and start or complete planned changes."""
     job = run.job
     blamed = hanging(turn, work)
@@ -367,8 +367,8 @@ def _supervise(turn: Turn, run: Running, work: Running, at: Progress) -> list[De
         return _mark_stepped(run)
     if recording := record_restart(turn, run):
         return recording
-    settled = job.status is JobStatus.RUNNING and not at.open and not job.is_to_end
-    return ask_to_vacate(turn, run) or (change(turn, run) if settled else [])
+    settled = job.status is JobStatus.RUNNING and not at.open and not job.should_stop
+    return ask_to_vacate(turn, run) or (start_planned_change(turn, run) if settled else [])
 
 
 def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
@@ -395,7 +395,7 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
     return saving + starting if job.outgoing else starting + saving  # as in ``_on_running``
 
 
-def _take_over(turn: Turn, run: Running, work: Running) -> list[Decision]:
+def _take_over(turn: Turn, run: RunView, work: RunView) -> list[Decision]:
     """Mark the newest generation as running once the outgoing one's checkpoints are settled."""
     marking = _mark_running(run)
     if not marking or run.job.outgoing is None:
@@ -404,7 +404,7 @@ def _take_over(turn: Turn, run: Running, work: Running) -> list[Decision]:
     return [] if settled is None else [*settled, *marking]
 
 
-def _mark_running(run: Running) -> list[Decision]:
+def _mark_running(run: RunView) -> list[Decision]:
     if len(run.ranks) < len(run.generation.members):
         return []
     if not all(is_beyond_start(fact) for fact in run.ranks.values()):
@@ -429,7 +429,7 @@ def _last(marks: Iterable[float | None]) -> float | None:
     return max((mark for mark in marks if mark is not None), default=None)
 
 
-def _steps_are_due(run: Running) -> bool:
+def _steps_are_due(run: RunView) -> bool:
     """Return whether a recovery can be recorded as complete, because every rank has finished a step."""
     last = run.job.incidents[-1] if run.job.incidents else None
     return (
@@ -441,7 +441,7 @@ def _steps_are_due(run: Running) -> bool:
     )
 
 
-def _mark_stepped(run: Running) -> list[Decision]:
+def _mark_stepped(run: RunView) -> list[Decision]:
     command = MarkStepped(
         job_id=run.job.job_id,
         generation=run.generation.number,
@@ -452,7 +452,7 @@ def _mark_stepped(run: Running) -> list[Decision]:
     return [Decision(action=command, reason=reason)]
 
 
-def _resumed_at(run: Running) -> int | None:
+def _resumed_at(run: RunView) -> int | None:
     """Return the step that a script resumed from, inferred from its first step."""
     known = [fact.marks.resume_step for fact in run.ranks.values()]
     return min((step for step in known if step is not None), default=None)

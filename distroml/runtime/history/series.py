@@ -34,7 +34,7 @@ class MetricPoint(Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Passage:
+class TrainedRange:
     """The range of steps that a generation trained through, inferred from one metric's logging order.
 
     The range runs from the first logged step to the highest. A point that comes late does not widen the range, nor does a
@@ -91,7 +91,7 @@ class Column:
     """The first step from which no records were evicted; 0 if none ever were."""
     stands_for: array[int] | None = None
     """How many points each one stands for, once the column was thinned to save memory."""
-    passage: Passage = field(default_factory=Passage)
+    passage: TrainedRange = field(default_factory=TrainedRange)
     _late: dict[int, tuple[float, float]] = field(default_factory=dict)
     """The (value, time) of out-of-order points by step, buffered until ``settle``."""
 
@@ -205,7 +205,7 @@ def merge(columns: Iterable[Column], from_step: int, to_step: int) -> list[Piece
     """Return the visible pieces of the columns in step order, ``to_step`` included.
 
     Each step has the value of the newest generation that logged it, and within a generation that of the first column. A generation
-    also hides older ones in its ``Passage``, even if they logged other steps there. Steps that only an older one reached stay until
+    also hides older ones in its ``TrainedRange``, even if they logged other steps there. Steps that only an older one reached stay until
     a newer one gets there.
     """
     covered: list[tuple[int, int]] = []

@@ -77,7 +77,7 @@ class Inspection:
 
         A rank whose stack is unavailable is listed with the reason.
         """
-        generation = job.at_work
+        generation = job.training_generation
         assert generation is not None
         request = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None)
         ranks: dict[str, list[int]] = {}
@@ -107,7 +107,7 @@ class Inspection:
     async def _with_stacks(self, command: FailGeneration | FinishRun) -> FailGeneration | FinishRun:
         state, cause = self._state(), command.cause
         job = state.jobs.get(command.job_id)
-        if cause is None or job is None or not job.at_work:
+        if cause is None or job is None or not job.training_generation:
             return command
         is_attempt = isinstance(command, FailGeneration) and command.attempt is not None
         is_late = is_attempt and cause.kind is FailureKind.START_TIMEOUT

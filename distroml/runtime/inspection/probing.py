@@ -55,12 +55,12 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
     Processes without a listener thread are omitted. No other caller may query the same processes at the same time.
     """
     dumps: dict[int, Dump] = {}
-    waiting: dict[int, _Question] = {}
+    waiting: dict[int, _DumpRequest] = {}
     with contextlib.ExitStack() as files:
         for pid in pids:
             try:
                 if (thread := _listener(pid)) is not None:
-                    waiting[pid] = _Question(pid, *thread, files)
+                    waiting[pid] = _DumpRequest(pid, *thread, files)
             except OSError as error:
                 dumps[pid] = Dump(problem=f"cannot be asked: {error.strerror or error}")
         while waiting:
@@ -86,7 +86,7 @@ def why_silent(pid: int) -> str:
     return f"runs '{name}', which is not Python"
 
 
-class _Question:
+class _DumpRequest:
     """A pending stack dump request to one process. Creating it sends the signal or raises ``OSError``."""
 
     def __init__(

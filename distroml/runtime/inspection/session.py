@@ -49,7 +49,7 @@ class Session:
         self._stdout, self._stderr = (_Output(fd, mask, self._changed.set) for fd in agent_fds[1:])
         self._exit_code: int | None = None
         self._cut_short = ""
-        self._loop.add_reader(runner, self._hear_runner)
+        self._loop.add_reader(runner, self._read_exit_code)
 
     async def read(self, stdout_offset: int, stderr_offset: int) -> Output:
         """Return the output from the given offsets, waiting up to ``POLL_S`` for new data.
@@ -107,7 +107,7 @@ class Session:
                     self._changed.clear()
                     await self._changed.wait()
 
-    def _hear_runner(self) -> None:
+    def _read_exit_code(self) -> None:
         status = b""
         with contextlib.suppress(OSError):
             status = self._runner.recv(1)

@@ -57,7 +57,9 @@ class Sessions:
     async def start(self) -> None:
         path = exec_path(self._control_path)
         path.unlink(missing_ok=True)
-        self._server = await asyncio.start_unix_server(self._meet, path, limit=MAX_REPLY_BYTES)
+        self._server = await asyncio.start_unix_server(
+            self._accept_runner, path, limit=MAX_REPLY_BYTES
+        )
         path.chmod(self._control_path.stat().st_mode)
 
     async def stop(self) -> None:
@@ -71,7 +73,7 @@ class Sessions:
         if asked.name not in self._entries:
             started = asyncio.get_running_loop().create_future()
             self._entries[asked.name] = _Entry(self._worker(asked), started)
-            task = asyncio.create_task(self._live(asked), name="exec")
+            task = asyncio.create_task(self._supervise(asked), name="exec")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         outcome = await asyncio.shield(self._entries[asked.name].started)
@@ -110,7 +112,7 @@ class Sessions:
                 return local
         raise Unavailable(f"Rank {request.rank} has no process on node '{self._node}' just now.")
 
-    async def _live(self, request: StartExec) -> None:
+    async def _supervise(self, request: StartExec) -> None:
         """Have the worker start a command, and supervise it until it is closed or its lease expires."""
         entry, ticket = self._entries[request.name], secrets.token_hex(16)
         worker = entry.worker
@@ -141,7 +143,9 @@ class Sessions:
             elif isinstance(ended := entry.started.result(), Session):
                 ended.close()
 
-    async def _meet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept_runner(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         """Accept a runner's connection, and create the session for its ticket.
 
         If the ticket has expired, the connection is closed and the runner starts nothing.

@@ -29,7 +29,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.worker_side.link import ControlLink, hello_of
 from distroml.runtime.script.execs import start_exec
-from distroml.runtime.script.generation import Left, Membership, WorkerContext
+from distroml.runtime.script.generation import Departure, Membership, WorkerContext
 from distroml.runtime.script.memory.keeper import Keeper
 from distroml.runtime.script.processes.alarm import Alarm
 from distroml.runtime.script.processes.descendants import KillFailed, adopt_orphans, end_all
@@ -49,7 +49,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     """
     worker = ScriptWorker(plan)
     try:
-        worker.live()
+        worker.run()
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last = Failed(failure=_failure(error), step=worker.step)
@@ -78,8 +78,10 @@ class ScriptWorker:
         self._relayed: deque[Rendezvous] = deque()
         self._relay = Relay(self, self._alarm.ring, self._own, plan.spec)
         if plan.join is not None:
-            self._take(plan.join)
-        self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)
+            self._handle_message(plan.join)
+        self.link = ControlLink(
+            plan.control_path, self._handle_message, self._waiting_s, hello=self._hello
+        )
         self._orders.ended = self.link.meetings.end
 
     @property
@@ -87,7 +89,7 @@ class ScriptWorker:
         """The number of steps that the script is known to have completed."""
         return self._membership.progress.step if self._membership is not None else 0
 
-    def live(self) -> NoReturn:
+    def run(self) -> NoReturn:
         """Take part in generations until the agent terminates this process.
 
         The worker stays alive after its script has finished: other ranks may need its store, a restarted agent may need
@@ -117,21 +119,21 @@ class ScriptWorker:
             self._membership = membership = Membership(
                 join, context, self._left_at, self._membership
             )
-            end = membership.live()
+            end = membership.run()
             if isinstance(end, WorkerOutcome):
                 self.link.send(Finished(generation=generation, outcome=end))
                 self._orders.wait_for_join(after=generation)
                 membership.leave()
             else:
                 membership.leave()
-                self._part(generation, end)
+                self._report_parked(generation, end)
 
     def send(self, message: Rendezvous, /) -> None:
         """Queue a rendezvous key for the agent. Called on the relay's thread."""
         self._relayed.append(message)
         self._alarm.ring()
 
-    def _take(self, message: ToWorker) -> None:
+    def _handle_message(self, message: ToWorker) -> None:
         if isinstance(message, Exec):
             launch = self._manager.launch if self._manager is not None else None
             start_exec(message, self.plan.control_path, lambda: launch)
@@ -142,7 +144,7 @@ class ScriptWorker:
     def _waiting_s(self) -> float:
         return self._membership.status.waiting_s if self._membership is not None else 0.0
 
-    def _part(self, generation: int, end: Left) -> None:
+    def _report_parked(self, generation: int, end: Departure) -> None:
         """Report to the agent that this worker has left ``generation`` and is parked."""
         self._left_at = host_time()
         self.link.send(

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.reports import (
     GIVEN_UP,
     HOST_LEAVES,
@@ -21,7 +21,7 @@ from distroml.model.reports import (
     ProgramEnd,
     WorkerOutcome,
     WorkerPhase,
-    is_echo,
+    is_peer_connection_error,
 )
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
@@ -42,7 +42,7 @@ from distroml.runtime.script.inside.line import AMONG_SURVIVORS
 from distroml.runtime.script.memory.keeper import Keeper
 from distroml.runtime.script.memory.seats import seat_of
 from distroml.runtime.script.processes import torchrun_env
-from distroml.runtime.script.processes.addresses import LastStart, Offer, Place
+from distroml.runtime.script.processes.addresses import LastStart, Offer, RankEndpoints
 from distroml.runtime.script.processes.alarm import Alarm
 from distroml.runtime.script.processes.file_server import list_nodes
 from distroml.runtime.script.processes.manager import ProcessManager
@@ -55,7 +55,7 @@ from distroml.runtime.script.progress.observer import Observer
 from distroml.runtime.script.progress.resuming import restart_outcome
 from distroml.runtime.script.progress.status import Status
 from distroml.runtime.script.progress.tracker import ScriptProgress
-from distroml.runtime.script.survivors.outlook import Outlook
+from distroml.runtime.script.survivors.outlook import RecoveryEvidence
 from distroml.runtime.script.survivors.relay import Relay
 from distroml.runtime.script.survivors.survival import Survival
 from distroml.runtime.training.step.metrics import first_of
@@ -88,7 +88,7 @@ class WorkerContext(NamedTuple):
     keeper: Keeper
 
 
-class Left(NamedTuple):
+class Departure(NamedTuple):
     """The reason why a rank left its generation before finishing its work."""
 
     reason: str
@@ -111,11 +111,11 @@ class Membership:
         self, join: Join, around: WorkerContext, left_at: float | None, before: Membership | None
     ) -> None:
         self._join = replace(join, host=join.host or around.plan.host)
-        self._around, self._manager, self._relay = around, around.manager, around.relay
+        self._context, self._manager, self._relay = around, around.manager, around.relay
         self._last_observer: Observer | None = (
             (before._observer or before._last_observer) if before else None
         )
-        self._place: Place | None = None
+        self._endpoints: RankEndpoints | None = None
         self._store_suits: bool = before._store_suits if before else True
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
@@ -133,7 +133,9 @@ class Membership:
         )
         if before is not None:
             self.progress.save_times = before.progress.save_times
-        self._outlook: Outlook = before._outlook if before else Outlook(self._manager.folder)
+        self._outlook: RecoveryEvidence = (
+            before._outlook if before else RecoveryEvidence(self._manager.folder)
+        )
         in_place = before._survival.in_place if before else around.plan.spec.in_place
         self._survival: Survival = Survival(
             self._join, self._manager, self._relay, self.progress, self._kill, in_place=in_place
@@ -143,7 +145,7 @@ class Membership:
         )
         self._data_waits = WaitMeter(around.link.data_waits.waited_s)
 
-    def live(self) -> WorkerOutcome | Left:
+    def run(self) -> WorkerOutcome | Departure:
         """Run the script until it finishes, fails or is stopped. Call ``leave`` before the next generation.
 
         Raises:
@@ -151,37 +153,37 @@ class Membership:
             KillFailed: something of an earlier generation does not end.
         """
         try:
-            return self._watch(*self._start(*self._meet()))
+            return self._watch(*self._start(*self._rendezvous()))
         except _Stopped:
             self._kill()  # an installer may be running
             return self._outcome(stopped=True)
         except NotMet as error:
-            return Left(str(error))
+            return Departure(str(error))
         finally:
             self._manager.folder.pause()
 
     def leave(self) -> None:
         """Kill the script, unless it parks with its state to wait for the next generation."""
         manager = self._manager
-        parks = manager.program is not None and self._parks()
+        parks = manager.program is not None and self._wait_until_parked()
         if self._survival.in_place and manager.program is not None and self._observer is not None:
-            self._look(self._observer)  # the script will not send these reports again
-            self._survival.gives_up()
+            self._poll(self._observer)  # the script will not send these reports again
+            self._survival.kill_if_restart_needed()
         if parks and manager.program is not None:
-            manager.program.tenancy.rest()
+            manager.program.generation_lock.mark_idle()
         else:
             self._kill()
-        if self._place is not None:
-            self._place.close()
+        if self._endpoints is not None:
+            self._endpoints.close()
         self._store_suits &= not self._has_outdated_store
 
     @property
     def _has_outdated_store(self) -> bool:
-        return self._place is not None and self._place.has_outdated_store
+        return self._endpoints is not None and self._endpoints.has_outdated_store
 
     # --- before it starts --------------------------------------------------------------------------------------
 
-    def _meet(self) -> tuple[Join, dict[str, str]]:
+    def _rendezvous(self) -> tuple[Join, dict[str, str]]:
         """Rendezvous with the other ranks and prepare the working directory.
 
         Return the rank assignment as the script should see it, and the generation's environment variables.
@@ -192,11 +194,13 @@ class Membership:
         manager.install(self._while_preparing)
         store_at = manager.launcher.greeting.store if manager.launcher else None
         keeps_store = join.rank == 0 and self._store_suits
-        run = RunDirectory(Path(self._around.plan.run_dir))
-        keeps_files = join.local_rank == 0 and not self._around.plan.script_dir
+        run = RunDirectory(Path(self._context.plan.run_dir))
+        keeps_files = join.local_rank == 0 and not self._context.plan.script_dir
         served = run if keeps_files and join.node_count > 1 else None
-        self._place = Place(join.host, keeps_store=keeps_store, store_at=store_at, serves=served)
-        own_offer = self._place.offer(
+        self._endpoints = RankEndpoints(
+            join.host, keeps_store=keeps_store, store_at=store_at, serves=served
+        )
+        own_offer = self._endpoints.offer(
             self.progress.saves, manager.program is not None, manager.last_start
         )
         own_offer = replace(
@@ -206,8 +210,8 @@ class Membership:
         if keeps_files:
             list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
         failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
-        self._around.keeper.seat = partial(
-            seat_of, join, self._around.plan.spec, offers[0].store, failed_at_start=failed_at_start
+        self._context.keeper.seat = partial(
+            seat_of, join, self._context.plan.spec, offers[0].store, failed_at_start=failed_at_start
         )
         offers, script_join = self._survival.decide(offers)
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
@@ -226,7 +230,7 @@ class Membership:
             keeps_saves=self._survival.in_place,
         )
         manager.prepare(join, self._while_preparing, restart)
-        if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
+        if self._context.orders.should_stop(join.generation) and not self._has_survivors:
             raise _Stopped
         variables = torchrun_env.of_generation(
             join, offers[0].store, [offer.address for offer in offers]
@@ -237,14 +241,14 @@ class Membership:
 
     def _has_newcomer_here(self, offers: list[Offer]) -> bool:
         places = zip(self._join.nodes, offers, strict=False)
-        return any(node == self._around.plan.node and not offer.survivor for node, offer in places)
+        return any(node == self._context.plan.node and not offer.survivor for node, offer in places)
 
     def _exchange(self, own: Offer) -> list[Offer]:
         """Publish this rank's offer and wait for the offers of all ranks.
 
         There is no timeout here, because the coordinator enforces one.
         """
-        join, context = self._join, self._around
+        join, context = self._join, self._context
         prefix = rendezvous_prefix(join.generation)
         keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]
         context.orders.feed(keys[join.rank], own.encode())
@@ -256,7 +260,7 @@ class Membership:
 
     def _start(self, join: Join, variables: dict[str, str]) -> tuple[Program, Observer]:
         manager = self._manager
-        log = Path(self._around.plan.log_path)
+        log = Path(self._context.plan.log_path)
         observer = Observer(self.progress, log, manager.folder, reads=join.rank == 0)
         if self._has_survivors and self._survival.in_place and (last := self._last_observer):
             self.progress.continues(last.progress, survived=not self._survival.is_newcomer)
@@ -265,8 +269,8 @@ class Membership:
         if manager.program is None:
             self.progress.save_times.start(file_time_ns())
         if join.generation == 1 and join.rank == 0:
-            self._tell_if_spread(join)
-        is_restart = join.generation > 1 or self._around.plan.spec.continues is not None
+            self._warn_if_spread(join)
+        is_restart = join.generation > 1 or self._context.plan.spec.continues is not None
         self._outlook.begin(self.progress, is_restart=is_restart, has_survivors=self._has_survivors)
         program = manager.start(
             join, variables, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
@@ -280,10 +284,10 @@ class Membership:
         self.status.mark(restored_at=host_time(), source=source)
         return program, observer
 
-    def _tell_if_spread(self, join: Join) -> None:
+    def _warn_if_spread(self, join: Join) -> None:
         """Log a notice if the ranks span several nodes although the job did not request that."""
-        spec = self._around.plan.spec
-        is_asked = spec.resources.nodes > 1 or spec.topology.spread or runs_the_program(spec)
+        spec = self._context.plan.spec
+        is_asked = spec.resources.nodes > 1 or spec.topology.spread or is_dataset_job(spec)
         if join.node_count > 1 and not is_asked:
             say(
                 f"distroml: no single node had room for the {join.world_size} ranks, so they run on {join.node_count} nodes, "
@@ -292,53 +296,55 @@ class Membership:
 
     def _check(self) -> None:
         """Raise ``NotMet`` if the generation is over."""
-        if self._around.orders.is_over(self._join.generation):
+        if self._context.orders.is_over(self._join.generation):
             raise NotMet(f"generation {self._join.generation} is over")
 
     def _check_start(self) -> None:
         self._check()
         # Later generations may have survivors, whose steps can only be saved after the rendezvous.
-        if self._around.orders.is_to_end(self._join.generation) and self._join.generation == 1:
+        if self._context.orders.should_stop(self._join.generation) and self._join.generation == 1:
             raise _Stopped
 
     def _while_preparing(self) -> None:
         self._check_start()
-        self.status.prepares()
+        self.status.report_preparing()
 
     # --- while it runs -----------------------------------------------------------------------------------------
 
-    def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Left:
+    def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Departure:
         """Monitor the script until it exits or this rank has to leave the generation."""
-        context = self._around
+        context = self._context
         while (exit_code := program.exit_code()) is None:
-            self._look(observer)
+            self._poll(observer)
             if self._manager.launcher and self._has_outdated_store:
                 # Another rank's error would be mistaken for an error of the script, and fail the run.
                 return self._failed(program, observer, 1)
-            if reason := self._survival.gives_up():
-                return Left("it gave up", _given_up(reason))
+            if reason := self._survival.kill_if_restart_needed():
+                return Departure("it gave up", _given_up(reason))
             self._check()
             if self.progress.counted:
                 self._check_options()
             if broken := self._relay.broken:
-                return Left(broken)
-            if context.orders.is_to_end(self._join.generation):
+                return Departure(broken)
+            if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)
             self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
             # Only the first step is urgent.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
             context.alarm.wait(POLL_S, urgent)
         if self._survival.in_place:
-            self._relay.hear_out()
+            self._relay.drain()
             exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
         if self._manager.await_shutdown():
             exit_code = -signal.SIGTERM  # whatever its exit code, other hosts take over its work
-        if exit_code != 0 and not context.orders.is_to_end(self._join.generation):
+        if exit_code != 0 and not context.orders.should_stop(self._join.generation):
             return self._failed(program, observer, exit_code)
         if exit_code == 0:
-            self._look(observer)
-            if reason := self._survival.gives_up("it ended" if self._survival.is_loading else ""):
-                return Left("it gave up", _given_up(reason))
+            self._poll(observer)
+            if reason := self._survival.kill_if_restart_needed(
+                "it ended" if self._survival.is_loading else ""
+            ):
+                return Departure("it gave up", _given_up(reason))
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
 
@@ -350,7 +356,7 @@ class Membership:
         Raises:
             InvalidSpec: the script has its own process group, so the options will never take effect.
         """
-        spec = self._around.plan.spec
+        spec = self._context.plan.spec
         if self._relay.was_used or not (
             spec.compression.enabled or spec.distributed.kind == "zero"
         ):
@@ -363,9 +369,9 @@ class Membership:
             self._has_warned = True
             say(f"distroml: {text}")
 
-    def _look(self, observer: Observer, *, final: bool = False) -> None:
+    def _poll(self, observer: Observer, *, final: bool = False) -> None:
         """Poll the script's progress, report it to the agent, and forward queued rendezvous keys."""
-        context, standby = self._around, self._manager.standby
+        context, standby = self._context, self._manager.standby
         keys = [context.relayed.popleft() for _ in range(len(context.relayed))]
         program, was_loading = self._manager.program, self._survival.is_loading
         if program is not None and program.is_elastic:
@@ -378,14 +384,14 @@ class Membership:
             self.progress.follow(loop.step, time.monotonic() if stepped else None)
             if self._survival.in_place and loop.marks is not None:
                 self.progress.resume_step = loop.marks.resume_step
-        observer.look(standby.pids, final=final)
+        observer.poll(standby.pids, final=final)
         if was_loading and not final:
             self.progress.forget_metrics()
         joins = self._relay.attached and not is_plain and (loop is None or loop.phase in _JOINING)
         script = None
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
-        self.status.runs(
+        self.status.report_running(
             observer,
             loop,
             standby.fact,
@@ -421,7 +427,7 @@ class Membership:
         """
         manager = self._manager
         manager.standby.dismiss("the script was stopped")
-        orders, generation, began_s = self._around.orders, self._join.generation, time.monotonic()
+        orders, generation, began_s = self._context.orders, self._join.generation, time.monotonic()
         usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
         ends_s = orders.deadline_s(generation) or began_s + usual_s
         deadline.announce(self._deadline_file, ends_s - began_s)
@@ -429,7 +435,7 @@ class Membership:
         if self._survival.in_place or not (self._relay.attached or joins_survivors):
             manager.terminate()
             self._asked_ns = time.time_ns()
-        while not manager.has_terminated() and not self._waits_in_vain(observer):
+        while not manager.has_terminated() and not self._has_lost_peers(observer):
             self._check()
             if (noticed_s := orders.deadline_s(generation)) is not None:
                 observer.signs_of_life += 1  # a silent save within the notice is not a hang
@@ -440,11 +446,11 @@ class Membership:
                 waited_s = max(0.0, ends_s - began_s)
                 say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
                 break
-            self._look(observer)
-            self._around.alarm.wait(POLL_S)
+            self._poll(observer)
+            self._context.alarm.wait(POLL_S)
         return self._finish(observer, program.exit_code(), stopped=True)
 
-    def _waits_in_vain(self, observer: Observer) -> bool:
+    def _has_lost_peers(self, observer: Observer) -> bool:
         """Return whether a stopping script has lost its peers, so that waiting for it is pointless.
 
         A script that recovers in place may still be saving, so it gets more time while it is busy.
@@ -454,13 +460,15 @@ class Membership:
 
     # --- when it has ended -------------------------------------------------------------------------------------
 
-    def _failed(self, program: Program, observer: Observer, exit_code: int) -> WorkerOutcome | Left:
+    def _failed(
+        self, program: Program, observer: Observer, exit_code: int
+    ) -> WorkerOutcome | Departure:
         """Classify the script's failure, and clean up its processes and working directory."""
         self._manager.folder.pause()
         end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
-        self._look(observer)
+        self._poll(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
-        if reason := self._survival.gives_up(error):
+        if reason := self._survival.kill_if_restart_needed(error):
             end = replace(end, error=_given_up(reason).error)
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES)
@@ -468,7 +476,7 @@ class Membership:
             end = replace(end, error=STORE_OUTDATED)
         self._kill()
         if exit_code > 0:
-            by_itself = not is_echo(end.error)
+            by_itself = not is_peer_connection_error(end.error)
             if by_itself and not reason:
                 self._note_failure(error)
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
@@ -477,22 +485,24 @@ class Membership:
             self._manager.folder.leave_failed(
                 by_itself=True, was_killed=True, waiting=self._while_committing
             )
-        if self._around.orders.is_to_end(self._join.generation):  # another rank got the stop first
+        if self._context.orders.should_stop(
+            self._join.generation
+        ):  # another rank got the stop first
             return self._finish(observer, None, stopped=True)
-        return Left("its script failed", end)
+        return Departure("its script failed", end)
 
     def _may_end_the_job(self, exit_code: int) -> bool:
         """Return whether this failure may be final, so that files should be committed before reporting it.
 
         This is never true with several ranks, where a late report would put the blame on another rank.
         """
-        join, spec = self._join, self._around.plan.spec
+        join, spec = self._join, self._context.plan.spec
         is_last = exit_code == MISCONFIGURED_EXIT or join.generation > spec.max_restarts
         return is_last and join.world_size == 1
 
     def _while_committing(self) -> None:
         self._check()
-        self.status.prepares()
+        self.status.report_preparing()
 
     def _note_failure(self, error: str) -> None:
         """Record the failure for the next start.
@@ -512,8 +522,8 @@ class Membership:
     def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
         manager = self._manager
         manager.folder.pause()
-        self._look(observer, final=True)
-        self.status.finishes()
+        self._poll(observer, final=True)
+        self.status.report_finishing()
         manager.standby.dismiss("the script had ended")
         self._kill()
         asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
@@ -523,7 +533,7 @@ class Membership:
         )
         return self._outcome(stopped=stopped)
 
-    def _parks(self) -> bool:
+    def _wait_until_parked(self) -> bool:
         """Wait for the script to park with its state, and return whether it did so in time."""
         began_s = time.monotonic()
         while self._relay.attached:
@@ -531,7 +541,7 @@ class Membership:
                 return True
             if self._observer is None:
                 break
-            self._observer.look(self._manager.standby.pids)
+            self._observer.poll(self._manager.standby.pids)
             idle_since_s = max(began_s, self._observer.busy_s)
             if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
                 say("distroml: the script does not finish its step, and is killed")

@@ -116,7 +116,7 @@ class Worker:
         self._memory = MemoryCheck(plan)
         self._is_program = False
         """Whether the job's working directory and secrets have been set up."""
-        self._echo = False
+        self._is_collateral = False
         """Whether the generation was over already when an exception ended this process."""
         self._trained_in = 0
         """The newest generation that ``prepared`` has been part of; 0: none."""
@@ -148,7 +148,7 @@ class Worker:
         """
         self._become_program()
         self.prepared = prepare(
-            self.plan, self._tell_preparing, self._first_weights(), self._memory.check
+            self.plan, self._report_preparing, self._first_weights(), self._memory.check
         )
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
@@ -164,10 +164,10 @@ class Worker:
             if is_rolled_back or not self.prepared.take_first_weights(self._first_weights()):
                 self._prepare_again()
             self._trained_in = self.join.generation
-            finished = self._one_generation(self.prepared, self.join, group)
+            finished = self._run_generation(self.prepared, self.join, group)
             if finished is not None:
                 return finished
-            if self.prepared.is_spent:
+            if self.prepared.needs_rebuild:
                 self._prepare_again()
 
     def _refuse(self, group: RankGroup, damage: Anomaly) -> None:
@@ -176,7 +176,7 @@ class Worker:
         The other ranks' states and the checkpoints may be damaged too.
         """
         group.close()
-        self._tell_preparing()
+        self._report_preparing()
         self.link.send(AnomalyFound(anomaly=damage))
         reason = clip(damage.reason, MAX_REASON_BYTES)
         say(f"takes no part in generation {group.generation}: {reason}")
@@ -208,14 +208,14 @@ class Worker:
         spec, code_dir = self.plan.spec, None
         os.environ.update(secrets_of(self.plan) | variables_of(self.plan))
         if spec.code is not None:
-            self._tell_preparing()
+            self._report_preparing()
             # It needs the code in whatever generation, so the end of one is no reason to stop.
             code_dir = unpack_code(self.plan, self.link, check=lambda: None)
         program.start_in(code_dir, str(spec.env.get("PYTHONPATH", "")))
         program.run_as(spec.entrypoint)
         self._is_program = True
 
-    def _one_generation(self, prepared: Prepared, join: Join, group: RankGroup) -> Finished | None:
+    def _run_generation(self, prepared: Prepared, join: Join, group: RankGroup) -> Finished | None:
         """Take part in the next generation. Returns the run's outcome if the run ends with it."""
         bereft = False
         membership = Membership(
@@ -235,7 +235,7 @@ class Worker:
         except CollectiveBroken as error:
             reason, bereft = clip(str(error), MAX_REASON_BYTES), isinstance(error, NoStateHolder)
         except BaseException:
-            self._echo = group.broken is not None
+            self._is_collateral = group.broken is not None
             raise
         finally:
             # A forked child shares these sockets and must leave them alone.
@@ -252,7 +252,7 @@ class Worker:
                 step=self.step,
                 at=at,
                 reason=reason,
-                has_state=prepared.run is not None and not prepared.is_spent,
+                has_state=prepared.run is not None and not prepared.needs_rebuild,
                 bereft=bereft,
             )
         )
@@ -260,7 +260,7 @@ class Worker:
 
     def _give_up(self, reason: str) -> None:
         """Report a failure caused by another rank and exit, from any thread, since the main one may be stuck."""
-        self._echo = True
+        self._is_collateral = True
         self.tell(Failed(failure=self.failure(CollectiveBroken(reason)), step=self.step))
         end_process(reason)
 
@@ -274,7 +274,7 @@ class Worker:
             error=self._memory.explain(summary_of(error)),
             traceback=traceback_of(error),
             at=host_time(),
-            collateral=self._echo and not unusable,
+            collateral=self._is_collateral and not unusable,
             checkpoint_step=checkpoint.step if unusable and checkpoint else None,
         )
 
@@ -288,7 +288,7 @@ class Worker:
     def _hello(self) -> Hello:
         return hello_of(self.plan, self.join, self.step)
 
-    def _tell_preparing(self) -> None:
+    def _report_preparing(self) -> None:
         if self.join is not None:
             self.link.phase(Position(self.join.generation, WorkerPhase.CONNECTING, self.step, 0))
 

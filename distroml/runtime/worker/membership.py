@@ -111,8 +111,8 @@ class Membership:
         nodes = join.nodes or ("",) * join.world_size
         self._layout = layout_of(self._spec, nodes, join.owners, join.rank_locations)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
-        self._settlement = kind(join, group, prepared, link, flags, self._on_transfer)
-        self._transferred_bytes, self._told_s = 0, time.monotonic()
+        self._recovery = kind(join, group, prepared, link, flags, self._on_transfer)
+        self._transferred_bytes, self._reported_s = 0, time.monotonic()
 
     def close(self) -> None:
         """Leave the generation and release its resources, even if the group is broken."""
@@ -142,7 +142,7 @@ class Membership:
 
     def _live(self) -> WorkerOutcome | None:
         self._link.meetings.join(self._group.generation)
-        self._tell(WorkerPhase.CONNECTING)
+        self._report_phase(WorkerPhase.CONNECTING)
         self._group.open()
         if self._line is not None:
             for name, value in nccl_defaults(interface_of(self._group.host)).items():
@@ -151,7 +151,7 @@ class Membership:
         strategy = self._prepared.strategy
         strategy.join(RankContext(self._group, self._dist.shards, self._layout, self._line))
         self._mark(met_at=host_time())
-        self._tell(WorkerPhase.RESTORING)
+        self._report_phase(WorkerPhase.RESTORING)
         # set_up cannot run earlier: it may wait for the other ranks, which start a planned change only once the new
         # ranks are ready to connect.
         seed_build(self._spec.seed, "set_up")
@@ -159,10 +159,10 @@ class Membership:
         self._prepared.note_settings()
         source = open_source(self._prepared, self._dist)
         self._total_steps = total_steps(self._spec, source.batches_per_epoch)
-        run = self._settle(source)
+        run = self._recover_state(source)
         self._warn_of_ineffective_fields(run)
         runner = self._new_runner(run)
-        self._tell(WorkerPhase.TRAINING)
+        self._report_phase(WorkerPhase.TRAINING)
         training = self._training(runner, run, source)
         flags = training.train(stepper_of(training))
         if flags and not flags & (STOP | VACATE):
@@ -170,7 +170,7 @@ class Membership:
             return None
         asked = "worker was asked to stop" if flags else "worker trained to its last step"
         say(self._why_it_ended(training, stopped=bool(flags)) or asked)
-        self._tell(WorkerPhase.FINISHING)
+        self._report_phase(WorkerPhase.FINISHING)
         moves = bool(flags & VACATE and not flags & STOP)
         if moves and training.checkpointer is None:
             training.checkpointer = self._checkpointer()
@@ -182,7 +182,7 @@ class Membership:
             self._spec,
             count_units=run.control.count_units,
             least_samples=self._prepared.least_samples,
-            rounds_alike=not self._settlement.replicas.drift,
+            rounds_alike=not self._recovery.replicas.drift,
         )
         self._runner = StepRunner(self._prepared.strategy, context)
         self._attach(context, run)
@@ -198,11 +198,11 @@ class Membership:
 
     # --- the state ---------------------------------------------------------------------------------------------
 
-    def _settle(self, source: BatchSource) -> Run:
+    def _recover_state(self, source: BatchSource) -> Run:
         """Recover the state from which all ranks resume, and position ``source`` accordingly."""
-        prepared, recovery = self._prepared, self._settlement
-        self._told_s = time.monotonic()
-        origin = recovery.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
+        prepared, recovery = self._prepared, self._recovery
+        self._reported_s = time.monotonic()
+        origin = recovery.recover(source.digest, self._total_steps or UNKNOWN_STEPS)
         run = prepared.run
         assert run is not None
         start = self._join.checkpoint
@@ -210,8 +210,8 @@ class Membership:
         resume(source, run, is_of_another_job=is_foreign, rank=self._group.rank)
         prepared.former, prepared.began_step = self._join.generation, run.state.step
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
-        if recovery.has_read:
-            recovery.meet_after_long_work()
+        if recovery.loaded_checkpoint:
+            recovery.wait_for_slow_ranks()
         prepared.strategy.begin(run)
         self._mark(restored_at=host_time(), resume_step=run.state.step, source=origin)
         if recovery.is_source and run.records:
@@ -222,7 +222,7 @@ class Membership:
     # --- training and after ------------------------------------------------------------------------------------
 
     def _training(self, runner: StepRunner, run: Run, source: BatchSource) -> Training:
-        recovery = self._settlement
+        recovery = self._recovery
         self._observers = self._new_observers(runner, run, source)
         return Training(
             runner=runner,
@@ -233,13 +233,13 @@ class Membership:
             total_steps=self._total_steps,
             flags=self._flags,
             first_boundary=Boundary(
-                recovery.wishes, is_busy=recovery.busy, any_busy=recovery.any_busy
+                recovery.requested_flags, is_busy=recovery.busy, any_busy=recovery.any_busy
             ),
             save_request=self._save_request,
             on_first_step=self._on_first_step,
             data_waits=WaitMeter(self._link.data_waits.waited_s),
             replicas=replace(
-                self._settlement.replicas,
+                self._recovery.replicas,
                 attach=partial(self._attach, runner.context, run),
                 inspectors=[
                     observer for observer in self._observers if isinstance(observer, Check)
@@ -260,9 +260,9 @@ class Membership:
             source=source,
             effects=self._prepared.side_effects,
             health=self._join.health,
-            platforms=self._settlement.replicas.platforms,
+            platforms=self._recovery.replicas.platforms,
             send=self._report,
-            handover=self._settlement.handover,
+            handover=self._recovery.handover,
         )
         checks = checks_of(context)
         if runner.strategy.repeats_steps:
@@ -271,7 +271,7 @@ class Membership:
 
     def _report(self, anomaly: Anomaly) -> None:
         if anomaly.remedy in (Remedy.ROLL_BACK, Remedy.STOP):
-            self.damage, self._prepared.is_spent = anomaly, anomaly.remedy is Remedy.ROLL_BACK
+            self.damage, self._prepared.needs_rebuild = anomaly, anomaly.remedy is Remedy.ROLL_BACK
         self._link.send(AnomalyFound(anomaly=anomaly))
 
     def _checkpointer(self) -> Checkpointer:
@@ -288,7 +288,7 @@ class Membership:
 
     def _on_first_step(self) -> None:
         self._mark(stepped_at=host_time())
-        self._tell(WorkerPhase.TRAINING)
+        self._report_phase(WorkerPhase.TRAINING)
         # Memory is released only now, because that takes time and the first step can reuse what the recovery left.
         own_memory.release_unused()
         prepared = self._prepared
@@ -335,7 +335,7 @@ class Membership:
     def _first_step(self) -> int:
         """The step at which this job began; 0 once it resumes from a checkpoint of its own."""
         start = self._join.checkpoint
-        return 0 if start is None or self._settlement.is_own(start) else self._join.steps_done
+        return 0 if start is None or self._recovery.is_own(start) else self._join.steps_done
 
     def _warn_of_ineffective_fields(self, run: Run) -> None:
         adapter, settings = self._prepared.adapter, self._prepared.settings
@@ -353,14 +353,14 @@ class Membership:
     def _on_transfer(self, size_bytes: int) -> None:
         """Report the bytes transferred so far, so that a long state transfer is not mistaken for a hang."""
         self._transferred_bytes += size_bytes
-        if time.monotonic() - self._told_s >= TRANSFER_REPORT_S:
-            self._told_s, position = time.monotonic(), self._position(WorkerPhase.RESTORING)
+        if time.monotonic() - self._reported_s >= TRANSFER_REPORT_S:
+            self._reported_s, position = time.monotonic(), self._position(WorkerPhase.RESTORING)
             self._link.progress(position._replace(signs_of_life=self._transferred_bytes))
 
     def _mark(self, **marks: object) -> None:
         self._marks = msgspec.structs.replace(self._marks, **marks)
 
-    def _tell(self, phase: WorkerPhase) -> None:
+    def _report_phase(self, phase: WorkerPhase) -> None:
         self._link.phase(self._position(phase), self._marks)
 
     def _position(self, phase: WorkerPhase) -> Position:

@@ -56,7 +56,7 @@ from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.training.strategies.registry import strategy_of
 from distroml.runtime.worker.startup.kernels import choose_math_kernels
 from distroml.runtime.worker.startup.landing_memory import LandingMemory
-from distroml.runtime.worker.startup.settings.continuation import Beginning
+from distroml.runtime.worker.startup.settings.continuation import InitialSetup
 from distroml.runtime.worker.startup.settings.record import Settings, settings_of
 
 DATA = "data"
@@ -96,11 +96,11 @@ class Prepared:
     landing: LandingMemory = field(default_factory=LandingMemory)
     settings: Settings | None = None
     """The settings that ``fresh`` was built with. None before ``set_up``, and under older arithmetic versions."""
-    beginning: Beginning | None = None
+    beginning: InitialSetup | None = None
     """The initial optimizer and scheduler state, recorded with ``settings`` if the job continues another one."""
     side_effects: SideEffects = field(default_factory=SideEffects)
     """The side effects that the health checks have observed in the adapter's steps."""
-    is_spent: bool = False
+    needs_rebuild: bool = False
     """Whether the run rolls back further than this process can undo, so that it must prepare again."""
 
     @property
@@ -149,7 +149,7 @@ class Prepared:
             self.settings = settings_of(self.plan.spec, self.adapter, self.fresh)
             start = self.plan.spec.init_from
             if start is not None and start.job is not None and not start.weights_only:
-                self.beginning = Beginning.of(self.settings, self.strategy, self.fresh)
+                self.beginning = InitialSetup.of(self.settings, self.strategy, self.fresh)
 
 
 def prepare(

@@ -103,16 +103,16 @@ class StateRecovery(RecoveryExecutor):
         self._statuses: list[RankStatus] = []
         self.busy = self.any_busy = False
         """Whether this rank, or any rank, was still writing a checkpoint shard when the generation started."""
-        self.wishes = 0
+        self.requested_flags = 0
         """The union of the flags that the ranks requested at the start of the generation."""
         self.is_source = False
         """Whether this rank supplied the state that all ranks resume from."""
-        self.has_read = False
+        self.loaded_checkpoint = False
         """Whether the ranks read the state from a checkpoint, and so may finish at different times."""
         self.replicas = Replicas()
         self.handover = Handover()
 
-    def settle(self, dataset: str, total_steps: int) -> str:
+    def recover(self, dataset: str, total_steps: int) -> str:
         """Recover the state together with the other ranks, and store it in ``prepared.run``.
 
         Args:
@@ -156,7 +156,7 @@ class StateRecovery(RecoveryExecutor):
             have_drifted=any(status.may_have_drifted for status in statuses),
         )
         for status in statuses:
-            self.wishes |= status.flags & ~(BUSY | VARIABLE_FLAGS)
+            self.requested_flags |= status.flags & ~(BUSY | VARIABLE_FLAGS)
             self.any_busy |= bool(status.flags & BUSY)
         initial, is_new = first_weights_of(prepared.adapter), prepared.run is None
         has_begun = any(status.position is not None for status in statuses)
@@ -200,19 +200,19 @@ class StateRecovery(RecoveryExecutor):
     def _from_checkpoint(self, plan: FromCheckpoint) -> str:
         checkpoint = self._join.checkpoint
         assert checkpoint is not None
-        read = partial(self._take_from, checkpoint)
+        read = partial(self._load_checkpoint, checkpoint)
         supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
-        self.has_read = True
+        self.loaded_checkpoint = True
         return f"checkpoint of step {checkpoint.step}"
 
     def _from_scratch(self) -> str:
-        origin = self._start_over()
+        origin = self._load_initial_weights()
         self._share(0, list(range(1, self._group.world_size)))
         return origin
 
     def _abandon(self, plan: Lost) -> NoReturn:
         if plan.needs_new_processes:
-            self._prepared.is_spent = self._prepared.run is not None
+            self._prepared.needs_rebuild = self._prepared.run is not None
         with contextlib.suppress(CollectiveBroken):  # lets every rank report the real reason
             self._group.barrier()
         raise NoStateHolder(plan.reason)
@@ -225,7 +225,7 @@ class StateRecovery(RecoveryExecutor):
         """
         return min(status.position.step if status.position else -1 for status in self._statuses)
 
-    def _start_over(self) -> str:
+    def _load_initial_weights(self) -> str:
         """Load ``init_from.file`` on rank 0 if it is set, and return the origin of the initial weights."""
         start = self._prepared.adapter.spec.init_from
         if start is None or start.file is None:
@@ -233,27 +233,27 @@ class StateRecovery(RecoveryExecutor):
         if self._group.rank == 0:
             count = self._prepared.strategy.load_weights(self._prepared.fresh, start.file)
             say(f"begins with the {count} tensors of {start.file}")
-        self.meet_after_long_work()
+        self.wait_for_slow_ranks()
         return "a file of weights"
 
     def _share(self, holder: int, behind: list[int], since_step: int = 0) -> None:
         """Send the state of rank ``holder`` to the ranks ``behind`` it, with the records since ``since_step``."""
         rank, strategy = self._group.rank, self._prepared.strategy
         if not behind:
-            self._begin_run()
+            self._ensure_run()
             return
         peers = sorted(set(range(self._group.world_size)) - {holder, *behind})
         transfer = self._transfer(holder, behind, peers)
         if rank == holder:
-            run = self._begin_run()
+            run = self._ensure_run()
             records = run.records_since(since_step)
             transfer.send(self._pack(run.blob(strategy), run.state.step, records))
         elif rank in behind:
             # Create the run only after the transfer, so that a failed one leaves the old state, or none.
             arrived = transfer.receive(partial(self._prepared.landing.offer, strategy.adapter))
-            self._begin_run().take(strategy, *arrived)
+            self._ensure_run().take(strategy, *arrived)
         else:
-            transfer.attend(lambda: self._begin_run().blob(strategy))
+            transfer.attend(lambda: self._ensure_run().blob(strategy))
 
     def _transfer(self, holder: int, behind: list[int], peers: Sequence[int] = ()) -> Transfer:
         """Plan a transfer from ``holder``, with the help of the ``peers`` that are at the same step."""
@@ -269,7 +269,7 @@ class StateRecovery(RecoveryExecutor):
         striped = worth_striping(blob, device) if arithmetic_flags.stripes_transfers() else []
         return pack(blob, step, records, device, striped=striped)
 
-    def meet_after_long_work(self) -> None:
+    def wait_for_slow_ranks(self) -> None:
         """Wait without a timeout for ranks that are still reading or initializing weights.
 
         The coordinator aborts a start that makes no progress.
@@ -277,7 +277,7 @@ class StateRecovery(RecoveryExecutor):
         if arithmetic_flags.starts_together():
             self._group.wait_for_slowest()
 
-    def _take_from(self, checkpoint: Checkpoint) -> None:
+    def _load_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Load the run from a checkpoint of this job, or of the job that ``init_from`` names."""
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         strategy = self._prepared.strategy
@@ -287,41 +287,41 @@ class StateRecovery(RecoveryExecutor):
                 del blob.tensors[name]
         if self.is_own(checkpoint) and not self._join.weights_only:
             check_unchanged(blob.values, manifest.step)
-            self._begin_run().take(strategy, blob, manifest.step)
+            self._ensure_run().take(strategy, blob, manifest.step)
             return
         blob, fresh = self._adopted(blob), Run(self._prepared.fresh).blob(strategy)
         check_same_model(model_of(blob), model_of(fresh), checkpoint, self._suspects(manifest))
         if self._join.weights_only:
-            self._begin_run().take(strategy, with_model(fresh, blob), 0)
+            self._ensure_run().take(strategy, with_model(fresh, blob), 0)
         elif (continuation := self._continuation(blob)) is not None:
-            self._begin_run().take(strategy, continuation.blob, manifest.step)
-            continuation.apply(strategy, self._begin_run())
+            self._ensure_run().take(strategy, continuation.blob, manifest.step)
+            continuation.apply(strategy, self._ensure_run())
         else:
-            self._begin_run().take(strategy, blob, manifest.step)
-        self._begin_after(manifest)
+            self._ensure_run().take(strategy, blob, manifest.step)
+        self._adopt_run(manifest)
 
     def _continuation(self, saved: StateBlob) -> Continuation | None:
         """Plan how to apply this job's settings to another job's state, or return None to use it unchanged."""
         beginning = self._prepared.beginning
-        return None if beginning is None else Continuation(beginning, saved, self._say_once)
+        return None if beginning is None else Continuation(beginning, saved, self._log_on_rank_zero)
 
     def _suspects(self, manifest: Manifest) -> str:
         """Describe the changed settings that may explain why a checkpoint's model does not match."""
         now = self._prepared.settings
         return "" if now is None else notices.suspects(settings_in(manifest.values), now)
 
-    def _begin_after(self, manifest: Manifest) -> None:
+    def _adopt_run(self, manifest: Manifest) -> None:
         """Adopt a run that was loaded from another job, and log how the two jobs' settings differ."""
-        prepared, run = self._prepared, self._begin_run()
-        run.begin_anew()
+        prepared, run = self._prepared, self._ensure_run()
+        run.reset_for_new_job()
         before, now = settings_in(manifest.values), prepared.settings
         if before is not None and now is not None:
             restored = adapter_values(prepared.adapter, run.state) if now.values else {}
             changes = notices.of_fields(before, now, continues=not self._join.weights_only)
             for line in (*changes, *notices.of_kept_values(before, now, restored)):
-                self._say_once(line)
+                self._log_on_rank_zero(line)
 
-    def _say_once(self, line: str) -> None:
+    def _log_on_rank_zero(self, line: str) -> None:
         if self._group.rank == 0:
             say(line)
 
@@ -355,7 +355,7 @@ class StateRecovery(RecoveryExecutor):
         """Return whether this job wrote ``checkpoint``."""
         return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
 
-    def _begin_run(self) -> Run:
+    def _ensure_run(self) -> Run:
         """Return this process's run, creating it from the initial state if there is none yet."""
         prepared = self._prepared
         if prepared.run is None:

@@ -35,7 +35,7 @@ from distroml.runtime.training.checkpointing.former_names import present_name
 from distroml.runtime.training.communication.rendezvous import NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.holdings import Handover, disputed_among, losing_a_witness
-from distroml.runtime.training.recovery.state_transfer import Arrived
+from distroml.runtime.training.recovery.state_transfer import ReceivedState
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.serialization import contents_of, with_model
 from distroml.runtime.training.state.train_state import StateBlob
@@ -83,9 +83,9 @@ class ShardedRecovery(StateRecovery):
         live = strategy.give(run.state) if run is not None and run.state.step == step else {}
         return strategy.kept.get(step, {}) | live
 
-    def _take(
+    def _load_parts(
         self,
-        common: Arrived | None,
+        common: ReceivedState | None,
         pieces: Mapping[int, StateBlob],
         continuation: Continuation | None = None,
     ) -> None:
@@ -95,7 +95,7 @@ class ShardedRecovery(StateRecovery):
             NoStateHolder: this rank cannot roll back. A state omits values that are unchanged since the model was
                 built, such as a target network before its first update, and only a new adapter can recreate them.
         """
-        strategy, run = self._prepared.strategy, self._begin_run()
+        strategy, run = self._prepared.strategy, self._ensure_run()
         rolls_back = common is not None and common.step < run.state.step
         restored = contents_of(common.blob) if common else set()
         if common is not None:
@@ -106,7 +106,7 @@ class ShardedRecovery(StateRecovery):
         local_pieces = self._layout.held_by(self._group.rank)
         strategy.take(run.state, {piece: pieces[piece] for piece in local_pieces})
         if rolls_back and (newer := contents_of(run.blob(strategy)) - restored):
-            self._prepared.is_spent = True
+            self._prepared.needs_rebuild = True
             raise NoStateHolder(
                 f"it must rebuild its model to roll '{min(newer)}' back to step {run.state.step}"
             )
@@ -128,7 +128,7 @@ class ShardedRecovery(StateRecovery):
     def _from_peers(self, plan: FromPeers) -> str:
         strategy, step, behind, moves = self._prepared.strategy, plan.step, plan.behind, plan.moves
         self.is_source = plan.source == self._group.rank
-        common = self._pass_common(step, plan.source, behind, min(step, self._oldest_step()))
+        common = self._transfer_common(step, plan.source, behind, min(step, self._oldest_step()))
         pieces = self._pieces_at(step)
         self._free_memory(keeps_pieces=True)
         arrived = send_pieces(self._group, moves, pieces, self._delivery)
@@ -136,8 +136,8 @@ class ShardedRecovery(StateRecovery):
         strategy.kept.setdefault(step, {}).update(arrived)
         copied = {(COMMON, rank) for rank in behind} | {(move.piece, move.target) for move in moves}
         self.handover = Handover(copied, self._meet_and_compare(plan, pieces))
-        self._take(common, pieces | arrived)
-        return _named(sorted({plan.source, *(move.source for move in moves)}))
+        self._load_parts(common, pieces | arrived)
+        return _format_ranks(sorted({plan.source, *(move.source for move in moves)}))
 
     def _meet_and_compare(
         self, plan: FromPeers, pieces: Mapping[int, StateBlob]
@@ -156,9 +156,9 @@ class ShardedRecovery(StateRecovery):
         local_pieces = leaving.intersection(plan.held[self._group.rank])
         return disputed_among(self._group, {piece: pieces[piece] for piece in local_pieces})
 
-    def _pass_common(
+    def _transfer_common(
         self, step: int, holder: int, behind: list[int], since_step: int
-    ) -> Arrived | None:
+    ) -> ReceivedState | None:
         """Send the common part of ``step`` to the ranks ``behind``, and return it on those ranks only.
 
         The holder itself is among them if it must roll back.
@@ -177,7 +177,7 @@ class ShardedRecovery(StateRecovery):
         records = [record for record in run.records_since(since_step) if record.step <= step]
         if others:
             transfer.send(self._pack(blob, step, records))
-        return Arrived(blob, step, records) if rank in behind else None
+        return ReceivedState(blob, step, records) if rank in behind else None
 
     # --- from the beginning ------------------------------------------------------------------------------------
 
@@ -189,25 +189,25 @@ class ShardedRecovery(StateRecovery):
         prepared, group, layout = self._prepared, self._group, self._layout
         strategy, start = prepared.strategy, prepared.adapter.spec.init_from
         if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
-            prepared.is_spent = True
+            prepared.needs_rebuild = True
             raise NoStateHolder(
                 "it must rebuild its model, since the state that it was to get is lost"
             )
         file = None if start is None else start.file
         if file is not None:
             say(f"begins with the {strategy.load_weights(prepared.fresh, file)} tensors of {file}")
-            self.meet_after_long_work()
-        common = self._pass_common(0, 0, list(range(1, group.world_size)), 0)
+            self.wait_for_slow_ranks()
+        common = self._transfer_common(0, 0, list(range(1, group.world_size)), 0)
         owned = [layout.owned_by(rank) for rank in range(group.world_size)]
         pieces = initial_pieces(strategy, prepared.fresh)
-        self.meet_after_long_work()
+        self.wait_for_slow_ranks()
         pieces |= send_pieces(group, moves_to(layout, owned), pieces, self._delivery)
-        self._take(common, pieces)
+        self._load_parts(common, pieces)
         return "scratch" if file is None else "a file of weights"
 
     # --- from a checkpoint -------------------------------------------------------------------------------------
 
-    def _take_from(self, checkpoint: Checkpoint) -> None:
+    def _load_checkpoint(self, checkpoint: Checkpoint) -> None:
         prepared, weights_only = self._prepared, self._join.weights_only
         strategy = prepared.strategy
         store = prepared.stores.of(prepared.plan.store_for(checkpoint.store))
@@ -237,9 +237,9 @@ class ShardedRecovery(StateRecovery):
         pieces = {
             piece: StateBlob(blob.tensors, {}, blob.regions) for piece, blob in pieces.items()
         }
-        self._take(Arrived(common, step, []), pieces, continuation)
+        self._load_parts(ReceivedState(common, step, []), pieces, continuation)
         if not is_own:
-            self._begin_after(manifest)
+            self._adopt_run(manifest)
 
     def _region_of(
         self,
@@ -258,7 +258,7 @@ class ShardedRecovery(StateRecovery):
         return self._prepared.strategy.region_of(piece, name, shape)
 
 
-def _named(ranks: list[int]) -> str:
+def _format_ranks(ranks: list[int]) -> str:
     """Format a sorted list of ranks for display, abbreviating a long one as a range."""
     if len(ranks) > MAX_NAMED_RANKS:
         return f"ranks {ranks[0]} to {ranks[-1]}"

@@ -23,7 +23,7 @@ SETTINGS_FILE = f"{DIRECTORY}/call.json"
 CALL_FILE = f"{DIRECTORY}/call.pickle"
 RESULT_FILE = f"{DIRECTORY}/result.pickle"
 ERROR_FILE = DIRECTORY + "/error-{generation}-{rank}.pickle"
-EXIT_HOPELESS = 78
+EXIT_NO_RETRY = 78
 """The exit code (EX_CONFIG) which signals that a restart would not help."""
 
 
@@ -55,10 +55,10 @@ def main() -> None:
     except Exception as error:
         if settings["keep_errors"]:
             with contextlib.suppress(CannotCall, OSError):  # the traceback is the fallback
-                _leave(error_file, error)
+                _write_pickle(error_file, error)
         raise
     if rank == 0:
-        _leave(folder / RESULT_FILE, result)
+        _write_pickle(folder / RESULT_FILE, result)
 
 
 def _load(folder: Path, submitted_with: str) -> Any:
@@ -76,7 +76,7 @@ def _load(folder: Path, submitted_with: str) -> Any:
         ) from error
 
 
-def _leave(file: Path, value: object) -> None:
+def _write_pickle(file: Path, value: object) -> None:
     """Pickle ``value`` to ``file`` atomically."""
     import cloudpickle
 
@@ -96,4 +96,4 @@ if __name__ == "__main__":
         main()
     except CannotCall:
         traceback.print_exc()
-        sys.exit(EXIT_HOPELESS)
+        sys.exit(EXIT_NO_RETRY)

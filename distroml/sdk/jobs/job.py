@@ -16,7 +16,7 @@ from distroml.client import downloads
 from distroml.client.asynchronous import AsyncClient
 from distroml.client.blocking import Client, run_on
 from distroml.client.calls.experiments import TagsLike
-from distroml.client.job_document import NOT_FINITE, figures, numbers, shown_status, steps
+from distroml.client.job_document import NOT_FINITE, format_metrics, numbers, shown_status, steps
 from distroml.errors import Conflict, DistroMLError, NotFound
 from distroml.model import TERMINAL, JobStatus
 from distroml.sdk.jobs import call, windows_pickles
@@ -280,5 +280,5 @@ def _summary(job: types.JobView) -> list[tuple[str, str]]:
         ("workers", str(job["spec"]["resources"]["workers"])),
         ("step", steps(job)),
         ("restarts", str(job["restarts"])),
-        *figures(job, ".6g").items(),
+        *format_metrics(job, ".6g").items(),
     ]

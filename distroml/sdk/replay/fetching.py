@@ -33,7 +33,7 @@ Document = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ReplayOptions:
     """The command-line options of a replay."""
 
     step: int
@@ -48,7 +48,7 @@ class Fetcher:
 
     client: AsyncClient
     job: types.JobView
-    wanted: Wanted
+    wanted: ReplayOptions
     directory: Path
     tell: Callable[[str], None]
 

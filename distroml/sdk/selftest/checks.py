@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.sdk.selftest import hardware, verdicts
 from distroml.sdk.selftest.findings import Finding
-from distroml.sdk.selftest.hardware import Place, Pool
+from distroml.sdk.selftest.hardware import NodeCapacity, Pool
 from distroml.sdk.selftest.jobs import ORPHAN_LIMIT_S, Jobs, NoRoom
 from distroml.sdk.selftest.records import Outcome, Probe, Sum
 from distroml.sdk.selftest.verdicts import MIB, Device, skipped
@@ -101,7 +101,7 @@ async def inventory(test: Selftest) -> Findings:
         yield finding
 
 
-async def _probed(test: Selftest, place: Place, job_id: str | None) -> list[Finding]:
+async def _probed(test: Selftest, place: NodeCapacity, job_id: str | None) -> list[Finding]:
     if job_id is None:
         return [skipped(f"{place.alias} has no free {'GPU' if place.model else 'slot'}")]
     try:
@@ -260,7 +260,7 @@ async def in_place(test: Selftest) -> Findings:
     yield verdicts.in_place(where, undisturbed, killed)
 
 
-def _on_two_nodes(pool: Pool) -> tuple[tuple[Place, ...], int, str]:
+def _on_two_nodes(pool: Pool) -> tuple[tuple[NodeCapacity, ...], int, str]:
     """Return the two nodes with the most free slots, the number of ranks to run on them, and a description."""
     on = pool.places[:2]
     room = sum(place.room for place in on)

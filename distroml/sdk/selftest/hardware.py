@@ -18,7 +18,7 @@ MAX_POOL_NODES: Final = 32
 """The maximum number of nodes in a pool, so that their names fit into a node selector."""
 
 
-class Place(Struct, frozen=True, kw_only=True):
+class NodeCapacity(Struct, frozen=True, kw_only=True):
     """The free capacity of one node for one GPU model, or for CPU workers."""
 
     name: str
@@ -38,13 +38,13 @@ class Place(Struct, frozen=True, kw_only=True):
 class Pool(Struct, frozen=True):
     """A set of nodes that compute bitwise identical results, sorted by descending free capacity."""
 
-    places: tuple[Place, ...] = ()
+    places: tuple[NodeCapacity, ...] = ()
 
     @property
     def room(self) -> int:
         return sum(place.room for place in self.places)
 
-    def fewest_for(self, ranks: int) -> tuple[Place, ...]:
+    def fewest_for(self, ranks: int) -> tuple[NodeCapacity, ...]:
         """Return the fewest nodes that can hold ``ranks`` ranks, so that a job needs every one of them."""
         rooms = itertools.accumulate(place.room for place in self.places)
         return self.places[: 1 + sum(room < ranks for room in rooms)]
@@ -64,7 +64,7 @@ def aliases(nodes: Sequence[types.NodeView]) -> dict[str, str]:
     return {name: f"node-{number}" for number, name in enumerate(names, 1)}
 
 
-def places(nodes: Sequence[types.NodeView], gpus: Sequence[types.GpuView]) -> list[Place]:
+def places(nodes: Sequence[types.NodeView], gpus: Sequence[types.GpuView]) -> list[NodeCapacity]:
     """Return the free capacity of each live node with slots, per GPU model. Full nodes are included."""
     capacities, alias = [], aliases(nodes)
     for node in sorted(nodes, key=lambda node: node["name"]):
@@ -78,7 +78,7 @@ def places(nodes: Sequence[types.NodeView], gpus: Sequence[types.GpuView]) -> li
             is_mig = any(gpu["model"] == model and gpu["mig"] for gpu in own)
             room = min(free, idle if model else free, 1 if is_mig else free)
             capacities.append(
-                Place(name=name, alias=alias[name], room=room, model=model, is_mig=is_mig)
+                NodeCapacity(name=name, alias=alias[name], room=room, model=model, is_mig=is_mig)
             )
     return capacities
 
@@ -87,16 +87,18 @@ def is_free(gpu: types.GpuView) -> bool:
     return gpu["usable"] and not gpu["in_use"]
 
 
-def likeness(place: Place, probe: Probe) -> str:
+def device_kind(place: NodeCapacity, probe: Probe) -> str:
     """Return a device's model and torch version as a string. Devices with equal strings must compute identical results."""
     return f"{place.model or probe.processor} with torch {probe.torch}"
 
 
-def largest_pool(now: Sequence[Place], probes: Mapping[Place, Probe]) -> Pool:
+def largest_pool(now: Sequence[NodeCapacity], probes: Mapping[NodeCapacity, Probe]) -> Pool:
     """Return the pool of probed nodes with the most free capacity in ``now``. If the cluster has GPUs, only GPU nodes
     count.
     """
-    kinds = {(place.name, place.model): likeness(place, probe) for place, probe in probes.items()}
+    kinds = {
+        (place.name, place.model): device_kind(place, probe) for place, probe in probes.items()
+    }
     has_gpus = any(place.model for place in now)
     by_kind = defaultdict(list)
     for place in sorted(now, key=lambda place: -place.room):

@@ -15,7 +15,7 @@ from distroml.client.calls.jobs import TERMINAL_NAMES
 from distroml.client.code.package import Package
 from distroml.client.submission import Submission
 from distroml.errors import Conflict, NotFound
-from distroml.sdk.selftest.hardware import Place
+from distroml.sdk.selftest.hardware import NodeCapacity
 from distroml.sdk.selftest.records import Outcome, Record, record_in
 from distroml.spec.node_labels import NAME_LABEL
 
@@ -48,7 +48,9 @@ class Jobs:
         self.names: set[str] = set()
         """The user and project names, known once a job has been accepted."""
 
-    async def submit(self, name: str, on: Sequence[Place], workers: int, fields: Json) -> str:
+    async def submit(
+        self, name: str, on: Sequence[NodeCapacity], workers: int, fields: Json
+    ) -> str:
         """Submit a job with the specification ``fields`` to the nodes ``on``, which share a GPU model, and return its
         id.
         """
@@ -72,7 +74,9 @@ class Jobs:
         self.names |= {job["project"], job["submitted_by"]}
         return job["job_id"]
 
-    async def run(self, name: str, on: Sequence[Place], workers: int, fields: Json) -> Outcome:
+    async def run(
+        self, name: str, on: Sequence[NodeCapacity], workers: int, fields: Json
+    ) -> Outcome:
         return await self.outcome(await self.submit(name, on, workers, fields))
 
     async def outcome(

@@ -11,7 +11,7 @@ from msgspec import Struct
 from distroml.common.text.quantities import counted
 from distroml.common.text.sizes import size
 from distroml.sdk.selftest.findings import Finding, Status
-from distroml.sdk.selftest.hardware import Place, aliases, likeness
+from distroml.sdk.selftest.hardware import NodeCapacity, aliases, device_kind
 from distroml.sdk.selftest.records import (
     Generation,
     Holdings,
@@ -52,7 +52,7 @@ class Device(Struct, frozen=True):
     """A GPU, or the processor of a node without any, and its probe."""
 
     label: str
-    place: Place
+    place: NodeCapacity
     probe: Probe
     job_id: str
 
@@ -100,7 +100,7 @@ def inventory(nodes: Sequence[types.NodeView], gpus: types.GpuList) -> Iterator[
             yield failed(f"{name} is {state}", gpu["reason"])
 
 
-def host(place: Place, probe: Probe, gpus: types.GpuList) -> Iterator[Finding]:
+def host(place: NodeCapacity, probe: Probe, gpus: types.GpuList) -> Iterator[Finding]:
     """Yield a summary of a node's hardware and versions, and warnings about its shared and locked memory."""
     count = sum((gpu["node"], gpu["model"]) == (place.name, place.model) for gpu in gpus["gpus"])
     driver = next((node for node in gpus["nodes"] if node["name"] == place.name), None)
@@ -182,7 +182,7 @@ def _fault(device: Device) -> Finding | None:
 def _by_kind(devices: Iterable[Device]) -> dict[str, list[Device]]:
     kinds = defaultdict(list)
     for device in devices:
-        kinds[likeness(device.place, device.probe)].append(device)
+        kinds[device_kind(device.place, device.probe)].append(device)
     return kinds
 
 

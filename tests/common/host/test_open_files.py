@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from distroml.common.host.open_files import AcceptErrorHandler
-from distroml.http.server.crowd import fitting
+from distroml.http.server.crowd import fit_to_file_limit
 from distroml.http.server.limits import HttpSettings
 
 LIMIT_S = 30.0
@@ -91,7 +91,7 @@ def test_a_full_table_turns_connections_away_and_keeps_those_it_has(
 
 
 def test_connections_leave_room_for_all_else() -> None:
-    few, many = (fitting(HttpSettings(), files) for files in (1024, 1_000_000))
+    few, many = (fit_to_file_limit(HttpSettings(), files) for files in (1024, 1_000_000))
     assert (few.connections_max, few.backlog) == (512, 64)
     assert many == HttpSettings()
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.consensus import machine
-from distroml.consensus.accounting.shares import equal_part
+from distroml.consensus.accounting.shares import fair_share
 from distroml.consensus.handlers import change, jobs
 from distroml.model import commands as c
 from tests.builders import Log, submit
@@ -46,7 +46,7 @@ def counts(log: Log) -> Counter[str]:
     ("sizes", "part"), [([], 12), ([20], 12), ([2, 20], 10), ([2, 20, 9], 5), ([2, 3], 10)]
 )
 def test_what_one_leaves_of_its_part_the_others_share(sizes: list[int], part: int) -> None:
-    assert equal_part(sizes, 12) == part
+    assert fair_share(sizes, 12) == part
 
 
 @pytest.mark.parametrize("ended", [True, False])

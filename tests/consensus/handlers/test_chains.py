@@ -13,7 +13,7 @@ from distroml.model.commands.housekeeping import PurgeJobs
 from distroml.model.commands.pausing import PauseJob, ResumeJob
 from distroml.model.jobs.selection import Selection
 from distroml.runtime.coordinator.scheduling.demand import demand_of
-from distroml.runtime.coordinator.scheduling.queue_window import contenders, present_part
+from distroml.runtime.coordinator.scheduling.queue_window import contenders, relevant_state
 from distroml.spec import InitFrom
 from tests.builders import Log, commit, form, members, node, running, submit
 from tests.runtime.coordinator.scenes import Scene
@@ -76,7 +76,7 @@ def test_waiting_jobs_hide_no_other_from_the_scheduler() -> None:
         start_with = InitFrom(job="job-1") if number % 2 else None
         log.ok(submit(f"waits-{number}", after="job-1", init_from=start_with))
     log.ok(submit("last"))
-    assert "last" in contenders(present_part(log.state, log.state.index, window=4)).jobs
+    assert "last" in contenders(relevant_state(log.state, log.state.index, window=4)).jobs
 
 
 @pytest.mark.parametrize(

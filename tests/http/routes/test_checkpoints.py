@@ -398,7 +398,7 @@ async def test_waiting_for_a_checkpoint_ends_with_its_commit(
 ) -> None:
     async with AsyncClient(api.base) as client:
         waiting = asyncio.create_task(client.checkpoint_now(JOB, 20.0))
-        await until(lambda: node.job(JOB).is_to_save, "it was asked for")
+        await until(lambda: node.job(JOB).has_pending_save, "it was asked for")
         late = replace(saved[1], step=300, directory="x", save_request=1)
         node.apply(c.CommitCheckpoint(job_id=JOB, generation=1, checkpoint=late))
         assert (await waiting)["step"] == 300

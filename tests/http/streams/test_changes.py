@@ -76,7 +76,7 @@ async def test_a_reader_that_fell_behind_is_told_that_anything_may_have_changed(
     slow, quick = shared.follow(caller), shared.follow(caller)
     await anext(slow)
     await anext(quick)
-    for number in range(changes.MAX_LOOKS + 1):
+    for number in range(changes.MAX_DIFFS + 1):
         api.node.submit(f"job-{number}")
         await anext(quick)
     assert json.loads((await anext(slow)).data) == ANYTHING

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from distroml.http.streams import messages
-from distroml.http.streams.messages import MessageType, Reader, Wanted
+from distroml.http.streams.messages import MessageFilter, MessageType, Reader
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.model.commands import FinishRun
 from distroml.node.services.history_view import HistoryView
@@ -194,7 +194,7 @@ async def test_one_who_reads_much_lets_others_have_their_turn(tmp_path: Path) ->
     assert len(batch.records) == messages.BATCH_RECORDS
     assert longest <= MOST_IN_A_ROW, "records read"
     longest = 0
-    reader = await Reader.open(node, job, None, Wanted(frozenset({MessageType.LOG})))
+    reader = await Reader.open(node, job, None, MessageFilter(frozenset({MessageType.LOG})))
     async with aclosing(reader.follow()) as told, asyncio.timeout(WAIT_S):
         for _ in range(8 * 100):
             await anext(told)

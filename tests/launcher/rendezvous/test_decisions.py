@@ -4,9 +4,9 @@ import pytest
 
 from distroml.errors import ConfigError
 from distroml.launcher.rendezvous.gathering import Gathering
-from distroml.launcher.rendezvous.knowledge import Knowledge
+from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.messages import End, Peer, Status
-from distroml.launcher.rendezvous.notes import Note
+from distroml.launcher.rendezvous.notes import VoterCache
 from distroml.launcher.rendezvous.options import options_of
 from distroml.launcher.rendezvous.voters import before_leaving, next_change
 from distroml.spec.frameworks.torchrun import parse
@@ -22,7 +22,7 @@ def launcher(name, words=f"{C10D} 2", former=None, has_lost_run=False, ranks=2):
     """The first letter of its name is its host. That of ``a`` listens at the endpoint."""
     given = options(words)
     peer = Peer(name=name, host=name[0], ranks=ranks, node_rank=given.node_rank)
-    known = Knowledge(
+    known = RendezvousState(
         given, Status(peer=peer, terms=given.terms, has_lost_run=has_lost_run), former
     )
     if peer.host == "a":
@@ -169,9 +169,9 @@ def test_hosts_share_a_note_only_if_they_mean_the_same_endpoint(
     tmp_path, monkeypatch, endpoint, is_shared
 ):
     given, run = options(f"--master-addr {endpoint}"), running()[0].status.run
-    Note(tmp_path, given).keep(run)
+    VoterCache(tmp_path, given).keep(run)
     monkeypatch.setattr("socket.gethostname", lambda: "another-host")
-    assert Note(tmp_path, given).read() == (run if is_shared else None)
+    assert VoterCache(tmp_path, given).read() == (run if is_shared else None)
 
 
 def test_the_end_reaches_members_but_not_the_next_command():

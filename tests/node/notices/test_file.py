@@ -79,7 +79,7 @@ class Host:
 
     def left_s(self, after_s: float = 0.0) -> float | None:
         self.now += after_s
-        ends_at = self.file.look()
+        ends_at = self.file.poll()
         return None if ends_at is None else ends_at - self.now
 
 

@@ -56,8 +56,8 @@ class Host:
 
     def left_s(self, answers=()):
         self.metadata.answers.update(answers)
-        self.copier.turn()
-        return NoticeFile(self.file, "gpu-1", clock=lambda: 0.0).look()
+        self.copier.poll_once()
+        return NoticeFile(self.file, "gpu-1", clock=lambda: 0.0).poll()
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.processes.spawner import SpawnEvents, WorkerId
 from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.control.barrier import Barrier, NotTaken
+from distroml.runtime.control.barrier import Barrier, BarrierMessageRejected
 from distroml.runtime.control.messages import (
     FrameReader,
     FromWorker,
@@ -297,7 +297,7 @@ class Agent:
 
     def _arrive(self, barrier: Barrier, rank: int, value: int) -> None:
         if self.full:
-            raise NotTaken("too_many_open")
+            raise BarrierMessageRejected("too_many_open")
         self.arrived.append((barrier, rank, value))
 
     def _changed(self) -> None:

@@ -65,7 +65,7 @@ def _logs(draw: st.DrawFn) -> Log:
             break
         where = members(*draw(_places))
         if how == "change":
-            before = {(m.node, m.rank) for m in log.job("job").at_work.members}
+            before = {(m.node, m.rank) for m in log.job("job").training_generation.members}
             joining = tuple(m.rank for m in where if (m.node, m.rank) not in before)
             log.ok(form("job", number, where, planned=True, joining=joining))
             continue
@@ -121,15 +121,15 @@ def test_nobody_who_is_to_blame_or_past_use_is_told_to_join(
     by_worker = {one.worker: one for one in processes}
     given_out = share(log, processes)
     assert all(by_worker[worker].usable for worker in given_out.aborted)
-    assert not any(job.is_to_blame("a", worker) for worker in given_out.aborted)
-    since = job.at_work.number if job.generation.planned else job.generation_number
+    assert not any(job.is_culprit("a", worker) for worker in given_out.aborted)
+    since = job.training_generation.number if job.generation.planned else job.generation_number
     for rank, worker in given_out.ranks.items():
         if worker is None:
             continue
         one = by_worker[worker]
         assert one.usable or one.told >= since, "a dead one keeps only the rank that it had"
         if not job.generation.planned and 0 < one.told < job.generation_number:
-            assert not job.is_to_blame("a", one.worker)
+            assert not job.is_culprit("a", one.worker)
         if one.usable:
             join = next_join(job, rank, one)
             assert (join.generation, join.rank) == (job.generation_number, rank)

@@ -57,7 +57,7 @@ def test_a_node_is_settled_once_both_ends_have_reached_each_other() -> None:
     known.take(told("b"), 0.0)
     assert try_all(known, 0.0) == ["b"]
     assert not known.is_settled(HERE, 0.0), "b has not come"
-    known.came("b", 1, HERE)
+    known.record_incoming_probe("b", 1, HERE)
     assert known.is_settled(HERE, 0.0)
     assert known.apart(HERE, 1000.0) == {}
     assert known.due(1000.0) == []
@@ -66,7 +66,7 @@ def test_a_node_is_settled_once_both_ends_have_reached_each_other() -> None:
 def test_who_cannot_be_reached_is_tried_again_and_counts_as_soon_as_it_works() -> None:
     known = table("b")
     known.take(told("b"), 0.0)
-    known.came("b", 1, HERE)
+    known.record_incoming_probe("b", 1, HERE)
     assert try_all(known, 0.0, "Connection refused") == ["b"]
     assert known.apart(HERE, 0.0) == {"b": f"{DOOR} of b: Connection refused"}
     assert known.is_settled(HERE, 0.0)
@@ -83,7 +83,7 @@ def test_who_does_not_come_is_apart_after_a_while() -> None:
     assert known.apart(HERE, PROBE_TIMEOUT_S - 0.1) == {}
     assert known.apart(HERE, PROBE_TIMEOUT_S).keys() == {"b"}
     assert known.apart(HERE, RELAYED_PROBE_TIMEOUT_S).keys() == {"b", "far"}
-    known.came("b", 1, "10.9.9.9")
+    known.record_incoming_probe("b", 1, "10.9.9.9")
     assert "b" in known.apart(HERE, PROBE_TIMEOUT_S), "it came to an address that ranks do not use"
 
 
@@ -91,12 +91,12 @@ def test_a_node_that_has_started_again_is_tried_anew() -> None:
     known = table("b")
     known.take(told("b"), 0.0)
     try_all(known, 0.0)
-    known.came("b", 1, HERE)
+    known.record_incoming_probe("b", 1, HERE)
     known.take(told("b", incarnation=2), 9.0)
     assert try_all(known, 9.0) == ["b"]
     assert known.apart(HERE, 9.0 + PROBE_TIMEOUT_S).keys() == {"b"}
-    known.came("b", 2, HERE)
-    known.came("b", 1, HERE)  # late
+    known.record_incoming_probe("b", 2, HERE)
+    known.record_incoming_probe("b", 1, HERE)  # late
     assert known.apart(HERE, 9.0 + PROBE_TIMEOUT_S) == {}
 
 
@@ -117,7 +117,7 @@ def test_a_peer_that_says_nothing_holds_nobody_up_for_ever() -> None:
 
 def test_a_node_that_came_before_it_was_known_need_not_come_again() -> None:
     known = table()
-    known.came("b", 1, HERE)
+    known.record_incoming_probe("b", 1, HERE)
     known.keep(())  # its registration has yet to arrive
     known.keep({"b"})
     known.take(told("b"), 0.0)
@@ -158,7 +158,7 @@ def test_ranks_listen_where_most_others_came() -> None:
     known = table()
     assert known.best(()) == ""
     assert known.best(("10.0.0.1", "127.0.0.1")) == "10.0.0.1"
-    known.came("b", 1, "127.0.0.1")
+    known.record_incoming_probe("b", 1, "127.0.0.1")
     assert known.best(("10.0.0.1", "127.0.0.1")) == "127.0.0.1"
     known.keep({"b", "c"})
     known.keep({"c"})

@@ -29,7 +29,7 @@ from distroml.runtime.agent.processes.worker_facts import (
     MAX_RENDEZVOUS_BYTES,
     MAX_SHARDS,
 )
-from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers
+from distroml.runtime.checkpoint.replicas.for_workers import WorkerReplication
 from distroml.runtime.control.barrier import Barrier, RunGeneration
 from distroml.runtime.control.messages import (
     Arrive,
@@ -94,7 +94,7 @@ def shard(step: int) -> ShardDurable:
     return ShardDurable(generation=1, shard=fact)
 
 
-class FakeCopies(ForWorkers):
+class FakeCopies(WorkerReplication):
     """What keeps copies, in the hands of the test."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class FakeCopies(ForWorkers):
         self.needs: list[NeedCheckpoint] = []
         self.answers: list[Callable[[CheckpointHere], None]] = []
 
-    def must_secure(self, job_id: str) -> bool:
+    def must_replicate(self, job_id: str) -> bool:
         return True
 
     def secure(
@@ -502,7 +502,7 @@ class TestMessages:
         answer = msgspec.structs.replace(checkpoint(10), save_request=2)
         agent.log.ok(c.CommitCheckpoint(job_id="job", generation=1, checkpoint=answer))
         agent.converge()
-        assert not agent.log.job("job").is_to_save
+        assert not agent.log.job("job").has_pending_save
 
     async def test_durable_shards_are_carried_until_their_step_is_committed(
         self, agent: Agent

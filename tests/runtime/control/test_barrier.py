@@ -18,7 +18,7 @@ from distroml.runtime.control.barrier import (
     MAX_GATHERED,
     MAX_OPEN,
     Arrived,
-    NotTaken,
+    BarrierMessageRejected,
     Released,
 )
 from tests.consensus.live import until
@@ -267,7 +267,7 @@ async def test_a_rank_stands_at_a_bounded_number_of_barriers(world: World) -> No
     for number in range(MAX_OPEN):
         world.arrive(2, name=f"step/{number}")
     world.arrive(2, name="step/0")
-    with pytest.raises(NotTaken, match="too_many_open"):
+    with pytest.raises(BarrierMessageRejected, match="too_many_open"):
         world.arrive(2, name="one more")
 
 

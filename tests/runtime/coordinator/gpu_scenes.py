@@ -102,7 +102,7 @@ class GpuScene(Scene):
         index = self.log.state.index
         self.step(1.0)
         for job in self.log.state.active_jobs():
-            if job.is_to_release and job.status is JobStatus.RUNNING:
+            if job.should_release_slots and job.status is JobStatus.RUNNING:
                 number = job.generation_number
                 self.log.ok(
                     ReleaseSlots(job_id=job.job_id, generation=number, step=0, ran_s=1.0, kept="")

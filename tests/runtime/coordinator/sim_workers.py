@@ -524,7 +524,7 @@ class Fleet:
         cp = job.spec.checkpointing
         saves = cp.enabled or (stopping and not job.stop_requested and not job.limited)
         due = saves and (over or step % cp.every_n_steps == 0)
-        retries = due and sim.disk_full and over and (not stopping or job.is_to_end)
+        retries = due and sim.disk_full and over and (not stopping or job.should_stop)
         if due and sim.disk_full:
             lost = (*lost, (step, "No space left on device"))[-4:]
         elif due:

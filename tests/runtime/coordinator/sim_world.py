@@ -31,7 +31,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
 )
 from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision, WriteManifest, reconcile
-from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
+from distroml.runtime.coordinator.scheduling.occupancy import can_rejoin
 from tests.builders import drain, node, submit
 from tests.runtime.coordinator.sim_workers import Fleet, SimNode
 
@@ -416,7 +416,10 @@ class World(Fleet):
         used = self.state.slots_used()
         before = dict(used)
         for command in formed:
-            generation, at_work = command.generation, self.state.jobs[command.job_id].at_work
+            generation, at_work = (
+                command.generation,
+                self.state.jobs[command.job_id].training_generation,
+            )
             members = generation.members
             if generation.planned and at_work:
                 # Who stays may have another rank from now on; the slot is the same.
@@ -443,4 +446,4 @@ def _is_stray(fact: WorkerFact, node: str, job: Job | None) -> bool:
     if job is None:
         return True
     assigned = job.status in ASSIGNED and fact.generation in job.generation_numbers
-    return not assigned and not may_go_on(fact, node, job)
+    return not assigned and not can_rejoin(fact, node, job)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from distroml.sdk.selftest.hardware import Place
+from distroml.sdk.selftest.hardware import NodeCapacity
 from distroml.sdk.selftest.jobs import Jobs
 
 
@@ -36,7 +36,7 @@ class SlowCluster:
 
 async def test_a_job_whose_submission_was_interrupted_is_removed() -> None:
     cluster = SlowCluster()
-    jobs, place = Jobs(cluster, None), Place(name="a", alias="node-1", room=1)
+    jobs, place = Jobs(cluster, None), NodeCapacity(name="a", alias="node-1", room=1)
     submitting = asyncio.create_task(jobs.submit("probe", [place], 1, {}))
     await cluster.asked.wait()
     submitting.cancel()

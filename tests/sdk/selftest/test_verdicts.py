@@ -6,7 +6,7 @@ import pytest
 
 from distroml.sdk.selftest import hardware, verdicts
 from distroml.sdk.selftest.findings import Check, Finding, Status, worst
-from distroml.sdk.selftest.hardware import Place, Pool
+from distroml.sdk.selftest.hardware import NodeCapacity, Pool
 from distroml.sdk.selftest.records import (
     MARK,
     Holdings,
@@ -20,11 +20,11 @@ from distroml.sdk.selftest.records import (
 from distroml.sdk.selftest.report import markdown, report_of
 from distroml.sdk.selftest.verdicts import MIB, Device
 
-PLACE = Place(name="a", alias="node-1", room=4, model="A100")
+PLACE = NodeCapacity(name="a", alias="node-1", room=4, model="A100")
 NO_GPUS = {"gpus": [], "nodes": []}
 
 
-def device(index: int, attention: str = "same", place: Place = PLACE, **fields) -> Device:
+def device(index: int, attention: str = "same", place: NodeCapacity = PLACE, **fields) -> Device:
     probe = Probe(digests={"matmul": "same", "attention": attention}, torch="2.13", **fields)
     return Device(f"GPU {index}", place, probe, "job-1")
 
@@ -56,7 +56,7 @@ def test_the_gpu_that_differs_from_most_is_named_and_a_tie_names_both() -> None:
 
 
 def test_models_are_not_compared_and_a_lone_gpu_does_not_pass() -> None:
-    other = Place(name="b", alias="node-2", room=1, model="H100")
+    other = NodeCapacity(name="b", alias="node-2", room=1, model="H100")
     found = verdicts.bits([device(0), device(1, "other", other)])
     assert [one.status for one in found] == [Status.SKIPPED] * 2
 

@@ -140,7 +140,7 @@ def _casts(pairs: Sequence[str]) -> dict[str, str]:
     return casts
 
 
-_FOUND_OUT = Reading()
+_AUTODETECT = Reading()
 
 
 @dataset.command(sort_key=0)
@@ -149,7 +149,7 @@ def add(
     place: str,
     /,
     *,
-    reading: Reading = _FOUND_OUT,
+    reading: Reading = _AUTODETECT,
     shuffle: Annotated[bool | None, Parameter(negative="--no-shuffle")] = None,
     total_samples: int | None = None,
     reread: Switch = False,

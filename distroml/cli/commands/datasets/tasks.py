@@ -85,7 +85,7 @@ async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -
         while True:
             await asyncio.sleep(LOOK_S)
             try:
-                line.show(text.standing(await client.job(job_id)))
+                line.show(text.describe_progress(await client.job(job_id)))
             except Unavailable:
                 line.show("no node responds; retrying")
 

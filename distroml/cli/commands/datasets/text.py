@@ -78,7 +78,7 @@ def open_tasks(tasks: Sequence[types.TaskView], now: datetime) -> list[types.Tas
     return [*failed, *(task for task in tasks if task["status"] == RUNNING)]
 
 
-def standing(job: types.JobView) -> str:
+def describe_progress(job: types.JobView) -> str:
     """Describe the progress of a dataset task's job, or what the job is waiting for."""
     if job["outcome"]:
         return "merging the results"

@@ -60,7 +60,7 @@ def shipped_git(
     """
     if not any(os.path.exists(parent / ".git") for parent in (root, *root.parents)):
         return Shipped()
-    maker = _Maker(root, entries, is_ruled_out)
+    maker = _RepositoryBuilder(root, entries, is_ruled_out)
     try:
         # Inner ones first: git refuses a submodule whose repository is not there.
         for number, path in enumerate(sorted(nested, reverse=True)):
@@ -71,7 +71,7 @@ def shipped_git(
     return maker.shipped
 
 
-class _Maker:
+class _RepositoryBuilder:
     """A builder that collects the git files of the top-level and nested repositories in ``shipped``."""
 
     def __init__(

@@ -185,7 +185,7 @@ class Elections(Rollbacks):
         if not self.peers:
             self.become_leader()
 
-    def _loyal(self) -> bool:
+    def _has_live_leader(self) -> bool:
         """Return whether a leader was active so recently that no other may be elected (hazard L4)."""
         window_s = self.settings.election_min_s * _STICKY_SHARE
         if self.role != LEADER:
@@ -224,7 +224,7 @@ class Elections(Rollbacks):
         granted = (
             request.term > self.term
             and not behind
-            and not self._loyal()
+            and not self._has_live_leader()
             and self.role != LEADER
             and not self._refuses_as_forgetful(request)
             and not self._yields_to_me(node, request)
@@ -261,7 +261,7 @@ class Elections(Rollbacks):
             self.emit(node, VoteReply(request.term, False, self.term, self.unproven))
             return
         # Hazard L4: loyalty to a live leader, unless that leader itself wants the election.
-        if request.term > self.term and not request.transfer and self._loyal():
+        if request.term > self.term and not request.transfer and self._has_live_leader():
             return
         if self._refuses_as_forgetful(request):
             if request.term > self.term:

@@ -41,7 +41,7 @@ class Following(Rollbacks):
         self.heard_leader_at = self.now
         self.election_deadline = self.now + self.election_timeout_s()
 
-    def answer_to_heartbeat(self, node: Any, message: Append) -> AppendReply | None:
+    def reply_to_heartbeat(self, node: Any, message: Append) -> AppendReply | None:
         """Handle an append that carries nothing new and return the reply; return None for any other."""
         log = self.log
         nothing_new = (

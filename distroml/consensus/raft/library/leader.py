@@ -265,7 +265,7 @@ class Replication(Rollbacks):
                 needed.append(match)
         return min(needed, default=None)
 
-    def hears_nothing_new(self, node: Any, reply: AppendReply) -> bool:
+    def accept_heartbeat_reply(self, node: Any, reply: AppendReply) -> bool:
         """Return whether a reply only shows that `node` is alive, and if so record the time."""
         nothing_new = (
             reply.accepted

@@ -268,7 +268,7 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     if cut_bytes:
         notes.append(f"cut {cut_bytes} bytes of an unfinished write off the end of the log")
     if not _has_membership(image, snapshot):
-        recorded = wal.found_voters or _voters_then(image, snapshot)
+        recorded = wal.found_voters or _infer_voters(image, snapshot)
         refuse_other_voters(recorded, wal.identity, str(directory))
     signs = _signs_of_a_copy(directory, names, disk)
     if wal.found_copy or signs:
@@ -316,7 +316,7 @@ def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str)
         )
 
 
-def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
+def _infer_voters(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
     """Infer the voters of a log from an older version, which did not record them in its header."""
     if snapshot is not None:
         return snapshot.voters

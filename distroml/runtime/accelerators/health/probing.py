@@ -44,7 +44,7 @@ class Result(NamedTuple):
     detail: str = ""
 
 
-class Ended(NamedTuple):
+class ProcessResult(NamedTuple):
     """The exit code and output of a finished subprocess."""
 
     exit_code: int | None
@@ -66,7 +66,7 @@ async def probe(device: GpuDevice, environ: Mapping[str, str], limit_s: float) -
     return of_probe(ended, limit_s)
 
 
-def of_probe(ended: Ended, limit_s: float) -> Result:
+def of_probe(ended: ProcessResult, limit_s: float) -> Result:
     """Interpret a probe process's output and exit code as a verdict on its GPU."""
     lines = [line.partition(" ") for line in ended.output.splitlines()]
     details = {word: text[:MAX_DETAIL_CHARACTERS] for word, _, text in lines}
@@ -106,7 +106,7 @@ def _only(device: GpuDevice, environ: Mapping[str, str]) -> dict[str, str]:
     return {**environ, NVIDIA.visibility: device.uuid}
 
 
-def _end_of(ended: Ended) -> str:
+def _end_of(ended: ProcessResult) -> str:
     code = ended.exit_code or 0
     how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
     last = ended.output.replace(Stage.BEGUN, "").strip().rpartition("\n")[2]
@@ -139,7 +139,7 @@ class _Output(asyncio.SubprocessProtocol):
 
 async def run_limited(
     command: Sequence[str], environ: Mapping[str, str], limit_s: float, once_begun_s: float = 0.0
-) -> Ended:
+) -> ProcessResult:
     """Run a command with a timeout, then kill its process group and return its result.
 
     If ``once_begun_s`` is set, ``limit_s`` applies until the command prints ``Stage.BEGUN``, and ``once_begun_s`` from
@@ -162,7 +162,7 @@ async def run_limited(
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.get_pid(), signal.SIGKILL)
             await _is_set(output.closed, REAP_LIMIT_S)
-    return Ended(exit_code, output.tail.decode(errors="replace"))
+    return ProcessResult(exit_code, output.tail.decode(errors="replace"))
 
 
 async def _is_set(event: asyncio.Event, limit_s: float) -> bool:

@@ -106,7 +106,7 @@ class Exits:
         if isinstance(why, InvalidSpec):  # report it as the worker's own error, to prevent retries
             error = summary_of(why)
             local.update(failure=replace(failure_of(error), traceback=error))
-        local.excuse = f"the worker could not be started: {why}"
+        local.exit_reason = f"the worker could not be started: {why}"
         self._end(local, exit_code=1)
 
     def gone(self, local: LocalWorker, exit_code: int) -> None:
@@ -125,7 +125,9 @@ class Exits:
         for local in list(self._workers.values()):
             if local.alive and local.exit_code is None:
                 kill_group(local.group)  # the worker's child processes
-                local.excuse = "the forkserver of its node ended, and all workers there with it"
+                local.exit_reason = (
+                    "the forkserver of its node ended, and all workers there with it"
+                )
                 self.gone(local, -signal.SIGKILL)
         self._changed()
 
@@ -150,7 +152,7 @@ class Exits:
         local.exit_code = local.exit_code if exit_code is None else exit_code
         self._output.ship_log(local, final=True)
         if local.exit_code == -signal.SIGKILL and local.killed_at_s is None:
-            local.excuse = explain_kill(local.excuse, local.memory_note)
+            local.exit_reason = explain_kill(local.exit_reason, local.memory_note)
         local.settle_end()
         self._settled()
 
@@ -171,7 +173,7 @@ class Exits:
         return any(
             local.timeout_at_s is not None
             or local.fact.program_pid is not None
-            or now_s - local.heard_s > PULSE_S
+            or now_s - local.last_message_s > PULSE_S
             for local in self._workers.values()
             if local.alive
         )
@@ -193,7 +195,7 @@ class Exits:
 
 def _is_stopped(local: LocalWorker, now_s: float) -> bool:
     """Return whether a worker or its script is suspended, for example by SIGSTOP."""
-    silent = now_s - local.heard_s > 2 * PULSE_S
+    silent = now_s - local.last_message_s > 2 * PULSE_S
     pids = (local.fact.pid if silent else None, local.fact.program_pid)
     return any(pid is not None and is_stopped(pid) for pid in pids)
 

@@ -74,13 +74,13 @@ class LocalWorker:
         self.killed_at_s: float | None = None
         self.exit_code: int | None = None
         """The exit code once the process is gone. Its last frames may still be unread."""
-        self.excuse = ""
+        self.exit_reason = ""
         """The cause of the exit, if the agent knows it and the worker could not report it."""
         self.memory_note: MemoryNote | None = None
         """The worker's estimate of the host memory that it needs, parsed from its log."""
         self.timeout_at_s: float | None = None
         """The deadline for the next expected event: a connection, the last frames, or the exit."""
-        self.heard_s = now_s
+        self.last_message_s = now_s
         """The time of the worker's last message."""
         self.stopped_since_s: float | None = None
         """The time at which the process was first seen suspended; None while it runs."""
@@ -180,7 +180,9 @@ class LocalWorker:
         if not self.alive:
             return self.fact
         stopped = 0.0 if self.stopped_since_s is None else now_s - self.stopped_since_s
-        return msgspec.structs.replace(self.fact, silent_s=now_s - self.heard_s, stopped_s=stopped)
+        return msgspec.structs.replace(
+            self.fact, silent_s=now_s - self.last_message_s, stopped_s=stopped
+        )
 
     def stopped_at(self, now_s: float | None) -> None:
         """Record that the process was seen suspended at ``now_s``; None marks it as running."""
@@ -311,7 +313,7 @@ class LocalWorker:
 
     # --- messages to the worker ---
 
-    def tell(self, join: Join, *, leaving: int | None = None) -> bool:
+    def send_join(self, join: Join, *, leaving: int | None = None) -> bool:
         """Send ``join`` to the worker unless it already has it, and return whether it was sent.
 
         A worker that has finished its last step gets no ``Join``: its outcome belongs to the generation in which it
@@ -418,8 +420,8 @@ class LocalWorker:
         """Finalize the worker's state after its process has exited and all its messages are handled."""
         fact = self.fact
         failure = fact.failure
-        if failure is None and fact.outcome is None and self.excuse:
-            failure = worker_facts.failure_of(self.excuse)
+        if failure is None and fact.outcome is None and self.exit_reason:
+            failure = worker_facts.failure_of(self.exit_reason)
         phase = WorkerPhase.EXITED
         if fact.outcome is not None:
             phase = WorkerPhase.FINISHED

@@ -67,7 +67,7 @@ class Roster:
         local.tail.mask.add(plan.secrets.values())
         return plan, local
 
-    def taken_over(self, told: Running, now_s: float) -> LocalWorker:
+    def adopt(self, told: Running, now_s: float) -> LocalWorker:
         """Add a worker that an earlier agent spawned and that has yet to introduce itself."""
         fact = WorkerFact(
             job_id=told.job_id,

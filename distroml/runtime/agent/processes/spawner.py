@@ -145,7 +145,7 @@ class Spawner:
         self._pid: int | None = None
         self._level = FIRST
         """The newest level whose specs the forkserver can read."""
-        self._told = ""
+        self._import_error = ""
         """The import error that the forkserver reported, if any."""
         self._exit_code: int | None = None
         self._looked = asyncio.Event()
@@ -234,11 +234,11 @@ class Spawner:
                 was_ready = await self._run_once()
             except (OSError, TimeoutError, BadFrame) as error:
                 why = str(error) or f"its imports took longer than {READY_TIMEOUT_S:.0f} s"
-            why = why or self._told or f"its forkserver {_end_of(self._exit_code)}"
+            why = why or self._import_error or f"its forkserver {_end_of(self._exit_code)}"
             self._events.lost()
             if was_ready:
                 _log.error("the forkserver ended; restarting it (%s)", self._log_path)
-            elif not self._without_torch and (self._told or self.unfit):
+            elif not self._without_torch and (self._import_error or self.unfit):
                 # An import has raised, or has crashed twice: a single death may have been a kill.
                 self._without_torch = self.unfit_for_adapters = why
                 continue
@@ -295,7 +295,7 @@ class Spawner:
             BadFrame: it sent something else than messages.
             TimeoutError: it did not become ready in time.
         """
-        self._told, self._exit_code = "", None
+        self._import_error, self._exit_code = "", None
         agent_end, forkserver_end = socket.socketpair()
         try:
             with forkserver_end:
@@ -362,7 +362,7 @@ class Spawner:
                 self._looked.set()
                 self._events.ready()
             case Unfit(reason=reason):
-                self._told = reason
+                self._import_error = reason
             case Running():
                 self._workers += 1
                 self._events.running(message)

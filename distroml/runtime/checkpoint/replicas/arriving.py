@@ -24,7 +24,7 @@ class ContentMismatch(Exception):
     """The bytes differ from those committed; the message says which, and gives the hashes."""
 
 
-class Arriving:
+class IncomingFile:
     """Tracks the progress of one file's download and verifies its bytes as they arrive.
 
     Args:

@@ -18,7 +18,7 @@ from distroml.common.lru import put_newest
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
-from distroml.runtime.checkpoint.replicas.replication import Keeper
+from distroml.runtime.checkpoint.replicas.replication import Replicator
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_PATHS, File, check_file, job_of
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 class ClusterStore:
     """``CheckpointStore`` over the copies of all nodes that can be reached. ``start`` it in the event loop."""
 
-    def __init__(self, own: LocalReplicas, exchange: Exchange, keeper: Keeper) -> None:
+    def __init__(self, own: LocalReplicas, exchange: Exchange, keeper: Replicator) -> None:
         self._own, self._exchange, self._keeper = own, exchange, keeper
         self._loop: asyncio.AbstractEventLoop | None = None
         self._known: dict[str, tuple[str, int]] = {}

@@ -76,11 +76,11 @@ class Exchange(RpcChannel[Request | VerifyCopy, RequestHandler]):
     def _take(self, peer: str, body: bytes) -> None:
         message = wire.decode(body)
         if isinstance(message, VerifyCopy):
-            self._take_question(peer, NO_REPLY, message)
+            self._on_request(peer, NO_REPLY, message)
         elif isinstance(message, Request):
-            self._take_question(peer, message.number, message)
+            self._on_request(peer, message.number, message)
         else:
-            self._take_answer(peer, message.number, message)
+            self._on_response(peer, message.number, message)
 
     async def _answer(
         self, request: Request | VerifyCopy, handler: RequestHandler

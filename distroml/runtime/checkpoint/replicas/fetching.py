@@ -17,7 +17,7 @@ from functools import partial
 from distroml.common.tasks import cancel_all
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.format.manifest import MAX_MANIFEST_BYTES
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
+from distroml.runtime.checkpoint.replicas.arriving import ContentMismatch, IncomingFile
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_FILES, File
@@ -187,11 +187,11 @@ class Fetcher:
                     f"{file.path} has a reported size of {size_bytes} bytes, which exceeds the limit.",
                     file.path,
                 )
-            await self._from_any(Arriving(file, size_bytes), holders, without, replace)
+            await self._from_any(IncomingFile(file, size_bytes), holders, without, replace)
             self.counts["fetched"] += 1
 
     async def _from_any(
-        self, arriving: Arriving, holders: list[str], without: set[str], replace: bool
+        self, arriving: IncomingFile, holders: list[str], without: set[str], replace: bool
     ) -> None:
         """Download a file from any of ``holders``; peers with a bad or missing copy move to ``without``."""
         file = arriving.file
@@ -229,7 +229,7 @@ class Fetcher:
         finally:
             await asyncio.shield(self._own.run(partial(arrival.__exit__, None, None, None)))
 
-    async def _rounds(self, holders: list[str], arriving: Arriving) -> AsyncGenerator[_Peer]:
+    async def _rounds(self, holders: list[str], arriving: IncomingFile) -> AsyncGenerator[_Peer]:
         """Cycle through the remaining ``holders`` until ``ROUNDS`` consecutive rounds make no progress."""
         fruitless = 0
         while holders and fruitless < ROUNDS:
@@ -240,7 +240,7 @@ class Fetcher:
                 yield _Peer(node, self._exchange, CHUNK_BYTES)
             fruitless = 0 if arriving.at > before else fruitless + 1
 
-    async def _download(self, peer: _Peer, arriving: Arriving, staged: Staged) -> None:
+    async def _download(self, peer: _Peer, arriving: IncomingFile, staged: Staged) -> None:
         """Download, write and verify the remaining bytes of a file from one peer."""
         chunks = read_chunks(
             peer, arriving.file.path, arriving.at, arriving.size_bytes, batch=WINDOW
@@ -259,7 +259,7 @@ def _is_somewhere(sizes: Mapping[str, int]) -> bool:
     return any(size != ABSENT for size in sizes.values())
 
 
-def _take(arriving: Arriving, staged: Staged, parts: Sequence[bytes]) -> None:
+def _take(arriving: IncomingFile, staged: Staged, parts: Sequence[bytes]) -> None:
     for data in parts:
         staged.write(arriving.at, data)
         arriving.feed(data)

@@ -26,7 +26,7 @@ from distroml.model import ASSIGNED, Checkpoint, Job
 from distroml.model.reports import ShardFact, WorkerFact, WorkerPhase, kind_of
 from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
 from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
-from distroml.runtime.checkpoint.replicas.replication import Keeper
+from distroml.runtime.checkpoint.replicas.replication import Replicator
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control.messages import (
     CheckpointHere,
@@ -92,7 +92,7 @@ class _Shard(NamedTuple):
     """Called with "" once it counts as durable, or with the reason it was abandoned."""
 
 
-class _Line:
+class _ShardQueue:
     """One rank's queue of shards to replicate, oldest first."""
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class _Line:
         self.under_way = 0
 
 
-class ForWorkers:
+class WorkerReplication:
     """Replicates shards and fetches checkpoints for the local workers. Runs entirely in the event loop.
 
     Args:
@@ -114,7 +114,7 @@ class ForWorkers:
 
     def __init__(
         self,
-        keeper: Keeper | None,
+        keeper: Replicator | None,
         gatherer: CheckpointGatherer | None,
         state: Callable[[], ClusterState] = ClusterState,
         current: Callable[[], bool] = lambda: True,
@@ -124,7 +124,7 @@ class ForWorkers:
         self._keeper, self._gatherer, self._handover = keeper, gatherer, handover
         self._caught_up = asyncio.Event()
         self._state, self._current, self._shared = state, current, shared
-        self._lines: dict[tuple[str, int], _Line] = {}
+        self._lines: dict[tuple[str, int], _ShardQueue] = {}
         """Replication queues by run id and rank."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopped = False
@@ -141,7 +141,7 @@ class ForWorkers:
             changed: called when the worker's fact has changed.
         """
         match message:
-            case ShardDurable() if self.must_secure(local.fact.job_id):
+            case ShardDurable() if self.must_replicate(local.fact.job_id):
                 self._take_shard(local, message, changed)
             case NeedCheckpoint():
                 self.supply(message, partial(_answer, local), local.fact.job_id)
@@ -182,7 +182,7 @@ class ForWorkers:
             message.generation,
         )
 
-    def must_secure(self, job_id: str) -> bool:
+    def must_replicate(self, job_id: str) -> bool:
         """Return whether a job's shards may need copying before they can be reported as durable."""
         if self._keeper is None:
             return False
@@ -199,7 +199,7 @@ class ForWorkers:
         directory = checkpoint_directory(job_id, run_id, shard.step)
         file = File(f"{directory}/{shard.file}", shard.sha256, shard.size_bytes)
         owner = (run_id, shard.rank)
-        line = self._lines.setdefault(owner, _Line())
+        line = self._lines.setdefault(owner, _ShardQueue())
         line.waiting.append(_Shard(job_id, shard.step, file, then))
         self._start_ready(owner, line)
 
@@ -210,7 +210,7 @@ class ForWorkers:
             for owner, line in list(self._lines.items()):
                 self._start_ready(owner, line)
 
-    def _start_ready(self, owner: tuple[str, int], line: _Line) -> None:
+    def _start_ready(self, owner: tuple[str, int], line: _ShardQueue) -> None:
         """Start replicating queued shards up to the concurrency limit, and abandon any excess backlog."""
         if self._stopped:
             return
@@ -219,14 +219,14 @@ class ForWorkers:
             while line.waiting and line.under_way < MAX_UNDER_WAY:
                 line.under_way += 1
                 self._start(self._secure(owner, line, line.waiting.popleft()))
-        while line.waiting and len(line.waiting) > self._most(line.waiting[0].job_id):
+        while line.waiting and len(line.waiting) > self._queue_limit(line.waiting[0].job_id):
             line.waiting.popleft().then(
                 f"rank {owner[1]}: too many newer shards are still to be copied to other nodes"
             )
         if not line.waiting and not line.under_way:
             self._lines.pop(owner, None)
 
-    def _most(self, job_id: str) -> int:
+    def _queue_limit(self, job_id: str) -> int:
         """Return the maximum number of queued shards per rank for a job."""
         return MAX_WAITING if self._current() and self._is_copied(job_id) else MAX_KEPT
 
@@ -234,7 +234,7 @@ class ForWorkers:
         job = self._state().jobs.get(job_id)
         return job is not None and job.spec.checkpointing.store == LOCAL
 
-    def _settle_needless(self, line: _Line) -> None:
+    def _settle_needless(self, line: _ShardQueue) -> None:
         """Complete queued shards that need no replication, such as those up to the newest committed step.
 
         Their files may already be deleted. This applies to most shards reported again after an agent restart.
@@ -245,7 +245,7 @@ class ForWorkers:
             shard.then("")
 
     def _is_needless(self, shard: _Shard) -> bool:
-        if not self.must_secure(shard.job_id):
+        if not self.must_replicate(shard.job_id):
             return True
         newest = self._state().jobs[shard.job_id].newest_checkpoint()
         return newest is not None and shard.step <= newest.step
@@ -259,7 +259,7 @@ class ForWorkers:
         else:
             self._start(self._supply(job_id, need, reply))
 
-    async def _secure(self, owner: tuple[str, int], line: _Line, shard: _Shard) -> None:
+    async def _secure(self, owner: tuple[str, int], line: _ShardQueue, shard: _Shard) -> None:
         problem = ""
         try:
             await self._copy(shard)
@@ -275,7 +275,7 @@ class ForWorkers:
                 shard.then(problem)
 
     async def _copy(self, shard: _Shard) -> None:
-        assert self._keeper is not None  # must_secure is False without a keeper
+        assert self._keeper is not None  # must_replicate is False without a keeper
         if self._handover is not None:
             await self._handover.take(await self._job(shard.job_id), shard.file)
             if not self._keeper.has_others:
@@ -357,5 +357,5 @@ def _answer(local: Saver, here: CheckpointHere) -> None:
         local.link.send(here)
 
 
-ALONE = ForWorkers(None, None)
+ALONE = WorkerReplication(None, None)
 """The instance for a node without peers, where nothing needs to be replicated or fetched."""

@@ -23,7 +23,7 @@ from distroml.runtime.checkpoint.format.manifest import (
 )
 from distroml.runtime.checkpoint.format.rollbacks import ROLLBACKS_FILE
 from distroml.runtime.checkpoint.format.shard_check import damage, header_of
-from distroml.runtime.checkpoint.replicas.arriving import Arriving
+from distroml.runtime.checkpoint.replicas.arriving import IncomingFile
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_PATHS, File, check_file
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.interface import MissingFile, Staged, exists
@@ -117,12 +117,12 @@ class LocalReplicas:
         return ()
 
     @contextmanager
-    def arrival(self, arriving: Arriving) -> Iterator[Staged]:
+    def arrival(self, arriving: IncomingFile) -> Iterator[Staged]:
         """Stage an incoming file, which is removed at the end unless it was published."""
         with self.store.stage(arriving.file.path, arriving.size_bytes) as staged:
             yield staged
 
-    def publish(self, arriving: Arriving, staged: Staged, *, replace: bool) -> None:
+    def publish(self, arriving: IncomingFile, staged: Staged, *, replace: bool) -> None:
         """Make a fully received file durable under its name.
 
         Args:
@@ -137,7 +137,7 @@ class LocalReplicas:
         if not staged.publish():
             if not self.damage(file):
                 return  # another writer already stored an intact copy
-            if not replace and self._is_sound(file.path):
+            if not replace and self._is_intact(file.path):
                 raise StoreError(
                     f"{file.path} exists on this node with different contents.", path=file.path
                 )
@@ -146,7 +146,7 @@ class LocalReplicas:
                 raise StoreError(f"{file.path} is being written by another writer.", path=file.path)
         self._landed(file.path)
 
-    def _is_sound(self, path: str) -> bool:
+    def _is_intact(self, path: str) -> bool:
         """Return whether the file at ``path`` is an internally consistent manifest or shard."""
         try:
             if path.endswith(".json"):
@@ -161,7 +161,7 @@ class LocalReplicas:
         if not exists(self.store, file.path):
             return ""
         problem = self.damage(file)
-        if problem and not self._is_sound(file.path):
+        if problem and not self._is_intact(file.path):
             self.store.delete(file.path)
             return problem
         return ""

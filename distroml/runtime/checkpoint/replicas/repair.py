@@ -32,7 +32,7 @@ from distroml.runtime.storage.peers.repair import (
     RECHECK_S,
     RETRY_S,
     Check,
-    Rounds,
+    RepairLoop,
 )
 from distroml.runtime.storage.peers.rpc import RpcError
 
@@ -60,7 +60,7 @@ class _Unlisted(Struct, frozen=True, gc=False):
 _Item = _Kept | _Unlisted
 
 
-class CheckpointRepair(Rounds[_Item]):
+class CheckpointRepair(RepairLoop[_Item]):
     """Checks and repairs the copies of checkpoints.
 
     Args:

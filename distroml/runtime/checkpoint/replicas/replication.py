@@ -19,7 +19,7 @@ from distroml.runtime.storage.peers.replication import (
 _log = logging.getLogger(__name__)
 
 
-class Keeper:
+class Replicator:
     """Replicates locally written checkpoint files by having peers fetch them.
 
     Args:

@@ -13,11 +13,11 @@ from distroml.model import Node, NodeStatus
 from distroml.runtime.checkpoint.replicas.cluster_store import ClusterStore
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher
-from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers, Handover
+from distroml.runtime.checkpoint.replicas.for_workers import Handover, WorkerReplication
 from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.repair import CheckpointRepair
-from distroml.runtime.checkpoint.replicas.replication import Keeper
+from distroml.runtime.checkpoint.replicas.replication import Replicator
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
 from distroml.runtime.storage.peers.placement import locations_of
 from distroml.runtime.storage.peers.replication import Neighbours
@@ -34,7 +34,7 @@ start. Voters are permanent members and may always return.
 _log = logging.getLogger(__name__)
 
 
-class Copies:
+class ReplicaService:
     """A node's checkpoint replication service: stores, serves, fetches and repairs copies of files.
 
     Args:
@@ -69,10 +69,12 @@ class Copies:
         self.own = LocalReplicas(directory, landed)
         self.exchange = Exchange(links)
         self._fetcher = Fetcher(self.own, self.exchange)
-        self._keeper = Keeper(node, self.exchange, self.neighbours, self._replicas)
+        self._keeper = Replicator(node, self.exchange, self.neighbours, self._replicas)
         self.gatherer = CheckpointGatherer(node, self.own, self._fetcher, self.neighbours)
         self.store = ClusterStore(self.own, self.exchange, self._keeper)
-        self.for_workers = ForWorkers(self._keeper, self.gatherer, state, current, shared, handover)
+        self.for_workers = WorkerReplication(
+            self._keeper, self.gatherer, state, current, shared, handover
+        )
         self.upkeep = CheckpointRepair(
             node,
             voters,

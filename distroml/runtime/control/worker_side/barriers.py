@@ -37,7 +37,7 @@ class WorkerBarriers:
         self._generation = 0
         self._open: dict[str, int | None] = {}
         """The result of each barrier that the caller has not collected yet, or None until its release."""
-        self._stands: dict[str, Arrive] = {}
+        self._pending_arrivals: dict[str, Arrive] = {}
         """The arrival messages of barriers that are not released yet."""
         self._missing: dict[str, tuple[int, ...]] = {}
         """The ranks last reported missing at each barrier."""
@@ -48,13 +48,13 @@ class WorkerBarriers:
         with self._changed:
             self._generation, self._ended = generation, ""
             self._open.clear()
-            self._stands.clear()
+            self._pending_arrivals.clear()
             self._missing.clear()
 
     def standing(self) -> list[Arrive]:
         """Return the pending arrivals, which must be resent to a restarted agent."""
         with self._changed:
-            return list(self._stands.values())
+            return list(self._pending_arrivals.values())
 
     def arrive(self, name: str, value: int = 0) -> None:
         """Announce this rank's arrival without blocking. Use ``agreed`` or ``wait`` for the result.
@@ -78,7 +78,7 @@ class WorkerBarriers:
                 )
             self._open[name] = None
             arrival = Arrive(generation=self._generation, name=name, value=value)
-            self._stands[name] = arrival
+            self._pending_arrivals[name] = arrival
         self._send(arrival)
 
     def agreed(self, name: str) -> int | None:
@@ -111,7 +111,7 @@ class WorkerBarriers:
         if ended:
             raise NotMet(ended)
         raise BarrierTimeout(
-            f"not all ranks reached barrier {name!r} in {timeout_s:g} s; {_told(missing)}"
+            f"not all ranks reached barrier {name!r} in {timeout_s:g} s; {_describe_missing(missing)}"
         )
 
     def meet(self, name: str, timeout_s: float, value: int = 0) -> int:
@@ -124,14 +124,14 @@ class WorkerBarriers:
         with self._changed:
             # Messages of an earlier generation may still arrive, and each generation reuses the
             # names.
-            if message.generation != self._generation or message.name not in self._stands:
+            if message.generation != self._generation or message.name not in self._pending_arrivals:
                 return
             match message:
                 case Awaited(missing=missing):
                     self._missing[message.name] = missing
                 case Released(value=value):
                     self._open[message.name] = value
-                    del self._stands[message.name]
+                    del self._pending_arrivals[message.name]
                     self._missing.pop(message.name, None)
                     self._changed.notify_all()
 
@@ -150,7 +150,7 @@ class WorkerBarriers:
         return value
 
 
-def _told(missing: tuple[int, ...] | None) -> str:
+def _describe_missing(missing: tuple[int, ...] | None) -> str:
     if not missing:
         return "no coordinator has reported which ranks are missing"
     ranks = ", ".join(map(str, missing))

@@ -74,7 +74,7 @@ class DataWaits:
     """A thread-safe collector of the dataset waits of this process and its future child processes."""
 
     def __init__(self) -> None:
-        name, self._word = f"distroml-waits-{secrets.token_hex(8)}", secrets.token_hex(16)
+        name, self._token = f"distroml-waits-{secrets.token_hex(8)}", secrets.token_hex(16)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(f"\0{name}")
         self._socket.setblocking(False)
@@ -84,19 +84,19 @@ class DataWaits:
         self._open: dict[int, _Wait] = {}
         self._waited_s: float | None = None
         self._counted_until_s = 0.0
-        os.environ[VARIABLE] = f"{name}:{self._word}"
+        os.environ[VARIABLE] = f"{name}:{self._token}"
 
     def listen(self) -> None:
         """Receive wait reports forever. Run this in a thread, since the socket buffers only a few."""
         while True:
             self._readable.poll()
             with self._lock:
-                self._hear()
+                self._drain_socket()
 
     def waited_s(self) -> float | None:
         """Return the total time in which any process has waited, or None if none has read a dataset."""
         with self._lock:
-            self._hear()
+            self._drain_socket()
             return self._waited_s
 
     def present(self) -> tuple[float, str]:
@@ -111,7 +111,7 @@ class DataWaits:
             return 0.0, ""
         return now_s - waits[0].since_s, next((wait.problem for wait in waits if wait.problem), "")
 
-    def _hear(self) -> None:
+    def _drain_socket(self) -> None:
         for _ in range(MAX_WAITERS):
             try:
                 data = self._socket.recv(MAX_DATAGRAM_BYTES)
@@ -121,7 +121,7 @@ class DataWaits:
                 self._take(msgspec.msgpack.decode(data, type=_Wait))
 
     def _take(self, wait: _Wait) -> None:
-        if wait.word != self._word:
+        if wait.word != self._token:
             return
         # Waits at the same time count once.
         more_s = max(0.0, wait.at_s - max(wait.since_s, self._counted_until_s))

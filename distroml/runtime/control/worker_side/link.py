@@ -127,14 +127,14 @@ class ControlLink:
         self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
         self._sent: deque[MetricRecord] = deque(maxlen=MAX_REPEATED_METRICS)
         """The current generation's most recently sent metrics, to resend to a restarted agent."""
-        self._retold: Sequence[MetricRecord] = ()
+        self._deferred_metrics: Sequence[MetricRecord] = ()
         """Metrics of earlier generations, deferred until startup is over. See ``retell``."""
         self._position: Position | None = None
         """Progress of the step loop that is not yet queued."""
         self._last: Position | None = None
         """The progress message that a pulse repeats."""
         self._marks: Marks | None = None
-        self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
+        self._remembered: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
         """The current generation's lifecycle messages, to resend to a restarted agent."""
         self._anomalies: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
         """The anomalies of any generation to resend, stored separately so they cannot evict shard reports."""
@@ -147,7 +147,7 @@ class ControlLink:
         works = {"write": self._write, "read": self._read, "waits": self.data_waits.listen}
         for name, work in works.items():
             threading.Thread(
-                target=self._live, args=(work,), name=f"control-{name}", daemon=True
+                target=self._run_thread, args=(work,), name=f"control-{name}", daemon=True
             ).start()
 
     # --- the step loop's side ----------------------------------------------------------------------------------
@@ -158,11 +158,11 @@ class ControlLink:
             if len(self._lifecycle) >= MAX_LIFECYCLE_FRAMES:
                 self._on_agent_gone(f"the agent left {MAX_LIFECYCLE_FRAMES} frames unread")
             if not isinstance(message, Progress):
-                self._release_retold()
+                self._flush_deferred_metrics()
             self._gather_progress()
             self._lifecycle.append(message)
             if isinstance(message, _REMEMBERED):
-                self._told.append(message)
+                self._remembered.append(message)
             elif isinstance(message, AnomalyFound):
                 self._anomalies.append(message)
             self._wake.notify()
@@ -173,7 +173,7 @@ class ControlLink:
         This is cheap enough for the step loop: it takes a lock and appends to a queue.
         """
         with self._wake:
-            records, self._retold = (*self._retold, *records), ()
+            records, self._deferred_metrics = (*self._deferred_metrics, *records), ()
             is_sooner = self._position is None or (bool(records) and not self._metrics)
             self._position = position
             for record in records:
@@ -204,16 +204,16 @@ class ControlLink:
         would make all nodes store and stream thousands of records while the ranks need the CPU for their first step.
         """
         with self._wake:
-            self._retold = records
+            self._deferred_metrics = records
 
     def phase(self, position: Position, marks: Marks | None = None) -> None:
         """Report a change of phase now."""
         with self._wake:
             if position.phase is not WorkerPhase.TRAINING:
-                self._release_retold()
+                self._flush_deferred_metrics()
             self._gather_progress()  # or the stale position would overwrite the new phase
             if self._last is None or self._last.generation != position.generation:
-                self._told.clear()
+                self._remembered.clear()
                 self._sent.clear()
             elif position.phase in _STARTING and self._last.phase in _STARTING:
                 # Carry the count over, or a slow startup that is making progress would time out in its next phase.
@@ -245,9 +245,9 @@ class ControlLink:
 
     # --- threads -----------------------------------------------------------------------------------------------
 
-    def _release_retold(self) -> None:
+    def _flush_deferred_metrics(self) -> None:
         """Queue the metrics that ``retell`` deferred. The lock must be held."""
-        if self._retold and self._last is not None:
+        if self._deferred_metrics and self._last is not None:
             self.progress(self._last)
 
     def _gather_progress(self) -> None:
@@ -272,7 +272,7 @@ class ControlLink:
             position, metrics=metrics, waiting_s=self._waiting_s(), data_wait=data_wait
         )
 
-    def _live(self, work: Callable[[], None]) -> None:
+    def _run_thread(self, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:
@@ -289,7 +289,7 @@ class ControlLink:
                 self._socket.sendall(data)
                 settle = self._note_sent
             except OSError:
-                settle = self._keep_for_the_next
+                settle = self._requeue_unsent
             with self._wake:
                 settle(messages)
                 self._writing = False
@@ -332,7 +332,7 @@ class ControlLink:
             if isinstance(message, Progress) and message.generation == present:
                 self._sent.extend(message.metrics)
 
-    def _keep_for_the_next(self, messages: list[FromWorker]) -> None:
+    def _requeue_unsent(self, messages: list[FromWorker]) -> None:
         """Requeue messages after a failed send, and make the reading thread reconnect.
 
         The lock must be held.
@@ -415,7 +415,7 @@ class ControlLink:
             metrics = self._metrics_again()
             greeting.append(progress_of(self._last, metrics=metrics, marks=self._marks))
         waiting = set(map(id, self._lifecycle))
-        remembered = (*self._anomalies, *self._told)
+        remembered = (*self._anomalies, *self._remembered)
         greeting += [message for message in remembered if id(message) not in waiting]
         return greeting + self.meetings.standing() + self.supply.standing()
 

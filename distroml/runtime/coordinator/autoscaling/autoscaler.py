@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from distroml.common.tasks import cancel_all
-from distroml.consensus.handlers.nodes import with_ranks
+from distroml.consensus.handlers.nodes import nodes_with_ranks
 from distroml.consensus.handlers.pools import awaits_adoption, awaits_confirmation, occupied_nodes
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -33,7 +33,7 @@ from distroml.runtime.coordinator.autoscaling.answers import adoption_of, call_o
 from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.autoscaling.plans import (
     BACKOFF,
-    Patience,
+    ConditionTimers,
     Situation,
     leaving_nodes,
     plan,
@@ -105,7 +105,7 @@ class Autoscaler:
         self._node, self._forecaster, self._provider = node, forecaster, provider
         self._monotonic = monotonic
         self._term: int | None = None
-        self._patience = Patience()
+        self._patience = ConditionTimers()
         self._calls: dict[str, _Calls] = {}
 
     async def run(self) -> None:
@@ -134,7 +134,7 @@ class Autoscaler:
         term = self._node.term() if self._node.state().pools else None
         if term != self._term:
             await cancel_all(self.under_way)
-            self._term, self._patience, self._calls = term, Patience(), {}
+            self._term, self._patience, self._calls = term, ConditionTimers(), {}
         if term is None:
             return
         if obstacle := self._obstacle():
@@ -176,7 +176,7 @@ class Autoscaler:
             forecast=latest.forecast,
             occupied=occupied_nodes(state),
             recovering=recovering_nodes(state),
-            with_ranks=with_ranks(state) if has_terminated else frozenset(),
+            with_ranks=nodes_with_ranks(state) if has_terminated else frozenset(),
             voters=self._node.voters().keys(),
             report=self._node.report,
             only_there=self._node.only_there(leaving_nodes(state)),

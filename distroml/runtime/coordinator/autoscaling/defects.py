@@ -35,8 +35,8 @@ def defect_of(pool: Pool, node: Node, *, is_closed: bool = False) -> str:
         return "it is set aside for some jobs"
     if pool.hosts[node.name].requested_index < pool.shaped_index:
         return "the pool has another shape now"
-    if node.gpus is not None and sound_gpus(node) < pool.settings.gpus:
-        return f"it can use {sound_gpus(node)} of {pool.settings.gpus} GPUs"
+    if node.gpus is not None and healthy_gpu_count(node) < pool.settings.gpus:
+        return f"it can use {healthy_gpu_count(node)} of {pool.settings.gpus} GPUs"
     return "a GPU is out of use" if any(map(is_out_of_use, node.gpus or ())) else ""
 
 
@@ -51,6 +51,6 @@ def is_out_of_use(gpu: Gpu) -> bool:
     return gpu.state is GpuState.QUARANTINED or gpu.drained or gpu.missing
 
 
-def sound_gpus(node: Node) -> int:
+def healthy_gpu_count(node: Node) -> int:
     """Count the GPUs of a node that are not out of use."""
     return sum(not is_out_of_use(gpu) for gpu in node.gpus or ())

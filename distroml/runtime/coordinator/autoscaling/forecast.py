@@ -12,11 +12,11 @@ from distroml.consensus.accounting.usage import Usage, exceeded, of_workers, wor
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, LIMITABLE, Job, JobStatus, Member, NodeStatus
 from distroml.runtime.coordinator.autoscaling.defects import is_out_of_use
-from distroml.runtime.coordinator.autoscaling.packing import Gang, Lack, Outlook, Packing
+from distroml.runtime.coordinator.autoscaling.packing import Gang, Outlook, Packing, Shortfall
 from distroml.runtime.coordinator.autoscaling.supply import (
     ExternalPool,
     Group,
-    Heard,
+    ReportSummary,
     Supply,
     Tier,
     supply_of,
@@ -24,8 +24,8 @@ from distroml.runtime.coordinator.autoscaling.supply import (
 from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, tenants_of
 from distroml.runtime.coordinator.scheduling.needs import needs_of
-from distroml.runtime.coordinator.scheduling.queue_window import present_part, queue_order
-from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
+from distroml.runtime.coordinator.scheduling.queue_window import queue_order, relevant_state
+from distroml.runtime.coordinator.scheduling.topology.wishes import topology_request_of
 
 MAX_KINDS: Final = 64
 """The most types of missing slots that are listed; the rest are summed under ``OTHERS``."""
@@ -115,13 +115,13 @@ class Gangs:
 def _gang_of(job: Job) -> Gang:
     resources = job.spec.resources
     is_bound = job.spec.topology.required and not resources.one_node
-    wish = wish_of(job.spec) if is_bound else None
+    wish = topology_request_of(job.spec) if is_bound else None
     return Gang(needs_of(job), resources.fewest, resources.one_node, wish)
 
 
 def forecast(
     state: ClusterState,
-    heard: Mapping[str, Heard],
+    heard: Mapping[str, ReportSummary],
     external: ExternalPool | None = None,
     gangs: Gangs | None = None,
     paced: Callable[[Sequence[Job]], Iterable[Job]] = iter,
@@ -153,7 +153,7 @@ def forecast(
 def _full(state: ClusterState) -> frozenset[str]:
     if all(project.quota.stored_bytes is None for project in state.projects.values()):
         return frozenset()
-    return full_projects(state, present_part(state, state.index))
+    return full_projects(state, relevant_state(state, state.index))
 
 
 def _to_move(state: ClusterState, job: Job, gang: Gang) -> int:
@@ -275,7 +275,7 @@ class _Tally:
         if more > 0 and job.spec.script is None and not gang.is_confined:
             self._growing.append((job, gang, more))
 
-    def _note(self, job: Job, gang: Gang, *lacks: Lack) -> None:
+    def _note(self, job: Job, gang: Gang, *lacks: Shortfall) -> None:
         for outlook, slots in lacks:
             if not slots:
                 continue

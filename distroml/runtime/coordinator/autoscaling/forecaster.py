@@ -12,7 +12,11 @@ from distroml.common.pacing import paced
 from distroml.consensus.state import ClusterState
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.autoscaling.forecast import Forecast, Gangs, forecast
-from distroml.runtime.coordinator.autoscaling.supply import ExternalPool, Heard, heard_in
+from distroml.runtime.coordinator.autoscaling.supply import (
+    ExternalPool,
+    ReportSummary,
+    summarize_report,
+)
 
 FREE_S: Final = 0.01
 """The CPU time below which a forecast is recomputed after every change."""
@@ -21,12 +25,12 @@ KEPT_PER_COST: Final = 30.0
 MAX_KEPT: Final = 4
 
 
-class Made(NamedTuple):
+class CachedForecast(NamedTuple):
     """A cached forecast with its inputs and expiry time."""
 
     forecast: Forecast
     state: ClusterState
-    heard: dict[str, Heard]
+    heard: dict[str, ReportSummary]
     good_until_s: float
 
 
@@ -39,9 +43,11 @@ class Forecaster:
         self._state, self._report = state, report
         self._lock = asyncio.Lock()
         self._gangs = Gangs()
-        self._kept: dict[ExternalPool | None, Made] = {}
+        self._kept: dict[ExternalPool | None, CachedForecast] = {}
 
-    async def get(self, external: ExternalPool | None = None, *, fresh: bool = False) -> Made:
+    async def get(
+        self, external: ExternalPool | None = None, *, fresh: bool = False
+    ) -> CachedForecast:
         """Return a forecast, which in a large cluster may be seconds old unless ``fresh`` is set."""
         async with self._lock:
             cached = self._kept.get(external)
@@ -49,7 +55,7 @@ class Forecaster:
                 return cached
             state = self._state()
             reports = ((name, self._report(name)) for name in state.nodes)
-            heard = {name: heard_in(report) for name, report in reports if report}
+            heard = {name: summarize_report(report) for name, report in reports if report}
             if cached and cached.state is state and cached.heard == heard:
                 return cached
             entry = await asyncio.to_thread(self._make, state, heard, external)
@@ -57,10 +63,10 @@ class Forecaster:
             return entry
 
     def _make(
-        self, state: ClusterState, heard: dict[str, Heard], external: ExternalPool | None
-    ) -> Made:
+        self, state: ClusterState, heard: dict[str, ReportSummary], external: ExternalPool | None
+    ) -> CachedForecast:
         began_s = time.thread_time()
         result = forecast(state, heard, external, self._gangs, paced)
         cost_s = time.thread_time() - began_s
         kept_s = KEPT_PER_COST * cost_s if cost_s > FREE_S else 0.0
-        return Made(result, state, heard, time.monotonic() + kept_s)
+        return CachedForecast(result, state, heard, time.monotonic() + kept_s)

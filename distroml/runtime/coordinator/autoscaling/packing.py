@@ -17,14 +17,14 @@ from distroml.model.nodes.locations import Domain
 from distroml.runtime.coordinator.autoscaling.supply import (
     Defective,
     Group,
+    HostCapacity,
     Kind,
-    Room,
     Source,
     Supply,
     Tier,
 )
 from distroml.runtime.coordinator.scheduling.needs import Needs
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest
 
 MAX_NAMED_POOLS: Final = 4
 
@@ -47,7 +47,7 @@ class Gang(NamedTuple):
     needs: Needs
     workers: int
     one_node: bool
-    wish: Wish | None = None
+    wish: TopologyRequest | None = None
     """The topology that the job requires, if any."""
 
     @property
@@ -60,7 +60,7 @@ class Gang(NamedTuple):
         return self.needs.gpus is not None
 
 
-class Lack(NamedTuple):
+class Shortfall(NamedTuple):
     """A number of slots that running hosts cannot provide for a job, and their outlook."""
 
     outlook: Outlook
@@ -167,7 +167,7 @@ class Packing:
         """Host groups whose free slots the scheduler reserves for a job that is waiting for more."""
         self.kept: set[Group] = set()
         """Host groups reserved for a job whose remaining hosts a provider has yet to deliver."""
-        self.in_the_way: dict[str, Room] = {}
+        self.in_the_way: dict[str, HostCapacity] = {}
         """Defective hosts of full pools, whose replacements would let a job start."""
         self._has_gpus = any(
             group.kind.inventory and group.kind.inventory.gpus for group in supply.groups
@@ -177,14 +177,14 @@ class Packing:
         self._credited: set[Group] = set()
         self._options: dict[Gang, list[_Option]] = {}
         self._suitable: dict[Needs, _Option] = {}
-        self._in_vain: dict[Gang, Lack] = {}
+        self._in_vain: dict[Gang, Shortfall] = {}
         """Gangs that did not fit. Free capacity only shrinks during a pass, so they are not retried."""
 
     def could_hold(self, gang: Gang) -> bool:
         """Return whether the gang would fit in an empty cluster with all pools at their limits."""
         return bool(self._options_of(gang))
 
-    def start(self, gang: Gang) -> Lack:
+    def start(self, gang: Gang) -> Shortfall:
         """Place all of a gang's workers or none, and return the slots that running hosts cannot provide.
 
         Hosts are added only if they are enough for the gang to start.
@@ -199,7 +199,7 @@ class Packing:
                 if (late := self._place(gang, option, may_add=may_add)) is not None:
                     if late and len(usable) > 1:
                         self._keep_earlier_attempts(gang, usable)
-                    return Lack(Outlook.COMING, late)
+                    return Shortfall(Outlook.COMING, late)
         for option in usable:
             self._wait_for_hosts(gang, option)
         for option in options:
@@ -207,17 +207,17 @@ class Packing:
                 self.awaited.update(option.groups)
                 self._closed[gang.needs.project].update(option.groups)
         outlook = Outlook.WAITING if options else Outlook.UNSERVABLE
-        self._in_vain[gang] = Lack(outlook, gang.workers)
-        return Lack(outlook, gang.workers - self._credit(gang))
+        self._in_vain[gang] = Shortfall(outlook, gang.workers)
+        return Shortfall(outlook, gang.workers - self._credit(gang))
 
-    def extend(self, gang: Gang, more: int) -> list[Lack]:
+    def extend(self, gang: Gang, more: int) -> list[Shortfall]:
         """Place up to ``more`` additional workers, and return the slots that are coming and waiting."""
         late = 0
         for option in self._open_to(gang, self._options_of(gang._replace(workers=1)))[:1]:
             workers = min(more, _free(option, gang.gpus) + _addable(option, gang.gpus))
             late = _spread(option, workers, gang.gpus)
             more -= workers
-        return [Lack(Outlook.COMING, late), Lack(Outlook.WAITING, more)]
+        return [Shortfall(Outlook.COMING, late), Shortfall(Outlook.WAITING, more)]
 
     def could_return(self, gang: Gang, ranks: Mapping[str, int]) -> bool:
         """Return whether replacing these hosts is necessary and sufficient to fit a job's ranks again.

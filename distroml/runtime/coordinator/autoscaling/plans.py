@@ -29,9 +29,9 @@ from distroml.model.nodes.pools import (
     Sample,
 )
 from distroml.model.reports import NodeReport
-from distroml.runtime.coordinator.autoscaling.defects import defect_of, fault_in, sound_gpus
+from distroml.runtime.coordinator.autoscaling.defects import defect_of, fault_in, healthy_gpu_count
 from distroml.runtime.coordinator.autoscaling.forecast import Forecast
-from distroml.runtime.coordinator.autoscaling.supply import heard_in, sample_of
+from distroml.runtime.coordinator.autoscaling.supply import sample_of, summarize_report
 from distroml.runtime.coordinator.scheduling.occupancy import is_alive
 
 BACKOFF: Final = Backoff(first_s=5.0, limit_s=300.0)
@@ -56,7 +56,7 @@ VOTES: Final = "it is a voter, so it stays"
 _S = HostStatus
 
 
-class Patience:
+class ConditionTimers:
     """Timers for how long conditions have held continuously, on this leader's clock.
 
     A new leader restarts them, which only delays decisions.
@@ -139,7 +139,7 @@ def requests_to_vacate(state: ClusterState, hosts: Set[str]) -> list[VacateGener
     commands = []
     for job in state.jobs.values() if hosts else ():
         generation = job.generation
-        trains = job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING) and not job.is_to_end
+        trains = job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING) and not job.should_stop
         if not trains or generation is None or generation.vacated or job.outgoing or job.ending:
             continue
         if host := next(
@@ -155,7 +155,7 @@ def requests_to_vacate(state: ClusterState, hosts: Set[str]) -> list[VacateGener
     return commands
 
 
-def plan(pool: Pool, now: Situation, patience: Patience) -> Plan:
+def plan(pool: Pool, now: Situation, patience: ConditionTimers) -> Plan:
     """Decide a pool's next actions: host status changes, backoff updates and new hosts."""
     hosts = _Hosts(pool, now, patience)
     together: defaultdict[tuple[HostStatus | None, _Move], list[str]] = defaultdict(list)
@@ -178,7 +178,7 @@ def plan(pool: Pool, now: Situation, patience: Patience) -> Plan:
     return Plan(_to_add(pool, now, patience), commands, hosts.to_vacate())
 
 
-def _to_add(pool: Pool, now: Situation, patience: Patience) -> int:
+def _to_add(pool: Pool, now: Situation, patience: ConditionTimers) -> int:
     fewest, most = pool.limits
     wanted = next(demand.add for demand in now.forecast.pools if demand.name == pool.name)
     if wanted and not patience.lasted(pool.settings.grow_after_s, pool.name, "missing"):
@@ -211,7 +211,7 @@ def _lack_of_gpus(pool: Pool, node: Node, report: NodeReport) -> str:
 
     Such a host is faulty. Using it as the pool's sample would stop the pool from ever growing.
     """
-    count = report.inventory.gpus if node.gpus is None else sound_gpus(node)
+    count = report.inventory.gpus if node.gpus is None else healthy_gpu_count(node)
     if count is None or count >= pool.settings.gpus:
         return ""
     return f"it has {count} of {pool.settings.gpus} GPUs"
@@ -227,14 +227,14 @@ def _defect(pool: Pool, name: str, now: Situation) -> str:
         return "its node is down"
     report = now.report(name)
     return defect_of(
-        pool, now.state.nodes[name], is_closed=bool(report and heard_in(report).closed)
+        pool, now.state.nodes[name], is_closed=bool(report and summarize_report(report).closed)
     )
 
 
 class _Hosts:
     """The status transitions of one pool's hosts in one turn."""
 
-    def __init__(self, pool: Pool, now: Situation, patience: Patience) -> None:
+    def __init__(self, pool: Pool, now: Situation, patience: ConditionTimers) -> None:
         self._pool, self._now, self._patience = pool, now, patience
         fewest, most = pool.limits
         self._timeout_s = pool.settings.join_timeout_s
@@ -370,7 +370,9 @@ class _Hosts:
 
     def _draining(self, node: Node, host: PoolHost) -> _Move:
         name, report = node.name, self._now.report(node.name)
-        is_closed = host.drained_by_request or (report is not None and heard_in(report).closed)
+        is_closed = host.drained_by_request or (
+            report is not None and summarize_report(report).closed
+        )
         is_wanted = name in self._now.forecast.needed and self._beyond_most < 0
         if not node.drained or (is_wanted and not is_closed):
             self._beyond_most += 1

@@ -35,7 +35,7 @@ from distroml.spec.gpus import is_model
 from distroml.spec.node_labels import NAME_LABEL, terms_of
 
 
-class Heard(Struct, frozen=True, gc=False):
+class ReportSummary(Struct, frozen=True, gc=False):
     """The part of a node's report that a forecast depends on. It seldom changes."""
 
     inventory: Inventory = Inventory()
@@ -44,8 +44,10 @@ class Heard(Struct, frozen=True, gc=False):
     breaks_nccl: bool = False
 
 
-def heard_in(report: NodeReport) -> Heard:
-    return Heard(report.inventory, report.draining or bool(fault_in(report)), breaks_nccl(report))
+def summarize_report(report: NodeReport) -> ReportSummary:
+    return ReportSummary(
+        report.inventory, report.draining or bool(fault_in(report)), breaks_nccl(report)
+    )
 
 
 class ExternalPool(Struct, frozen=True, gc=False):
@@ -117,7 +119,7 @@ class Kind(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True)
-class Room:
+class HostCapacity:
     """The free slots and GPUs of one host during a forecast."""
 
     name: str
@@ -136,11 +138,11 @@ class Group:
     kind: Kind
     tier: Tier
     pool: str
-    rooms: list[Room] = field(default_factory=list)
-    _open: list[Room] = field(default_factory=list)
+    rooms: list[HostCapacity] = field(default_factory=list)
+    _open: list[HostCapacity] = field(default_factory=list)
     _free: Counter[bool] = field(default_factory=Counter)
 
-    def add(self, room: Room) -> None:
+    def add(self, room: HostCapacity) -> None:
         self.rooms.append(room)
         if room.slots:
             self._open.append(room)
@@ -152,12 +154,12 @@ class Group:
     def free(self, *, gpus: bool) -> int:
         return self._free[gpus]
 
-    def first_with(self, workers: int, *, gpus: bool) -> Room | None:
+    def first_with(self, workers: int, *, gpus: bool) -> HostCapacity | None:
         if self._free[gpus] < workers:
             return None
         return next((room for room in self._open if room.free(gpus=gpus) >= workers), None)
 
-    def take(self, room: Room, workers: int, *, gpus: bool) -> int:
+    def take(self, room: HostCapacity, workers: int, *, gpus: bool) -> int:
         """Place up to ``workers`` workers on a host, and return the number placed."""
         workers = min(workers, room.free(gpus=gpus))
         self._count(room, -1)
@@ -169,7 +171,7 @@ class Group:
             del self._open[next(at for at, other in enumerate(self._open) if other is room)]
         return workers
 
-    def _count(self, room: Room, sign: int) -> None:
+    def _count(self, room: HostCapacity, sign: int) -> None:
         for gpus in (False, True):
             self._free[gpus] += sign * room.free(gpus=gpus)
 
@@ -178,7 +180,7 @@ class Group:
 class Defective:
     """A host that is worse than a new one of its pool."""
 
-    room: Room
+    room: HostCapacity
     group: Group | None
     """The host's group; None if the host accepts no ranks."""
     is_busy: bool
@@ -202,8 +204,8 @@ class Source:
     has_failed: bool = False
     """Whether the pool's recent requests for hosts failed."""
 
-    def add(self) -> Room:
-        room = Room("", self.new.kind.slots, self.new.kind.gpus)
+    def add(self) -> HostCapacity:
+        room = HostCapacity("", self.new.kind.slots, self.new.kind.gpus)
         self.new.add(room)
         self.left -= 1
         self.pending = max(0, self.pending - 1)
@@ -229,7 +231,7 @@ def sample_of(node: Node, inventory: Inventory) -> Sample:
 
 def supply_of(
     state: ClusterState,
-    heard: Mapping[str, Heard],
+    heard: Mapping[str, ReportSummary],
     active: Iterable[Job],
     needs: Collection[Needs],
     external: ExternalPool | None,
@@ -243,7 +245,11 @@ def supply_of(
     up = 0
     # By length first, so that numbered hosts are filled from the lowest.
     for name in sorted(state.nodes.keys() | owners.keys(), key=lambda name: (len(name), name)):
-        node, summary, pool = state.nodes.get(name), heard.get(name, Heard()), owners.get(name)
+        node, summary, pool = (
+            state.nodes.get(name),
+            heard.get(name, ReportSummary()),
+            owners.get(name),
+        )
         status = pool.hosts[name].status if pool else None
         if pool and status in COMING:
             grouping.add(name, templates[pool.name], Tier.COMING, pool.name)
@@ -266,7 +272,7 @@ def supply_of(
             tier = Tier.DRAINING if is_drained else tier if owner else Tier.FIXED
             group = grouping.add(name, _kind_of(node, summary), tier, owner)
         if pool and defect_of(pool, node, is_closed=is_closed):
-            room = group.rooms[-1] if group else Room(name, 0, 0)
+            room = group.rooms[-1] if group else HostCapacity(name, 0, 0)
             defective[pool.name].append(Defective(room, group, is_busy))
     groups = sorted(grouping.groups.values(), key=lambda group: group.tier)
     usable: Counter[str] = Counter()
@@ -317,11 +323,11 @@ class _Grouping:
         if key not in self.groups:
             self.groups[key] = Group(kind, tier, pool)
         slots, gpus = kind.slots - self.slots_used[name], kind.gpus - self._gpus_used[name]
-        self.groups[key].add(Room(name, max(0, slots), max(0, gpus)))
+        self.groups[key].add(HostCapacity(name, max(0, slots), max(0, gpus)))
         return self.groups[key]
 
 
-def _kind_of(node: Node, summary: Heard) -> Kind:
+def _kind_of(node: Node, summary: ReportSummary) -> Kind:
     """Return a running node's capabilities, counting only its most common usable GPU model."""
     inventory = summary.inventory
     gpus, model, mig = sample_of(node, inventory).gpus, "", False
@@ -386,11 +392,11 @@ def _source(state: ClusterState, pool: Pool, usable: int, defective: list[Defect
 
 
 def _external_source(
-    pool: ExternalPool, like: Node | None, heard: Mapping[str, Heard], up: int
+    pool: ExternalPool, like: Node | None, heard: Mapping[str, ReportSummary], up: int
 ) -> Source:
     kind = Kind(name=pool.prefix, slots=pool.slots, gpus=pool.slots)
     if like is not None:
-        inventory = heard.get(like.name, Heard()).inventory
+        inventory = heard.get(like.name, ReportSummary()).inventory
         sample = sample_of(like, inventory)
         kind = replace(kind, gpus=sample.gpus, gpu_model=sample.gpu_model, inventory=inventory)
     left = max(0, pool.max_hosts - up)

@@ -40,12 +40,12 @@ from distroml.model.jobs.health import Cutoff
 from distroml.runtime.checkpoint.format.manifest import checkpoints_directory
 from distroml.runtime.checkpoint.format.rollbacks import ROLLBACKS_FILE, encode_rollbacks
 from distroml.runtime.coordinator.checkpoints.garbage import (
-    begun_with,
     cleaner_of,
     deletions_due,
     directories_in,
     garbage,
     has_orphans,
+    initial_directories,
     needed,
 )
 from distroml.runtime.storage.stores.interface import ORPHAN_AGE_S, CheckpointStore
@@ -252,7 +252,7 @@ class Collector:
         if not listings:
             return
         await self._confirm_now()
-        left, begun = DELETIONS_PER_ROUND, begun_with(self._state())
+        left, begun = DELETIONS_PER_ROUND, initial_directories(self._state())
         for job_id, listing in listings.items():
             known = self._state().jobs.get(job_id)
             if known is None:
@@ -446,7 +446,7 @@ class Collector:
         job = state.jobs.get(job_id)
         if job is None:
             return False
-        held, seen = needed(job, begun_with(state)), self._seen_since_s.get(job_id, {})
+        held, seen = needed(job, initial_directories(state)), self._seen_since_s.get(job_id, {})
         now_s = self._monotonic()
         return bool(garbage(job, {directory: step}, held, seen, now_s, grace_s=self._grace_s))
 

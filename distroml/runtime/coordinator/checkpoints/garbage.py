@@ -53,7 +53,7 @@ def directories_in(listing: Iterable[str], job: Job) -> dict[str, int]:
     return steps
 
 
-def begun_with(state: ClusterState) -> frozenset[str]:
+def initial_directories(state: ClusterState) -> frozenset[str]:
     """Return the checkpoint directories that active jobs start from, whichever job wrote them."""
     initial = (job.initial for job in state.jobs.values() if not job.terminal)
     return frozenset(

@@ -13,7 +13,7 @@ from msgspec import Struct
 from distroml.model import CheckpointStatus, Generation, JobStatus
 from distroml.model.commands import AbandonCheckpoint, BeginCheckpoint
 from distroml.model.reports import Former, ShardFact, WorkerFact
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn, WriteManifest
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, WriteManifest
 from distroml.runtime.coordinator.monitoring.facts import sighting_of, workers_of
 
 
@@ -38,7 +38,7 @@ class Progress(Struct, frozen=True, kw_only=True):
         return tuple(checkpoint for checkpoint in self.open if checkpoint.complete)
 
 
-def progress(turn: Turn, run: Running) -> Progress:
+def progress(turn: Turn, run: RunView) -> Progress:
     """Classify the generation's uncommitted checkpoints as open or dead."""
     number, checkpoints = run.generation.number, run.job.checkpoints
     if run.job.is_rolled_back(number):
@@ -47,7 +47,7 @@ def progress(turn: Turn, run: Running) -> Progress:
     floor = max((c.step for c in checkpoints if c.generation == number), default=-1)
     # An earlier generation's checkpoint may have been committed after it failed, while this one
     # resumed from an earlier step.
-    floor = max(floor, run.job.passed_by(number) - 1)
+    floor = max(floor, run.job.commit_floor(number) - 1)
     # This generation's own corrupt checkpoints count too, so the same shards are not committed
     # again.
     settled = {c.step for c in checkpoints if c.status is CheckpointStatus.COMMITTED}
@@ -76,7 +76,7 @@ def progress(turn: Turn, run: Running) -> Progress:
     )
 
 
-def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decision]:
+def checkpoint_decisions(turn: Turn, run: RunView, at: Progress) -> list[Decision]:
     """Announce, commit or abandon the checkpoints in progress. Commits are in step order."""
     job, number = run.job, run.generation.number
     decisions = [
@@ -97,7 +97,7 @@ def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decisio
     return decisions
 
 
-def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None:
+def left_behind(turn: Turn, work: RunView, number: int) -> list[Decision] | None:
     """Abandon the checkpoints still open after a planned change to generation ``number``.
 
     Return the decisions, or None while the checkpoints may still be committed; the outgoing generation is retained
@@ -123,7 +123,7 @@ def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None
 
 
 def write_decisions(
-    turn: Turn, run: Running, complete: tuple[OpenCheckpoint, ...]
+    turn: Turn, run: RunView, complete: tuple[OpenCheckpoint, ...]
 ) -> list[Decision]:
     """Return a ``WriteManifest`` decision for each complete checkpoint not already being written."""
     facts = [run.ranks.get(member.rank) for member in run.generation.members]
@@ -147,7 +147,7 @@ def write_decisions(
     ]
 
 
-def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
+def _to_announce(turn: Turn, run: RunView, at: Progress) -> list[int]:
     """Return the dead steps to abandon in this turn.
 
     These are the newly dead ones, plus the last one if the job would otherwise stay CHECKPOINTING.
@@ -159,7 +159,7 @@ def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
     return sorted(steps)
 
 
-def _saved(turn: Turn, run: Running) -> dict[int, WorkerFact | Former]:
+def _saved(turn: Turn, run: RunView) -> dict[int, WorkerFact | Former]:
     """Return each rank's record of saved shards, including ranks that left by a planned change."""
     number = run.generation.number
     if number == run.job.generation_number:
@@ -188,7 +188,7 @@ def _by_step(
 
 def _dead(
     turn: Turn,
-    run: Running,
+    run: RunView,
     saved: Mapping[int, WorkerFact | Former],
     shards: Mapping[int, Mapping[int, ShardFact]],
     world_size: int,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from distroml.consensus.protected_checkpoints import indispensable, leaving
+from distroml.consensus.protected_checkpoints import deletable_checkpoints, indispensable
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job
 from distroml.model.jobs.health import is_verified
@@ -81,7 +81,7 @@ def surplus(state: ClusterState, job: Job, *, is_over: bool = False) -> tuple[Ch
         going -= kept_for_audits(job)
     if going:
         going -= set(indispensable(state, job))
-    return leaving(job.checkpoints, going) if going else ()
+    return deletable_checkpoints(job.checkpoints, going) if going else ()
 
 
 def describe_policy(policy: Checkpointing) -> str:

@@ -66,7 +66,7 @@ def requeue_if_full(turn: Turn, job: Job) -> list[Decision]:
     """Preempt a run of a full project, unless it stores nothing anyway."""
     if job.project not in turn.facts.full or job.status not in LIMITABLE:
         return []
-    if job.is_to_end or job.is_to_release or not (job.spec.saves or job.spec.script):
+    if job.should_stop or job.should_release_slots or not (job.spec.saves or job.spec.script):
         return []
     preemption = Preemption(reason="preempted because its project ran out of storage")
     command = PreemptRun(job_id=job.job_id, generation=job.generation_number, preemption=preemption)

@@ -11,7 +11,7 @@ from distroml.model.jobs.saved import MAX_PROBLEM_BYTES, STORE_WAIT_S, UnstoredK
 from distroml.model.levels import Feature
 from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import Progress
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.monitoring.facts import Now, ReconcilerSettings
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.spec.store_urls import LOCAL
@@ -25,7 +25,7 @@ def _retries_final_shard(fact: WorkerFact) -> str:
     return dict(fact.abandoned).get(fact.step, "")
 
 
-def is_retried(turn: Turn, run: Running, step: int, at: Progress) -> bool:
+def is_retried(turn: Turn, run: RunView, step: int, at: Progress) -> bool:
     """Return whether finished ranks' final checkpoint can still succeed once the store recovers."""
     members = run.generation.members
     present = [member for member in members if turn.survey.gone(member, may_move=True) is None]
@@ -35,7 +35,7 @@ def is_retried(turn: Turn, run: Running, step: int, at: Progress) -> bool:
     return any(_retries_final_shard(run.ranks[member.rank]) for member in present)
 
 
-def note_final_shard(turn: Turn, run: Running) -> list[Decision]:
+def note_final_shard(turn: Turn, run: RunView) -> list[Decision]:
     """Record in the log, once, that an adapter's final checkpoint waits for its store."""
     if run.job.unstored or turn.level < Feature.STORED_RESULTS:
         return []
@@ -51,7 +51,7 @@ def note_final_shard(turn: Turn, run: Running) -> list[Decision]:
     return []
 
 
-def is_only_storing(run: Running) -> bool:
+def is_only_storing(run: RunView) -> bool:
     """Return whether all ranks have finished and the run only waits for its results to be stored."""
     done = [
         fact for fact in run.ranks.values() if fact.outcome or fact.phase is WorkerPhase.FINISHING
@@ -86,7 +86,7 @@ def start_delay(
         if source is not job:
             return f"waiting for job {source.job_id} ({source.name}): {note.text}"
         # A reclaimed host does not come back, so a job that had to leave it resumes immediately.
-        is_there = survey.views[note.node].speaks
+        is_there = survey.views[note.node].is_reporting
         if was_vacated and is_there and any(host.node != note.node for host in survey.hosts):
             return "it starts once its files are stored"
     return ""

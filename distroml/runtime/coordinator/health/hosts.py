@@ -31,7 +31,7 @@ def marked_hosts(job: Job, survey: Survey, wall_s: float) -> tuple[str, ...]:
     doubtful = [
         name
         for name, failures in survey.marked.items()
-        if failures.is_doubtful_for(job.project, wall_s)
+        if failures.is_suspect_for(job.project, wall_s)
     ]
     groups = (survey.faulty_for(job), doubtful, survey.slow_for(job.project, wall_s))
     names = (name for group in groups for name in sorted(group, key=lambda host: host not in own))

@@ -14,7 +14,7 @@ from distroml.model.levels import Feature
 from distroml.model.reports import WorkerOutcome, first_not_finite
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.checkpoints.store_waits import is_retried
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
     Blame,
@@ -22,14 +22,14 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
 )
 from distroml.runtime.coordinator.lifecycle.numerics import remarks_on
 from distroml.runtime.coordinator.lifecycle.scripts import completed_text, record_restart
-from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
+from distroml.runtime.coordinator.monitoring.facts import run_duration_s, sighting_of
 
 SCRIPT_KEEPS = "what its script had saved is kept"
 DIGEST_CHARS = 12
 """Characters of a digest that are shown in a sentence."""
 
 
-def outcomes_of(run: Running) -> dict[int, WorkerOutcome] | None:
+def outcomes_of(run: RunView) -> dict[int, WorkerOutcome] | None:
     """Return every rank's outcome, or None if any rank has none yet."""
     outcomes = {
         member.rank: fact.outcome
@@ -45,7 +45,7 @@ def have_diverged(outcomes: Mapping[int, WorkerOutcome]) -> bool:
 
 
 def finish(
-    run: Running,
+    run: RunView,
     status: JobStatus,
     reason: str,
     result: Result | None = None,
@@ -70,7 +70,7 @@ def finish(
 
 
 def conclude(
-    turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome], at: Progress
+    turn: Turn, run: RunView, outcomes: dict[int, WorkerOutcome], at: Progress
 ) -> Decision | None:
     """Decide the final status of a run whose ranks all finished; None while it awaits a checkpoint.
 
@@ -97,7 +97,7 @@ def conclude(
         epoch=first.epoch,
         metrics=first.metrics,
         checkpoint_step=_newest_step(run.job),
-        duration_s=round(lasted_s(run.job, turn.facts, turn.now), 3),
+        duration_s=round(run_duration_s(run.job, turn.facts, turn.now), 3),
         platforms=first.platforms,
         not_finite_step=first_not_finite(outcomes.values()),
         skipped_steps=first.skipped_steps,
@@ -115,7 +115,7 @@ def conclude(
     return finish(run, JobStatus.COMPLETED, reason, result)
 
 
-def unsaved_at_limit(run: Running, step: int, why: str) -> Decision:
+def unsaved_at_limit(run: RunView, step: int, why: str) -> Decision:
     """Fail a run whose time is over and whose state could not be saved."""
     job = run.job
     reason = (
@@ -125,14 +125,14 @@ def unsaved_at_limit(run: Running, step: int, why: str) -> Decision:
     return finish(run, JobStatus.FAILED, reason)
 
 
-def needs_final_checkpoint(turn: Turn, run: Running) -> bool:
+def needs_final_checkpoint(turn: Turn, run: RunView) -> bool:
     """Return whether the run would be COMPLETED, and so may not end without its final checkpoint."""
     return (
         run.job.spec.saves and not run.job.stop_requested and turn.level >= Feature.STORED_RESULTS
     )
 
 
-def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: str) -> Decision:
+def _ended_as_asked(run: RunView, outcome: WorkerOutcome, result: Result, left: str) -> Decision:
     """Finish a run that stopped before its last step, on request or at its time limit."""
     where = place_text(outcome.step, run.job)
     if not run.job.stop_requested:
@@ -156,7 +156,7 @@ def kept_text(job: Job) -> str:
     return f"its checkpoint of step {newest.step} is kept" if newest else "it has no checkpoint"
 
 
-def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> Decision:
+def stopped_by_failure(run: RunView, why: str, because: Blame | None = None) -> Decision:
     """Return the decision that cancels a run which failed while it was stopping."""
     where = place_text(max(run.highest_step, run.job.highest_step), run.job)
     reason = f"stopped on request at {where}; {_left_text(run.job, why)}"
@@ -164,7 +164,7 @@ def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> 
 
 
 def final_checkpoint_problem(
-    turn: Turn, run: Running, outcome: WorkerOutcome, at: Progress
+    turn: Turn, run: RunView, outcome: WorkerOutcome, at: Progress
 ) -> str | None:
     """Return why the final checkpoint is missing, "" if it is committed, or None while pending."""
     step = outcome.checkpoint_step
@@ -185,7 +185,7 @@ def final_checkpoint_problem(
     return None
 
 
-def _timeout_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
+def _timeout_s(turn: Turn, run: RunView, step: int, at: Progress) -> float:
     if any(checkpoint.step == step for checkpoint in at.complete):
         return turn.settings.final_commit_wait_s
     copying = [
@@ -211,7 +211,7 @@ def _newest_step(job: Job) -> int | None:
     return newest.step if newest else None
 
 
-def _diverged(turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome]) -> Blame:
+def _diverged(turn: Turn, run: RunView, outcomes: dict[int, WorkerOutcome]) -> Blame:
     by_digest: dict[str, list[int]] = {}
     for rank in sorted(outcomes):
         by_digest.setdefault(outcomes[rank].state_digest, []).append(rank)

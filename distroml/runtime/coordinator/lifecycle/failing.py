@@ -36,7 +36,7 @@ from distroml.model.reports import (
     WorkerPhase,
 )
 from distroml.runtime.coordinator.checkpoints.progress import Progress
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn, at_work
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, at_work
 from distroml.runtime.coordinator.lifecycle import scripts
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
@@ -53,7 +53,7 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
 )
 from distroml.runtime.coordinator.lifecycle.fatal_errors import (
     fatal_reason,
-    may_be_the_hosts,
+    may_be_host_specific,
     untried,
 )
 from distroml.runtime.coordinator.lifecycle.retries import (
@@ -61,7 +61,11 @@ from distroml.runtime.coordinator.lifecycle.retries import (
     still_ruled_out,
     to_rule_out,
 )
-from distroml.runtime.coordinator.monitoring.facts import RestartPolicy, seats, sighting_of
+from distroml.runtime.coordinator.monitoring.facts import (
+    RestartPolicy,
+    sighting_of,
+    workers_by_rank,
+)
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.gpu_errors import is_out_of_restarts, named
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, find_hang, find_idle, find_mute
@@ -73,7 +77,7 @@ MAX_SUSPECTS = 8
 """The most GPUs that one failure marks suspect; a more widespread error is unlikely to be theirs."""
 
 
-def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evidence]:
+def evidence_of(turn: Turn, run: RunView, *, may_move: bool = False) -> list[Evidence]:
     """Collect the signs of failure in a generation and in the one that it replaces."""
     return gather(
         run.job,
@@ -86,7 +90,7 @@ def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evi
     )
 
 
-def verdict_on(turn: Turn, run: Running, evidence: list[Evidence]) -> Blame | None:
+def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | None:
     """Return the root cause, or None while only secondary errors are visible and it may yet appear."""
     outgoing = run.job.outgoing
     verdict = blame(evidence, run.generation, turn.now.wall_s, outgoing)
@@ -107,28 +111,28 @@ def verdict_on(turn: Turn, run: Running, evidence: list[Evidence]) -> Blame | No
     return verdict
 
 
-def fail_when_known(turn: Turn, run: Running, evidence: list[Evidence]) -> list[Decision]:
+def fail_when_known(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[Decision]:
     """End the generation unless the root cause may still show up."""
     verdict = verdict_on(turn, run, evidence)
     return fail_generation(turn, run, verdict, evidence) if verdict is not None else []
 
 
 def fail_generation(
-    turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evidence]
+    turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evidence]
 ) -> list[Decision]:
     """Return the decisions for a failed generation: recover, or fail the run.
 
     The run fails if it has used up its restarts or no restart could help.
     """
     job, number = run.job, run.generation.number
-    marks = _marks(turn, run, evidence)
+    marks = _mark_corrupt_checkpoint(turn, run, evidence)
     verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
     verdict = _with_gpus(turn, run, verdict, evidence)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     marks += scripts.record_restart(turn, run, ends=True)
     attempt = scripts.failed_attempt(turn, run, verdict)
-    is_excused = job.excuses(attempt)
+    is_excused = job.is_exempt_from_strikes(attempt)
     if is_excused and attempt and attempt.given_up and GIVEN_UP not in verdict.reason:
         verdict = replace(verdict, reason=GIVEN_UP + attempt.given_up)
     reason = shortened(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
@@ -139,7 +143,9 @@ def fail_generation(
     if job.spec.script is not None:
         fatal = fatal or scripts.fatal_reason(run, verdict, highest_step)
     cause = verdict.cause
-    tries_others = may_be_the_hosts(job, cause) if fatal else is_last_chance(job, cause, strikes)
+    tries_others = (
+        may_be_host_specific(job, cause) if fatal else is_last_chance(job, cause, strikes)
+    )
     is_strike = not (blameless or is_excused)
     if (policy := _policy_of(turn, job)) is not RestartPolicy.PROGRESS:
         is_counted = policy is RestartPolicy.COUNTED
@@ -174,7 +180,7 @@ def _policy_of(turn: Turn, job: Job) -> RestartPolicy:
     return turn.settings.script_restarts if job.spec.script else RestartPolicy.PROGRESS
 
 
-def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evidence]) -> Blame:
+def _with_gpus(turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evidence]) -> Blame:
     """Add the GPUs that should be probed to a verdict.
 
     The cause becomes a GPU failure if the first error was a device error or occurred on a quarantined GPU.
@@ -189,7 +195,7 @@ def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evid
         failed[0].rank == cause.rank or cause.kind is FailureKind.ERROR
     )
     if not is_gpu_fault and cause.kind in _OF_A_PROCESS and cause.node and cause.rank is not None:
-        number = (run.job.at_work or run.generation).number
+        number = (run.job.training_generation or run.generation).number
         gpu = find_gpu(turn.nodes, cause.node, gpu_of(run.job, cause.rank, number))
         if gpu is not None and gpu.state is GpuState.QUARANTINED:
             places, is_gpu_fault = [(cause.node, gpu.uuid), *places], True
@@ -204,7 +210,7 @@ def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evid
     return replace(verdict, cause=cause, reason=f"{verdict.reason} (on {named(gpus[0])})")
 
 
-def suspect_gpus(run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
+def suspect_gpus(run: RunView, evidence: Iterable[Evidence]) -> list[Decision]:
     """Report GPUs as suspect after device errors that end no generation, such as a joining rank's."""
     reason = "a worker failed with a device error"
     reports = [
@@ -221,7 +227,7 @@ def suspect_gpus(run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
     return [Decision(action=report, reason=reason) for report in reports[:MAX_SUSPECTS]]
 
 
-def end_if_out_of_restarts(run: Running) -> list[Decision]:
+def end_if_out_of_restarts(run: RunView) -> list[Decision]:
     """Fail a recovering job that has no restarts left now that its GPU has proved healthy.
 
     The incident is already recorded.
@@ -231,7 +237,7 @@ def end_if_out_of_restarts(run: Running) -> list[Decision]:
     return [_give_up(run, run.job.spec.max_restarts, run.job.incidents[-1].reason, None)]
 
 
-def _steps_at_stake(turn: Turn, run: Running) -> int:
+def _steps_at_stake(turn: Turn, run: RunView) -> int:
     """Return the step count against which this failure's lost work is measured.
 
     A recovery that fails before it trains stands where the incident before left off, whatever its ranks report: newcomers know
@@ -251,7 +257,7 @@ def _steps_at_stake(turn: Turn, run: Running) -> int:
     )
 
 
-def _give_up(run: Running, strikes: int, reason: str, verdict: Blame | None) -> Decision:
+def _give_up(run: RunView, strikes: int, reason: str, verdict: Blame | None) -> Decision:
     first = run.job.first_strike if strikes else ""
     message = f"gave up after {strikes} restart{'s'[: strikes != 1]} without progress: {reason}"
     if first:
@@ -265,7 +271,9 @@ def _backoff_s(turn: Turn, job: Job) -> float:
     return min(settings.backoff_limit_s, max(settings.backoff_base_s, job.backoff_s * 2))
 
 
-def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
+def _mark_corrupt_checkpoint(
+    turn: Turn, run: RunView, evidence: Iterable[Evidence]
+) -> list[Decision]:
     """Take a checkpoint that a rank cannot load out of use, so that the next generation reads an
     older one.
 
@@ -290,7 +298,7 @@ def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decis
     return [Decision(action=command, reason=f"checkpoint of step {source.step}: {command.reason}")]
 
 
-def _waited_s(turn: Turn, run: Running) -> float:
+def _waited_s(turn: Turn, run: RunView) -> float:
     """Return how long consecutive generations have been failing on an unreachable checkpoint."""
     since = turn.now.wall_s
     for incident in reversed(run.job.incidents):
@@ -300,7 +308,7 @@ def _waited_s(turn: Turn, run: Running) -> float:
     return turn.now.wall_s - since
 
 
-def _checked(run: Running, verdict: Blame) -> Blame:
+def _checked(run: RunView, verdict: Blame) -> Blame:
     """Reclassify a checkpoint error as an ordinary error if the generation loaded no checkpoint.
 
     Checkpoint errors do not count as restarts, so a false one would otherwise be retried forever.
@@ -310,12 +318,12 @@ def _checked(run: Running, verdict: Blame) -> Blame:
     return verdict
 
 
-def _source(run: Running) -> Checkpoint | None:
+def _source(run: RunView) -> Checkpoint | None:
     """Return the checkpoint that the generation started from, if any."""
     return run.job.source_of(run.generation)
 
 
-def late_start(turn: Turn, run: Running) -> Blame | None:
+def late_start(turn: Turn, run: RunView) -> Blame | None:
     """Return a start timeout verdict, or None if the generation has started or still has time.
 
     The ranks that are furthest behind are blamed, since they keep the others waiting.
@@ -345,7 +353,7 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     reason = f"not all workers train after {waited_s:.0f} s: {', '.join(where)}"
     stages = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
     behind = [m for m in late if stages[m.rank] == min(stages.values())]
-    return made_up(turn, run, FailureKind.START_TIMEOUT, reason, behind)
+    return verdict_against(turn, run, FailureKind.START_TIMEOUT, reason, behind)
 
 
 def _advances(fact: WorkerFact) -> bool:
@@ -363,7 +371,7 @@ def _startup_stage(fact: WorkerFact | None) -> int:
     return 1 + _ON_THE_WAY.index(fact.phase) + (len(fact.rendezvous) > 0)
 
 
-def hanging(turn: Turn, run: Running) -> Blame | None:
+def hanging(turn: Turn, run: RunView) -> Blame | None:
     """Return a hang verdict against a rank that keeps the others waiting, or None."""
     speaking = turn.survey.views
     seen = {
@@ -393,13 +401,13 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
         return None
     culprit = next(m for m in run.generation.members if m.rank == hang.rank)
     reason = f"worker {culprit.rank} on node {culprit.node} {hang.description}"
-    verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
+    verdict = verdict_against(turn, run, FailureKind.HANG, reason, [culprit])
     if scripts.holds_state(seen[hang.rank]):
         # A hung script would pass for a survivor, since its background thread responds. Blame every rank that is not
         # waiting.
         others = (m for m in run.generation.members if m is not culprit and m.rank in seen)
         busy = [m for m in others if seen[m.rank].waiting_s <= 0 and STANDSTILL in reason]
-        verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit, *busy])
+        verdict = verdict_against(turn, run, FailureKind.HANG, reason, [culprit, *busy])
     elif hang.only_script:  # its worker kills it and keeps the standby process
         cause = replace(verdict.cause, pid=seen[hang.rank].program_pid)
         verdict = replace(verdict, cause=cause, culprits=())
@@ -407,7 +415,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
 
 
 def lost_at_the_end(
-    turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
+    turn: Turn, run: RunView, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> Blame | None:
     """Return a verdict for finished ranks whose node was lost before their last shard was replicated.
 
@@ -431,7 +439,7 @@ def lost_at_the_end(
     (first, gone), members = lost[0], [member for member, _ in lost]
     saved = ranks_text([member.rank for member in members])
     reason = f"node {first.node} {gone.description} before another node had what {saved} saved of step {step}"
-    return made_up(turn, run, gone.kind, shortened(reason, MAX_REASON_BYTES), members)
+    return verdict_against(turn, run, gone.kind, shortened(reason, MAX_REASON_BYTES), members)
 
 
 def _may_come_back(turn: Turn, node: str) -> bool:
@@ -442,19 +450,19 @@ def _may_come_back(turn: Turn, node: str) -> bool:
     return view.changed or lost_s < turn.settings.final_return_wait_s
 
 
-def unasked_stop(turn: Turn, run: Running) -> Blame:
+def unasked_stop(turn: Turn, run: RunView) -> Blame:
     """Return a verdict for workers that stopped cleanly without a stop request."""
     reason = f"{ranks_text(sorted(run.ranks))} stopped at step {run.highest_step} without a request"
-    return made_up(turn, run, FailureKind.ERROR, reason, run.generation.members)
+    return verdict_against(turn, run, FailureKind.ERROR, reason, run.generation.members)
 
 
-def made_up(
-    turn: Turn, run: Running, kind: FailureKind, reason: str, blamed: Iterable[Member]
+def verdict_against(
+    turn: Turn, run: RunView, kind: FailureKind, reason: str, blamed: Iterable[Member]
 ) -> Blame:
     """Build a verdict against ``blamed`` for a failure that the leader detected, such as a timeout."""
     guilty = list(blamed)
     ranks = {member.rank for member in guilty}
-    seen = seats(run.job, run.generation, turn.facts)
+    seen = workers_by_rank(run.job, run.generation, turn.facts)
     return Blame(
         cause=Cause(
             kind=kind,

@@ -19,16 +19,16 @@ from distroml.model.reports import (
     WorkerFact,
     WorkerFailure,
     WorkerPhase,
-    is_echo,
+    is_peer_connection_error,
 )
 from distroml.runtime.accelerators.health.device_errors import device_error_in
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     ReconcilerSettings,
-    is_out,
+    has_dropped_out,
     ranks_of,
-    seats,
     sighting_of,
+    workers_by_rank,
 )
 from distroml.runtime.coordinator.scheduling.needs import needs_nodes_torch
 from distroml.runtime.coordinator.scheduling.node_survey import GoneNode, Survey
@@ -101,13 +101,13 @@ def gather(
         wall_s: the present (Unix seconds).
         may_move: whether ranks on nodes that shut down are about to be moved.
     """
-    known = seats(job, generation, facts)
+    known = workers_by_rank(job, generation, facts)
     before = ranks_of(job, job.outgoing, facts) if job.outgoing else {}
     scene = _Scene(job, generation, facts, survey, settings, wall_s, may_move)
     signs: list[Evidence] = []
     for member in generation.members:
         joins = job.outgoing is not None and member.rank in generation.joining
-        evidence = _against(scene, member, known.get(member.rank))
+        evidence = _evidence_for_rank(scene, member, known.get(member.rank))
         if evidence is not None:
             signs.append(replace(evidence, joins=joins))
     if signs and all(sign.echo for sign in signs):
@@ -118,7 +118,7 @@ def gather(
         # A rank that moves to another GPU of its node leaves its number and node to a newcomer.
         stays = (member.rank, member.node) in places and member.rank not in generation.joining
         if not stays and fact is not None:
-            evidence = _against(scene, member, fact)
+            evidence = _evidence_for_rank(scene, member, fact)
             # A rank that left the generation after its last step is no longer needed.
             if evidence is not None and (fact.parked_at is None or evidence.gpu):
                 signs.append(evidence)
@@ -140,7 +140,7 @@ class _Scene(Struct, frozen=True):
     may_move: bool
 
 
-def _against(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence | None:
+def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence | None:
     """Return the evidence that one rank has failed, or None if there is none."""
     if fact is not None and fact.outcome is not None:
         return None  # its work is done and its last shard durable, whatever became of it since
@@ -148,7 +148,7 @@ def _against(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence
     node_gone = scene.survey.gone(member, starting=starting)
     # A node that announced its end explains how its workers ended.
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
-    if fact is not None and is_out(fact):
+    if fact is not None and has_dropped_out(fact):
         if not left:
             return _with_gpu(scene.job, _of_worker(member, fact))
     elif scene.may_move:
@@ -248,9 +248,9 @@ def _of_nodes_cut_off(
 
 def _trains_on(scene: _Scene) -> bool:
     """Return whether a lost node's ranks must still be training, because the other ranks advance."""
-    generation = scene.job.at_work or scene.generation
+    generation = scene.job.training_generation or scene.generation
     views = scene.survey.views
-    speaking = {name for name, view in views.items() if view.speaks}
+    speaking = {name for name, view in views.items() if view.is_reporting}
     lost = [m for m in generation.members if m.node not in speaking]
     seen = ranks_of(scene.job, generation, scene.facts)
     reported = [seen.get(m.rank) for m in generation.members if m.node in speaking]
@@ -302,7 +302,7 @@ def _with_gpu(job: Job, evidence: Evidence) -> Evidence:
     fact = evidence.fact
     assert fact is not None
     gpu = gpu_of(job, evidence.rank, fact.generation)
-    error = device_error_in(_last_words(fact)) if gpu else None
+    error = device_error_in(_error_output(fact)) if gpu else None
     if error is None:
         return evidence
     return replace(
@@ -321,7 +321,7 @@ def gpu_of(job: Job, rank: int, number: int) -> str:
     return generation.gpu_of_rank(rank) if generation else ""
 
 
-def _last_words(fact: WorkerFact) -> str:
+def _error_output(fact: WorkerFact) -> str:
     """Return the error output of a failed worker that should be searched for device errors."""
     if fact.failure is not None:
         chain = (line for line in fact.failure.traceback.splitlines() if not line[:1].isspace())
@@ -366,7 +366,7 @@ def _is_echo(fact: WorkerFact) -> bool:
         return fact.phase is WorkerPhase.PARKED and not fact.bereft and fact.exit_code is None
     if failure.kind in CHECKPOINT_ERRORS:
         return False
-    return failure.collateral or is_echo(failure.error)
+    return failure.collateral or is_peer_connection_error(failure.error)
 
 
 def _lack_of_torch(scene: _Scene, member: Member) -> GoneNode | None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from distroml.common.text.shortening import GAP
 from distroml.errors import InvalidDataset, InvalidSpec, all_kinds
 from distroml.model import BLAMELESS, Cause, FailureKind, Job
-from distroml.model.datasets.task_jobs import REFUSED_EXIT, runs_the_program
+from distroml.model.datasets.task_jobs import REFUSED_EXIT, is_dataset_job
 from distroml.spec.gpus import OTHER_KERNELS
 
 MAX_SAME_IN_A_ROW = 3
@@ -102,11 +102,11 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
     return None
 
 
-def may_be_the_hosts(job: Job, cause: Cause) -> bool:
+def may_be_host_specific(job: Job, cause: Cause) -> bool:
     """Return whether a repeatable error might be specific to its host."""
     error = cause.error or ""
     is_refusal = error.startswith(_WRONG_SPEC) or _WRONG_DATA.match(error) is not None
-    if is_refusal or runs_the_program(job.spec):
+    if is_refusal or is_dataset_job(job.spec):
         return _OF_A_HOST.search(error) is not None
     # A script that exits with code 78 has asked not to be retried.
     return cause.kind is FailureKind.ERROR and cause.exit_code != REFUSED_EXIT

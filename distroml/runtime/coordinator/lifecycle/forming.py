@@ -13,7 +13,7 @@ from distroml.common.text.shortening import shortened
 from distroml.consensus.accounting.usage import takes_gpus, usage_of
 from distroml.model import Generation, Job, JobStatus, Member
 from distroml.model.commands import FormGeneration, PlaceSpares
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.placement import has_pieces, layout_of
 from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import GpuState
@@ -22,7 +22,7 @@ from distroml.model.reports import HOST_LEAVES, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import progress, write_decisions
 from distroml.runtime.coordinator.decisions import (
     Decision,
-    Running,
+    RunView,
     Turn,
     WriteManifest,
     at_work,
@@ -51,13 +51,13 @@ from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_probe
 from distroml.runtime.coordinator.scheduling.backfill import ending_s, may_backfill, time_left_s
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
-from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
+from distroml.runtime.coordinator.scheduling.occupancy import can_rejoin
 from distroml.runtime.coordinator.scheduling.owners import Ownership, ownership
 from distroml.runtime.coordinator.scheduling.placement import (
     Placement,
     Request,
     describe,
-    side_by_side,
+    renumber_by_node,
 )
 from distroml.runtime.coordinator.scheduling.topology.holders import (
     affinity_of,
@@ -65,7 +65,7 @@ from distroml.runtime.coordinator.scheduling.topology.holders import (
     hold_all_pieces,
 )
 from distroml.runtime.coordinator.scheduling.topology.reasons import whereabouts
-from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
+from distroml.runtime.coordinator.scheduling.topology.wishes import topology_request_of
 
 MAX_NAMED_NODES = 8
 OUT_OF_TURN = "out of turn, since its time limit ends it before the jobs ahead can start"
@@ -80,7 +80,7 @@ def request_of(
     """Build the scheduler request for a queued or recovering job."""
     recovering = job.status is JobStatus.RECOVERING
     resources = job.spec.resources
-    left = _left_of(job, facts, seen) if recovering else ()
+    left = _survivors_and_spares(job, facts, seen) if recovering else ()
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
     barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
     failed_on = avoided_by(job) if job.incidents else ()
@@ -97,7 +97,7 @@ def request_of(
         submit_index=job.submit_index,
         nodes=resources.nodes if job.spec.script else None,
         one_node=resources.one_node,
-        wish=wish_of(job.spec),
+        wish=topology_request_of(job.spec),
         affinity=affinity_of(job.spec),
         recovering=recovering,
         survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
@@ -168,14 +168,14 @@ def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
 _Left = tuple[tuple[Member, WorkerFact], ...]
 
 
-def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
+def _survivors_and_spares(job: Job, facts: Facts, seen: Survey) -> _Left:
     """Return a failed generation's survivors, with their former ranks, and its spares on usable nodes."""
     incarnations = {host.node: host.incarnation for host in seen.hosts}
     return tuple(
         (Member(fact.rank, 0, name, incarnations[name]), fact)
         for name, reported in workers_of(job, facts)
         if name in incarnations
-        and may_go_on(fact := _without_damaged_state(job, reported), name, job)
+        and can_rejoin(fact := _without_damaged_state(job, reported), name, job)
         and _may_keep_gpu(job, seen, name, fact)
     )
 
@@ -220,7 +220,7 @@ def has_unsaved_steps(turn: Turn, job: Job) -> bool:
 
     That progress is in its survivors or in a checkpoint that is being committed.
     """
-    done = _survivors_step(_left_of(job, turn.facts, turn.survey)) or 0
+    done = _survivors_step(_survivors_and_spares(job, turn.facts, turn.survey)) or 0
     committing = _awaited(job, turn.facts, turn.now, turn.settings, None) is not None
     return committing or done > job.steps_in(job.origin())
 
@@ -257,10 +257,10 @@ def _held_if_short(
     failed = job.generation if job.status is JobStatus.RECOVERING else None
     if failed and job.spec.resources.one_node:
         freeing = tuple(node for node in freeing if node == failed.members[0].node)
-    elif failed and (wish := wish_of(job.spec)) and wish.within:
+    elif failed and (wish := topology_request_of(job.spec)) and wish.within:
         own = seen.location(failed.members[0].node).domain(wish.within)
         freeing = tuple(node for node in freeing if seen.location(node).domain(wish.within) == own)
-    elif not runs_the_program(job.spec):
+    elif not is_dataset_job(job.spec):
         return ""
     if not freeing:
         return ""
@@ -305,7 +305,7 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
     If only some of a node's survivors stay, its agent chooses which.
     """
     survivors: _Left = ()
-    left = _left_of(job, turn.facts, turn.survey)
+    left = _survivors_and_spares(job, turn.facts, turn.survey)
     staying = [member.node for member in placement.members if member.rank not in placement.joining]
     for node in set(staying):
         here = [
@@ -357,9 +357,11 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
     if job.spec.script is not None:
         # Scripts that survive in place have already read their ranks, which therefore cannot change.
-        stays = any(holds_state(fact) for _, fact in _left_of(job, turn.facts, turn.survey))
+        stays = any(
+            holds_state(fact) for _, fact in _survivors_and_spares(job, turn.facts, turn.survey)
+        )
         stays &= not (job.last_attempt and job.last_attempt.given_up)
-        placement, done = placement if stays else side_by_side(placement), None
+        placement, done = placement if stays else renumber_by_node(placement), None
     owned = _ownership(turn, job, placement, planned=False)
     placement = owned.placement
     newest = job.origin()
@@ -431,7 +433,11 @@ def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> 
     if turn.level < Feature.SHARD_OWNERS:
         return Ownership(placement)
     return ownership(
-        job.spec, job.at_work, placement, planned=planned, locations=turn.survey.locations
+        job.spec,
+        job.training_generation,
+        placement,
+        planned=planned,
+        locations=turn.survey.locations,
     )
 
 
@@ -440,7 +446,7 @@ def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
     locations = by_rank(_locations(turn, owned.placement), nodes)
     layout = layout_of(job.spec, nodes, owned.owners, locations)
     moves = owned.reason if job.datasets else ""  # other jobs have no dataset files to fetch again
-    wish = wish_of(job.spec)
+    wish = topology_request_of(job.spec)
     where = whereabouts(wish, [turn.survey.location(node) for node in nodes]) if wish else ""
     passes = OUT_OF_TURN if owned.placement.out_of_turn else ""
     remarks = (where, passes, moves, layout.warning(saves=job.spec.saves))
@@ -458,7 +464,7 @@ def _initial_text(job: Job) -> str:
 # --- planned changes -------------------------------------------------------------------------------------------
 
 
-def change(turn: Turn, run: Running) -> list[Decision]:
+def start_planned_change(turn: Turn, run: RunView) -> list[Decision]:
     """Start a planned change if a running job's ranks, spares or audit frequency should change."""
     job, placement = run.job, turn.changes.get(run.job.job_id)
     if placement is None:
@@ -482,14 +488,14 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{remarks}")]
 
 
-def _gpus_left(turn: Turn, run: Running, placement: Placement) -> str:
+def _gpus_left(turn: Turn, run: RunView, placement: Placement) -> str:
     members, survey = run.generation.members, turn.survey
     left = (member for member in members if survey.gpu_of(run.job, member) not in placement.gpus)
     names = unusable_gpus(survey, run.job, left)
     return f"; it leaves {names}" if names else ""
 
 
-def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
+def undo(turn: Turn, run: RunView, why: str) -> list[Decision]:
     """Cancel a planned change before any rank has switched, so that the training ranks continue."""
     outgoing = run.job.outgoing
     if outgoing is None:
@@ -503,7 +509,7 @@ def _as_it_is(generation: Generation) -> Ownership:
     return Ownership(placement, generation.owners, generation.homes)
 
 
-def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
+def _plan(turn: Turn, run: RunView, owned: Ownership, what: str) -> Decision:
     placement, newest = owned.placement, run.job.origin()
     number = run.job.generation_number + 1
     reason = f"generation {number} {what}"

@@ -27,11 +27,11 @@ from distroml.model import FailureKind, Member
 from distroml.model.commands import VacateGeneration
 from distroml.model.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoints.progress import Progress
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
-from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
+from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
 from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
 from distroml.runtime.coordinator.lifecycle.resizing import (
     is_settled,
@@ -47,11 +47,11 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import (
     free_room,
     most_ranks,
     outside,
-    wish_of,
+    topology_request_of,
 )
 
 
-def has_no_successor(turn: Turn, run: Running) -> bool:
+def has_no_successor(turn: Turn, run: RunView) -> bool:
     """Return whether ranks must leave their nodes now with no process able to take over their state."""
     spec, members = run.job.spec, run.generation.members
     if turn.survey.evicting.isdisjoint(member.node for member in members):
@@ -86,7 +86,9 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
         host_groups = by_version(
             replace(host, free=host.free + held[host.node]) for host in hosts
         ).values()
-        most = max((most_ranks(wish_of(spec), group) for group in host_groups), default=0)
+        most = max(
+            (most_ranks(topology_request_of(spec), group) for group in host_groups), default=0
+        )
         return most >= spec.resources.fewest or (stops and spec.script is not None)
     free = free_slots(hosts)
     if spec.script is not None:
@@ -107,7 +109,7 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     return max(free.values(), default=0) >= spec.resources.fewest
 
 
-def _open_to(turn: Turn, run: Running, staying: Sequence[Member]) -> list[Host]:
+def _open_to(turn: Turn, run: RunView, staying: Sequence[Member]) -> list[Host]:
     """Return the hosts available to the next generation, counting slots freed by a change of GPU."""
     hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
     if (need := need_of(run.job)) is None:
@@ -116,16 +118,16 @@ def _open_to(turn: Turn, run: Running, staying: Sequence[Member]) -> list[Host]:
     return [replace(host, free=host.free + freed[host.node]).with_gpus(need) for host in hosts]
 
 
-def _room(turn: Turn, run: Running, staying: Sequence[Member]) -> int:
+def _room(turn: Turn, run: RunView, staying: Sequence[Member]) -> int:
     """Return how many new ranks could join ``staying``."""
-    members, wish, survey = run.generation.members, wish_of(run.job.spec), turn.survey
+    members, wish, survey = run.generation.members, topology_request_of(run.job.spec), turn.survey
     hosts = by_version(_open_to(turn, run, staying)).get(survey.worker_protocol(members) or 0, [])
     barred = outside(wish, hosts, survey.locations_of(members))
     near = (host for host in hosts if host.node not in barred)
     return free_room(wish, near, survey.locations_of(staying))
 
 
-def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
+def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
     """Request that the ranks save a checkpoint and exit, if they must move and have not been asked."""
     if run.generation.vacated or not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
         return []
@@ -143,13 +145,13 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     return [Decision(action=command, reason=reason)]
 
 
-def _saves_to_move(turn: Turn, run: Running) -> bool:
+def _saves_to_move(turn: Turn, run: RunView) -> bool:
     """Return whether ranks flagged to move must do so through a checkpoint, and have somewhere to go.
 
     That is the case if their nodes hold the only copy of a piece, and all ranks on those nodes fit elsewhere.
     """
     job, asking = run.job, {member.node for member in asked_to_move(run.job)}
-    if not asking or job.job_id in turn.changes or job.is_to_end or not is_settled(turn, job):
+    if not asking or job.job_id in turn.changes or job.should_stop or not is_settled(turn, job):
         return False
     going = [member for member in run.generation.members if member.node in asking]
     staying = [member for member in run.generation.members if member not in going]
@@ -157,7 +159,7 @@ def _saves_to_move(turn: Turn, run: Running) -> bool:
     return is_needed and room_elsewhere(turn, job, going) >= len(going)
 
 
-def _to_replace(turn: Turn, run: Running) -> list[Member]:
+def _to_replace(turn: Turn, run: RunView) -> list[Member]:
     """Return the script ranks that can be replaced while the others hold the state in place.
 
     If all ranks must leave, the last one follows in a second move.
@@ -175,7 +177,7 @@ def _to_replace(turn: Turn, run: Running) -> list[Member]:
     return going[:-1] if last and not last.leaving and not last.node.drain_deadline else []
 
 
-def _replace(turn: Turn, run: Running, going: Sequence[Member]) -> list[Decision]:
+def _replace(turn: Turn, run: RunView, going: Sequence[Member]) -> list[Decision]:
     """Fail the generation in order to replace the ranks in ``going`` by recovery in place.
 
     This waits until all ranks have completed a step, since a process from the last recovery may not have the state yet.
@@ -184,28 +186,30 @@ def _replace(turn: Turn, run: Running, going: Sequence[Member]) -> list[Decision
     if not all(fact and holds_state(fact) and fact.marks.stepped_at is not None for fact in facts):
         return []
     reason = f"{_left(turn, run, going)}; the others keep the state in place"
-    return fail_generation(turn, run, made_up(turn, run, FailureKind.NODE_LEFT, reason, going), [])
+    return fail_generation(
+        turn, run, verdict_against(turn, run, FailureKind.NODE_LEFT, reason, going), []
+    )
 
 
 def end_when_vacated(
-    turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
+    turn: Turn, run: RunView, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> list[Decision]:
     """End a generation whose ranks have vacated, once their checkpoint is committed or has failed."""
     outcome = outcomes[min(outcomes)]
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"
-        verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
+        verdict = verdict_against(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
         return fail_generation(turn, run, verdict, [])
     problem = final_checkpoint_problem(turn, run, outcome, at)
     if problem is None:
         return []
     saved = "saved" if not problem else f"not saved because {problem}"
     reason = f"{_left(turn, run)}; step {outcome.step} is {saved}"
-    verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
+    verdict = verdict_against(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
     return fail_generation(turn, run, verdict, [])
 
 
-def _left(turn: Turn, run: Running, some: Sequence[Member] = ()) -> str:
+def _left(turn: Turn, run: RunView, some: Sequence[Member] = ()) -> str:
     members = some or run.generation.members
     if gpus := unusable_gpus(turn.survey, run.job, members):
         return f"it leaves {gpus}"

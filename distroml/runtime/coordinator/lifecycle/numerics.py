@@ -6,13 +6,13 @@ from distroml.common.text.shortening import shortened
 from distroml.model import Job, Result
 from distroml.model.nodes.platforms import round_alike
 from distroml.model.reports import first_not_finite
-from distroml.runtime.coordinator.decisions import Running
+from distroml.runtime.coordinator.decisions import RunView
 
 MAX_PLATFORMS_BYTES = 400
 """The size limit of the note on platforms; the job's result lists them all."""
 
 
-def remarks_on(run: Running, result: Result | None) -> str:
+def remarks_on(run: RunView, result: Result | None) -> str:
     """Return the notes on numerics to append to a run's final reason, each preceded by a semicolon."""
     seen = run.job.not_finite_step or first_not_finite(run.ranks.values())
     step = result.not_finite_step if result else seen

@@ -14,7 +14,7 @@ from distroml.model import Job, JobStatus
 from distroml.model.commands.pausing import ReleaseSlots
 from distroml.model.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoints.progress import Progress, progress
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn, running
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, running
 from distroml.runtime.coordinator.lifecycle.completion import (
     SCRIPT_KEEPS,
     final_checkpoint_problem,
@@ -23,11 +23,11 @@ from distroml.runtime.coordinator.lifecycle.completion import (
 from distroml.runtime.coordinator.lifecycle.failing import is_beyond_start
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES
 from distroml.runtime.coordinator.lifecycle.forming import has_unsaved_steps
-from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
+from distroml.runtime.coordinator.monitoring.facts import run_duration_s, sighting_of
 
 
 def release_when_saved(
-    turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
+    turn: Turn, run: RunView, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> list[Decision]:
     """Release the slots of a run whose ranks have exited, once its checkpoint is committed or failed."""
     job, outcome = run.job, outcomes[min(outcomes)]
@@ -43,7 +43,7 @@ def release_when_saved(
 
 def release_at_once(turn: Turn, job: Job) -> list[Decision]:
     """Release a run that has nothing to save, or gets no slots to do so."""
-    if not job.is_to_release or turn.survey.unheard:
+    if not job.should_release_slots or turn.survey.unheard:
         return []
     run = running(job, turn.facts)
     if job.status is JobStatus.STARTING and job.generation_number == job.admitted_generation:
@@ -73,7 +73,7 @@ def _release_unsaved(turn: Turn, job: Job, problem: str = "") -> list[Decision]:
 
 
 def _release(turn: Turn, job: Job, step: int, kept: str) -> list[Decision]:
-    ran_s = round(lasted_s(job, turn.facts, turn.now), 3)
+    ran_s = round(run_duration_s(job, turn.facts, turn.now), 3)
     command = ReleaseSlots(
         job_id=job.job_id, generation=job.generation_number, step=step, ran_s=ran_s, kept=kept
     )

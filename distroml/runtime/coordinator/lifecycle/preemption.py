@@ -30,7 +30,7 @@ from distroml.runtime.coordinator.scheduling.capacity import Capacities, Capacit
 from distroml.runtime.coordinator.scheduling.placement import Placement, Request
 from distroml.runtime.coordinator.scheduling.scheduler import FOREIGN, Head, Schedule
 from distroml.runtime.coordinator.scheduling.topology.versions import by_version
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, parts
 
 MAX_RECLAIMS: Final = 4
 """The most jobs per turn that try to reclaim from other projects; each may scan all running jobs."""
@@ -133,7 +133,7 @@ def _attempts(
     plan = turn.schedule
     exposed: defaultdict[str, list[Job]] = defaultdict(list)
     for job in turn.active:
-        if _is_exposed(turn, job):
+        if _is_preemptible(turn, job):
             exposed[job.project].append(job)
     excess = {
         name: tenant.used.slots - plan.shares[name]
@@ -183,7 +183,7 @@ def _reclaiming_gpus(
         yield head, holders, above
 
 
-def _is_exposed(turn: Turn, job: Job) -> bool:
+def _is_preemptible(turn: Turn, job: Job) -> bool:
     """Return whether a job may be preempted now under its project's policy."""
     policy = turn.schedule.tenants[job.project].project.preemption
     if (
@@ -198,7 +198,9 @@ def _is_exposed(turn: Turn, job: Job) -> bool:
 
 def _is_leaving(job: Job) -> bool:
     return (
-        job.status in ADMITTED and (job.is_to_end or job.is_to_release) and not job.waits_for_store
+        job.status in ADMITTED
+        and (job.should_stop or job.should_release_slots)
+        and not job.waits_for_store
     )
 
 
@@ -283,7 +285,7 @@ def _for_gpus(turn: Turn, head: Head, gap: _Gap, need: GpuNeed, taken: Counter[s
     return replace(gap, slots=head.request.least, room=replace(room, gpus=gpus))
 
 
-def _spread(turn: Turn, head: Head, gap: _Gap, wish: Wish, taken: Counter[str]) -> _Gap:
+def _spread(turn: Turn, head: Head, gap: _Gap, wish: TopologyRequest, taken: Counter[str]) -> _Gap:
     """Refine a shortfall for a job that must be spread, capping the usable slots in each domain."""
     hosts = [host for host in turn.survey.hosts if host.node in gap.nodes]
     slots = {host.node: 0 if head.behind else host.slots - taken[host.node] for host in hosts}

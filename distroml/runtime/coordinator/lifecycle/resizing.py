@@ -38,7 +38,11 @@ from distroml.runtime.coordinator.scheduling.topology.holders import (
 )
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.versions import free_slots, of_version
-from distroml.runtime.coordinator.scheduling.topology.wishes import free_room, outside, wish_of
+from distroml.runtime.coordinator.scheduling.topology.wishes import (
+    free_room,
+    outside,
+    topology_request_of,
+)
 
 
 class _FreeSlots:
@@ -68,7 +72,7 @@ class _FreeSlots:
         barred = barred_for(job, survey).nodes
         if job.spec.topology.required and job.generation is not None:
             ranks = survey.locations_of(job.generation.members)
-            barred |= outside(wish_of(job.spec), slots.hosts.values(), ranks)
+            barred |= outside(topology_request_of(job.spec), slots.hosts.values(), ranks)
         return _FreeSlots(closed_to(barred, slots.hosts)) if barred else slots
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
@@ -204,7 +208,7 @@ def is_settled(turn: Turn, job: Job) -> bool:
     if generation.vacated or job.unstored:
         return False
     views = [turn.survey.views.get(member.node) for member in generation.members]
-    heard = all(view is not None and view.speaks for view in views)
+    heard = all(view is not None and view.is_reporting for view in views)
     return heard and job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 
@@ -300,7 +304,7 @@ def can_do_without(turn: Turn, job: Job, going: list[Member]) -> bool:
 def _room(turn: Turn, job: Job, slots: _FreeSlots, staying: Sequence[Member]) -> int:
     """Return how many new ranks can join ``staying``."""
     assert job.generation is not None  # only settled jobs are considered
-    members, wish = job.generation.members, wish_of(job.spec)
+    members, wish = job.generation.members, topology_request_of(job.spec)
     version = turn.survey.worker_protocol(members)
     if wish is None or not wish.capped:
         return slots.free(members, version)
@@ -352,7 +356,9 @@ def _resized(
         for member in staying
     }
     known = [*hosts.values(), *(host for host in others.values() if host.node not in hosts)]
-    placement = resize(staying, size, known, prepared, affinity, packed_on, wish_of(job.spec))
+    placement = resize(
+        staying, size, known, prepared, affinity, packed_on, topology_request_of(job.spec)
+    )
     if need is None:
         return placement
     former = {member.rank: member.rank for member in placement.members} | dict(placement.renumbered)
@@ -406,7 +412,12 @@ def _spares(
     hosts = without(slots.beside(members, version), retained, gpus)
     beside = turn.survey.locations_of([*members, *retained])
     more, more_gpus = place_gpu_spares(
-        wanted - len(retained), first_rank + len(retained), hosts, need, wish_of(job.spec), beside
+        wanted - len(retained),
+        first_rank + len(retained),
+        hosts,
+        need,
+        topology_request_of(job.spec),
+        beside,
     )
     return (*retained, *more), (*gpus, *more_gpus)
 

@@ -12,7 +12,7 @@ from distroml.common.text.shortening import shortened
 from distroml.consensus import restarts
 from distroml.model import BLAMELESS, FailureKind, Job
 from distroml.model.commands import MarkStepped
-from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.layout.script_facts import Recovery
 from distroml.model.levels import Feature
@@ -25,7 +25,7 @@ from distroml.model.reports import (
     WorkerOutcome,
     WorkerPhase,
 )
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
     Blame,
@@ -60,7 +60,7 @@ def holds_state(fact: WorkerFact) -> bool:
     return fact.marks.holds_state and fact.program_end is None
 
 
-def explained(run: Running, verdict: Blame) -> Blame:
+def explained(run: RunView, verdict: Blame) -> Blame:
     """If ranks failed only because a peer exited early with success, blame that peer."""
     done = sorted(
         rank
@@ -69,7 +69,7 @@ def explained(run: Running, verdict: Blame) -> Blame:
     )
     stopped = any(fact.stopped_s > 0 for fact in run.ranks.values())
     missed = verdict.echoes_only or (verdict.cause.kind is FailureKind.HANG and not stopped)
-    if not done or not missed or run.generation.vacated or run.job.is_to_end:
+    if not done or not missed or run.generation.vacated or run.job.should_stop:
         return verdict
     node = next(member.node for member in run.generation.members if member.rank == done[0])
     cause = replace(
@@ -91,7 +91,7 @@ def explained(run: Running, verdict: Blame) -> Blame:
     )
 
 
-def fatal_reason(run: Running, verdict: Blame, highest_step: int) -> str | None:
+def fatal_reason(run: RunView, verdict: Blame, highest_step: int) -> str | None:
     """Return why no retry can help, if the script's exit code shows that; otherwise None.
 
     One early exit is tolerated, because many scripts respond to SIGTERM that way.
@@ -130,7 +130,7 @@ def _was_killed_or_kept_waiting(end: ProgramEnd) -> bool:
     return (code < 0 and signal_name(code) in _KILLS) or bool(_COLLECTIVE_TIMEOUT.search(end.error))
 
 
-def failed_attempt(turn: Turn, run: Running, verdict: Blame) -> Attempt | None:
+def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:
     """Return the record of a failed attempt at recovery in place, or None for any other failure.
 
     After a few such attempts at a recovery in place, all ranks restart. The count is in the job's incidents, so it outlasts workers
@@ -178,7 +178,7 @@ def hang_limits(job: Job, settings: HangSettings) -> HangSettings:
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
 
 
-def record_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decision]:
+def record_restart(turn: Turn, run: RunView, *, ends: bool = False) -> list[Decision]:
     """Record the outcome of a restart in the log, once each rank has made a step.
 
     Args:
@@ -206,7 +206,7 @@ def record_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Deci
 def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:
     """Describe the end of a script that exited with code 0 on all ranks."""
     count, step = len(outcomes), outcomes[min(outcomes)].step
-    if runs_the_program(spec):
+    if is_dataset_job(spec):
         return "all of its lots are done; 'distroml dataset ls' shows the result"
     text = "its script has ended"
     text += f" on all {count} workers" if count > 1 else ""

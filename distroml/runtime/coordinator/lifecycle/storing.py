@@ -14,14 +14,14 @@ from distroml.model.jobs.saved import STORE_WAIT_S, Unstored, UnstoredKind
 from distroml.model.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.checkpoints.store_waits import is_given_up
-from distroml.runtime.coordinator.decisions import Decision, Running, Turn, running
+from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, running
 from distroml.runtime.coordinator.lifecycle.completion import (
     final_checkpoint_problem,
     finish,
     kept_text,
     needs_final_checkpoint,
 )
-from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
+from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
 from distroml.runtime.coordinator.lifecycle.failure_cause import Blame
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 
@@ -67,16 +67,16 @@ def _is_overdue(turn: Turn, job: Job, since: float) -> bool:
     return min(seen_s, turn.now.wall_s - since) >= STORE_WAIT_S
 
 
-def _loss(turn: Turn, run: Running, unstored: Unstored) -> Blame | None:
+def _loss(turn: Turn, run: RunView, unstored: Unstored) -> Blame | None:
     """Return the verdict on files that their node will not store any more; None while it may."""
     members = run.generation.members
     ranks = [member for member in members if member.node == unstored.node] or members
     if unstored.kind is UnstoredKind.LOST:
-        return made_up(turn, run, FailureKind.ERROR, unstored.text, ranks)
+        return verdict_against(turn, run, FailureKind.ERROR, unstored.text, ranks)
     if not is_given_up(unstored.node, turn.survey, turn.now, turn.settings):
         return None
     reason = f"node {unstored.node} was lost before it had stored the script's final files"
-    return made_up(turn, run, FailureKind.NODE_LOST, reason, ranks)
+    return verdict_against(turn, run, FailureKind.NODE_LOST, reason, ranks)
 
 
 def end_unstored(turn: Turn, job: Job) -> list[Decision]:
@@ -91,7 +91,7 @@ def end_unstored(turn: Turn, job: Job) -> list[Decision]:
 
 
 def missing_checkpoint(
-    turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
+    turn: Turn, run: RunView, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> Blame | None:
     """Return the verdict on ranks that have ended without the final checkpoint that their job needs."""
     if not needs_final_checkpoint(turn, run):
@@ -99,4 +99,4 @@ def missing_checkpoint(
     if not (problem := final_checkpoint_problem(turn, run, outcomes[min(outcomes)], at)):
         return None
     reason = f"no final checkpoint because {problem}"
-    return made_up(turn, run, FailureKind.ERROR, reason, run.generation.members)
+    return verdict_against(turn, run, FailureKind.ERROR, reason, run.generation.members)

@@ -18,15 +18,15 @@ from distroml.runtime.coordinator.lifecycle.completion import (
     stopped_by_failure,
     unsaved_at_limit,
 )
-from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
+from distroml.runtime.coordinator.monitoring.facts import run_duration_s, sighting_of
 
 
 def reach_limit(turn: Turn, job: Job) -> list[Decision]:
     """Request that a run save its state and exit once it has reached its time limit."""
     limit_s = job.spec.time_limit_s
-    if limit_s is None or job.is_to_end or job.status not in LIMITABLE:
+    if limit_s is None or job.should_stop or job.status not in LIMITABLE:
         return []
-    if lasted_s(job, turn.facts, turn.now) < limit_s:
+    if run_duration_s(job, turn.facts, turn.now) < limit_s:
         return []
     where = place_text(at_work(job, turn.facts).highest_step, job)
     reason = f"the time limit of {limit_s} s was reached at {where}; it saves its state and ends"
@@ -35,7 +35,7 @@ def reach_limit(turn: Turn, job: Job) -> list[Decision]:
 
 def end_overdue(turn: Turn, job: Job) -> list[Decision]:
     """Finish a stopping or time-limited run that has failed to save its state in time."""
-    if not job.is_to_end or job.status not in LIMITABLE:
+    if not job.should_stop or job.status not in LIMITABLE:
         return []
     why = _too_late(turn, job) or _without_slots(turn, job)
     if not why:
@@ -60,7 +60,7 @@ def _over_s(turn: Turn, job: Job) -> float | None:
     """Return the seconds since the run's time limit expired, or None if it has not been reached."""
     if not job.limited or job.spec.time_limit_s is None:
         return None
-    return lasted_s(job, turn.facts, turn.now) - job.spec.time_limit_s
+    return run_duration_s(job, turn.facts, turn.now) - job.spec.time_limit_s
 
 
 def _too_late(turn: Turn, job: Job) -> str:

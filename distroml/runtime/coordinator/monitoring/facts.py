@@ -247,7 +247,7 @@ def sighting_of(job: Job, facts: Facts) -> FirstSeen:
     return _sighting(seen, job, facts, facts.observed_s)
 
 
-def lasted_s(job: Job, facts: Facts, now: Now) -> float:
+def run_duration_s(job: Job, facts: Facts, now: Now) -> float:
     """Return a run's total duration, including recoveries but not pauses; 0 before it starts."""
     return (job.release.ran_s if job.release else 0.0) + admitted_s(job, facts, now)
 
@@ -297,7 +297,7 @@ def _ranks_of(
     return dict(sorted(by_rank.items()))
 
 
-def seats(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFact]:
+def workers_by_rank(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFact]:
     """Map each rank of ``generation`` to the worker that has it or will after the planned change."""
     seen = dict(ranks_of(job, generation, facts))
     if job.outgoing is None or generation.number == job.outgoing.number:
@@ -346,7 +346,7 @@ def has_failed(fact: WorkerFact) -> bool:
     return ended or fact.failure is not None
 
 
-def is_out(fact: WorkerFact) -> bool:
+def has_dropped_out(fact: WorkerFact) -> bool:
     """Return whether a worker has dropped out of its generation by failing or parking."""
     return has_failed(fact) or fact.phase is WorkerPhase.PARKED
 
@@ -379,7 +379,7 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
     ]
     by_generation = [ranks_of(job, generation, facts) for generation in generations]
     seen = [fact for ranks in by_generation for fact in ranks.values()]
-    failing = any(is_out(fact) for fact in seen)
+    failing = any(has_dropped_out(fact) for fact in seen)
     finished = any(
         len(ranks) == len(generation.members) and all(fact.outcome for fact in ranks.values())
         for generation, ranks in zip(generations, by_generation, strict=True)

@@ -19,7 +19,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.model import ASSIGNED, Job
-from distroml.runtime.coordinator.monitoring.facts import Facts, Now, ReconcilerSettings, lasted_s
+from distroml.runtime.coordinator.monitoring.facts import (
+    Facts,
+    Now,
+    ReconcilerSettings,
+    run_duration_s,
+)
 from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
@@ -54,7 +59,7 @@ def may_backfill(job: Job, *, has_topology: bool) -> bool:
 
 def time_left_s(job: Job, facts: Facts, now: Now) -> float:
     limit_s = job.spec.time_limit_s
-    return math.inf if limit_s is None else max(0.0, limit_s - lasted_s(job, facts, now))
+    return math.inf if limit_s is None else max(0.0, limit_s - run_duration_s(job, facts, now))
 
 
 def ending_s(settings: ReconcilerSettings) -> float:
@@ -75,11 +80,11 @@ def tenures_of(active: Iterable[Job], facts: Facts, now: Now) -> list[Tenure]:
         )
         for job in active
         if job.status in ASSIGNED and (generation := job.generation) is not None
-        if not (job.is_to_end or job.is_to_release or generation.vacated)
+        if not (job.should_stop or job.should_release_slots or generation.vacated)
     ]
 
 
-class Outlook:
+class StartEstimate:
     """An estimate of a waiting job's earliest start, if running jobs last until their time limits.
 
     It errs on the early side: all other slots count as free, including those of nodes that may return.

@@ -11,7 +11,7 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
 from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.topology.connectivity import largest, reachable_groups
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts, room
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, parts, room
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
@@ -34,7 +34,9 @@ class Capacities:
 
     def __init__(self, hosts: Collection[Host], returning_slots: int = 0) -> None:
         self._hosts, self._returning_slots = hosts, returning_slots
-        self._found: dict[tuple[frozenset[str], int, GpuNeed | None, Wish | None], Capacity] = {}
+        self._found: dict[
+            tuple[frozenset[str], int, GpuNeed | None, TopologyRequest | None], Capacity
+        ] = {}
         self.whole = self._find(frozenset(), 0, None, None)
 
     def of(self, request: Request) -> Capacity:
@@ -77,7 +79,7 @@ class Capacities:
         return holding or [need]
 
     def _find(
-        self, barred: frozenset[str], least: int, need: GpuNeed | None, wish: Wish | None
+        self, barred: frozenset[str], least: int, need: GpuNeed | None, wish: TopologyRequest | None
     ) -> Capacity:
         """Compute a capacity; ``least`` ranks must fit on one node, or in the domains of ``wish``."""
         on_one_node = 0 if wish else least
@@ -107,10 +109,12 @@ class Capacities:
         )
 
 
-def _parts(wish: Wish, hosts: list[Host], groups: list[frozenset[str]]) -> list[list[Host]]:
+def _parts(
+    wish: TopologyRequest, hosts: list[Host], groups: list[frozenset[str]]
+) -> list[list[Host]]:
     reachable = ([host for host in hosts if host.node in group] for group in groups)
     return [part for some in reachable for part in parts(wish, some)] or [[]]
 
 
-def _held(wish: Wish, part: list[Host]) -> int:
+def _held(wish: TopologyRequest, part: list[Host]) -> int:
     return room(wish, ((host.location, host.slots) for host in part if not host.closed))

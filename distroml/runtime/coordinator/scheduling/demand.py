@@ -26,7 +26,7 @@ from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
 from distroml.runtime.coordinator.scheduling.eligibility import suits
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, tenants_of
 from distroml.runtime.coordinator.scheduling.needs import Needs, needs_of
-from distroml.runtime.coordinator.scheduling.queue_window import present_part
+from distroml.runtime.coordinator.scheduling.queue_window import relevant_state
 
 
 class Demand(NamedTuple):
@@ -93,7 +93,7 @@ def demand_of(
     per_node = max_slots if node_slots is None else node_slots
     active = [job for job in state.active_jobs() if not _fits_no_new_node(job, per_node)]
     active.sort(key=lambda job: (-job.spec.priority, job.submit_index))
-    full = full_projects(state, present_part(state, state.index))
+    full = full_projects(state, relevant_state(state, state.index))
     tenants = tenants_of(state, active, full)
     active = [job for job in active if job.job_id not in unsuited]
     jobs: dict[str, list[Job]] = {project: [] for project in tenants}

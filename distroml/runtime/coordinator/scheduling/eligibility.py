@@ -21,11 +21,11 @@ from distroml.runtime.coordinator.scheduling.needs import (
     needs_of,
 )
 from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
-from distroml.runtime.coordinator.scheduling.occupancy import is_alive, may_go_on
+from distroml.runtime.coordinator.scheduling.occupancy import can_rejoin, is_alive
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.reasons import TO_RELAX
-from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks, wish_of
+from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks, topology_request_of
 from distroml.spec import JobSpec
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.node_labels import NAME_LABEL, Term, selector_text, terms_of
@@ -65,7 +65,9 @@ def _with_faulty(job: Job, survey: Survey, barred: Barred) -> Barred:
     Survivors on such a host may hold the only state, so they leave later through a planned change.
     """
     faulty = survey.faulty_for(job)
-    has_failed = job.status is JobStatus.RECOVERING and not (job.at_work and job.at_work.vacated)
+    has_failed = job.status is JobStatus.RECOVERING and not (
+        job.training_generation and job.training_generation.vacated
+    )
     if not faulty or (has_failed and not job.is_rolled_back(job.generation_number)):
         return barred
     nodes = barred.nodes | frozenset(faulty)
@@ -98,7 +100,7 @@ def fits_without(job: Job, survey: Survey, nodes: Set[str], *, at_once: bool = F
         hosts = [replace(host, slots=_soon_free(job, survey, host)) for host in hosts]
     if job.spec.topology.required and not job.spec.resources.one_node:
         empty = (replace(host, free=host.slots) for host in hosts if host.node not in nodes)
-        return most_ranks(wish_of(job.spec), empty) >= job.spec.resources.fewest
+        return most_ranks(topology_request_of(job.spec), empty) >= job.spec.resources.fewest
     slots = {host.node: host.slots for host in hosts} | ({} if at_once else survey.returning)
     others = [count for name, count in slots.items() if name not in nodes]
     resources = job.spec.resources
@@ -109,7 +111,7 @@ def _soon_free(job: Job, survey: Survey, host: Host) -> int:
     """Count a host's free slots, including those of the job's own exiting processes."""
     report = survey.views[host.node].report
     own = (fact for fact in (report.workers if report else ()) if fact.run_id == job.run_id)
-    ending = sum(is_alive(fact) and not may_go_on(fact, host.node, job) for fact in own)
+    ending = sum(is_alive(fact) and not can_rejoin(fact, host.node, job) for fact in own)
     return max(0, min(host.slots, host.free + ending))
 
 

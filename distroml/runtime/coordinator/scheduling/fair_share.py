@@ -92,7 +92,7 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
             spares=total(spares_of(job) for job in jobs if job.spec.resources.spares),
             debt=state.start_debts.get(name, 0.0),
             full=name in full,
-            releasing=any(job.is_to_release for job in jobs),
+            releasing=any(job.should_release_slots for job in jobs),
             claim=state.claims.get(name, ""),
             claim_place=places.get(name, 0),
             gangs=tuple(

@@ -16,7 +16,7 @@ from distroml.common.missing_packages import FOR_FRAMEWORKS
 from distroml.consensus.accounting.usage import takes_gpus
 from distroml.errors import UNDECODABLE
 from distroml.model import Job
-from distroml.model.datasets.task_jobs import ORDER_VARIABLE, Order, runs_the_program
+from distroml.model.datasets.task_jobs import ORDER_VARIABLE, Order, is_dataset_job
 from distroml.model.nodes.inventory import TORCH_FOR_ADAPTERS, UV
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
 from distroml.spec import JobSpec
@@ -110,7 +110,7 @@ def _packages(job: Job) -> Iterator[str]:
         yield from framework_packages(spec)
     elif spec.environment is not None and spec.environment.rpartition("/")[2] == "uv.lock":
         yield UV
-    elif runs_the_program(spec):
+    elif is_dataset_job(spec):
         yield from _of_order(str(spec.env.get(ORDER_VARIABLE)))
 
 

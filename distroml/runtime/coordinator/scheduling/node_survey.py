@@ -111,7 +111,7 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
         return report.inventory if report else Inventory()
 
     @property
-    def speaks(self) -> bool:
+    def is_reporting(self) -> bool:
         """Whether the node has a current report, and is neither lost nor departed."""
         gone = self.status in (NodeStatus.LOST, NodeStatus.LEFT)
         return self.report is not None and not gone
@@ -196,7 +196,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         return [
             f"{name} cannot start workers ({view.unfit})" if view.unfit else f"{name} is drained"
             for name, view in self.unusual.items()
-            if view.node.slots and view.speaks and (view.unfit or view.status is drained)
+            if view.node.slots and view.is_reporting and (view.unfit or view.status is drained)
         ]
 
     def changes(self) -> list[SetNodeStatus | LocateNode]:

@@ -163,11 +163,11 @@ def is_alive(fact: WorkerFact) -> bool:
     return not never_spawned
 
 
-def may_go_on(fact: WorkerFact, node: str, job: Job) -> bool:
+def can_rejoin(fact: WorkerFact, node: str, job: Job) -> bool:
     """Return whether a process can join the job's next generation: it is alive and not at fault."""
     is_healthy = is_alive(fact) and fact.failure is None and fact.outcome is None
     is_healthy = is_healthy and not job.has_discarded(fact.generation)
-    return is_healthy and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
+    return is_healthy and fact.run_id == job.run_id and not job.is_culprit(node, fact.worker)
 
 
 def _belongs(
@@ -182,7 +182,7 @@ def _belongs(
     if fact.generation == 0 and not job.terminal:
         return True
     if job.status is JobStatus.RECOVERING:
-        return may_go_on(fact, report.node, job)
+        return can_rejoin(fact, report.node, job)
     if job.status not in ASSIGNED:
         return False
     if (report.node, fact.rank) in places.get(job.job_id, ()):
@@ -190,6 +190,6 @@ def _belongs(
             fact.generation == job.generation.number
             or (job.outgoing is not None and fact.generation == job.outgoing.number)
             # A survivor already counts as its next rank, even before its agent has notified it.
-            or may_go_on(fact, report.node, job)
+            or can_rejoin(fact, report.node, job)
         )
     return False

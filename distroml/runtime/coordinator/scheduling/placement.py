@@ -10,7 +10,7 @@ them, and agents evict them if the slot goes to another job.
 
 A job with GPUs sees only the slots that come with a GPU (``with_gpus``), and is packed instead of spread.
 
-Where nodes have zones, racks or switches, ranks are numbered along them, and a job's ``Wish`` chooses among them first.
+Where nodes have zones, racks or switches, ranks are numbered along them, and a job's ``TopologyRequest`` chooses among them first.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, L
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order, into_gaps
 from distroml.runtime.coordinator.scheduling.topology.whole_nodes import line_up
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, outside, room
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, outside, room
 from distroml.spec.names import DEFAULT_PROJECT
 
 
@@ -90,14 +90,14 @@ class Request(Struct, frozen=True, kw_only=True):
     """The number of nodes that should hold each piece of the job's state."""
     packed: bool = False
     """Whether to use the fullest nodes that fit, leaving whole nodes for large jobs."""
-    wish: Wish | None = None
+    wish: TopologyRequest | None = None
     left_s: float = math.inf
     """The seconds left until the job's time limit."""
     backfill_s: float = math.inf
     """The longest that the job could hold its slots; infinite if it may not be backfilled."""
 
     @property
-    def requirement(self) -> Wish | None:
+    def requirement(self) -> TopologyRequest | None:
         """The topology constraint if it is mandatory; None for a single-node job, which always meets it."""
         return self.wish if self.wish and self.wish.required and not self.one_node else None
 
@@ -181,7 +181,7 @@ def _with_gpus(
     request = replace(request, survivors=tuple(member for member, _ in own))
     if are_gpus_known(hosts):
         request = replace(request, packed=True, nodes=request.nodes or request.copies)
-    placed = place_alike(request, pools_of([host.with_gpus(need) for host in hosts], groups))
+    placed = place_in_one_pool(request, pools_of([host.with_gpus(need) for host in hosts], groups))
     if placed is None:
         return None
     former, kept = dict(placed.renumbered), {}
@@ -204,7 +204,7 @@ def are_gpus_known(hosts: Iterable[Host]) -> bool:
     return all(host.gpus is not None for host in hosts if host.slots and not host.closed)
 
 
-def place_alike(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
+def place_in_one_pool(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
     """Place a job entirely within one of the ``pools``, or return None if it does not fit.
 
     As many avoided nodes are left out as is possible without a worse placement.
@@ -334,7 +334,7 @@ def _on_whole_nodes(
 
 
 def _best_domain(
-    request: Request, wish: Wish, free: FreeSlots, kept: Sequence[Member]
+    request: Request, wish: TopologyRequest, free: FreeSlots, kept: Sequence[Member]
 ) -> tuple[FreeSlots, tuple[Member, ...]]:
     """Choose the domain for a job that must stay within one, and return its slots and survivors.
 
@@ -373,7 +373,7 @@ def _completed(
     *,
     prepared: Sequence[str],
     affinity: Affinity | None,
-    wish: Wish | None,
+    wish: TopologyRequest | None,
     nodes: int | None,
     packed: bool,
 ) -> Placement:
@@ -406,7 +406,7 @@ def _completed(
 
 
 def _in_units(
-    wish: Wish | None, affinity: Affinity | None, size: int, free: FreeSlots
+    wish: TopologyRequest | None, affinity: Affinity | None, size: int, free: FreeSlots
 ) -> tuple[int, FreeSlots]:
     """Return the largest mesh group size that stays whole on nodes when spread, and slots rounded to it."""
     if wish and wish.spread and affinity and size == affinity.workers:
@@ -425,7 +425,7 @@ def resize(
     prepared: Sequence[str] = (),
     affinity: Affinity | None = None,
     packed_on: int | None = None,
-    wish: Wish | None = None,
+    wish: TopologyRequest | None = None,
 ) -> Placement:
     """Place ``size`` ranks: those in ``kept``, whose slots are not counted as free, plus new ones.
 
@@ -454,7 +454,7 @@ def place_spares(
     wanted: int,
     first_rank: int,
     hosts: Mapping[str, Host],
-    wish: Wish | None = None,
+    wish: TopologyRequest | None = None,
     beside: Sequence[Location] = (),
 ) -> tuple[Member, ...]:
     """Place up to ``wanted`` spares like additional ranks, numbered from ``first_rank``.
@@ -478,7 +478,7 @@ def place_gpu_spares(
     first_rank: int,
     hosts: Mapping[str, Host],
     need: GpuNeed | None,
-    wish: Wish | None = None,
+    wish: TopologyRequest | None = None,
     beside: Sequence[Location] = (),
 ) -> tuple[tuple[Member, ...], tuple[str, ...]]:
     """Place up to ``wanted`` spares, and return them with their GPUs if ``need`` is set."""
@@ -506,7 +506,7 @@ def without(
     return left
 
 
-def side_by_side(placement: Placement) -> Placement:
+def renumber_by_node(placement: Placement) -> Placement:
     """Renumber the ranks to be consecutive on each node, as scripts expect. Script ranks hold no
     state."""
     first: dict[str, int] = {}
@@ -529,7 +529,7 @@ def describe(members: Sequence[Member]) -> str:
 def _grouped(
     placement: Placement,
     affinity: Affinity,
-    wish: Wish | None,
+    wish: TopologyRequest | None,
     slots: Mapping[str, int],
     hosts: Mapping[str, Host],
 ) -> Placement:
@@ -571,7 +571,7 @@ def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
     return tuple(survivors[: request.workers])
 
 
-def _room(wish: Wish | None, free: FreeSlots, kept: Sequence[Member]) -> int:
+def _room(wish: TopologyRequest | None, free: FreeSlots, kept: Sequence[Member]) -> int:
     """Return how many new ranks fit in the ``free`` slots, within any per-domain limit."""
     if wish is None or not wish.capped:
         return free.whole.total

@@ -36,7 +36,7 @@ _Line = tuple[str, bool]
 _Order = tuple[int, int, str]
 
 
-def present_part(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
+def relevant_state(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
     """Return ``state`` reduced to the jobs that a turn must consider.
 
     It omits jobs that finished or paused by log index ``applied_by_all``, jobs that wait for another job, and queued
@@ -83,8 +83,8 @@ def only_queues(entry: Entry | None, events: tuple[Event, ...]) -> bool:
     return entry is not None and type(entry.command) is SubmitJob and len(events) <= 1
 
 
-class PresentPart:
-    """A cache of ``present_part``, which scans every job but is unchanged by most submissions."""
+class RelevantStateCache:
+    """A cache of ``relevant_state``, which scans every job but is unchanged by most submissions."""
 
     def __init__(self, window: int = WINDOW) -> None:
         self.queued = 0
@@ -99,7 +99,7 @@ class PresentPart:
         """The range of ``applied_by_all`` for which the cached result is valid."""
 
     def of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
-        """Return ``present_part(state, applied_by_all)``, from the cache if it is still valid."""
+        """Return ``relevant_state(state, applied_by_all)``, from the cache if it is still valid."""
         holds = self._applied_from <= applied_by_all < self._applied_below
         if state is not self._state or not holds:
             self._find(state, applied_by_all)

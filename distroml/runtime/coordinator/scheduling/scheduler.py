@@ -38,7 +38,7 @@ from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.scheduling.backfill import (
     MAX_ATTEMPTS,
     MAX_WAITERS,
-    Outlook,
+    StartEstimate,
     Tenure,
 )
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
@@ -57,12 +57,15 @@ from distroml.runtime.coordinator.scheduling.pending_reason import (
 from distroml.runtime.coordinator.scheduling.placement import (
     Placement,
     Request,
-    place_alike,
     place_gpu_spares,
+    place_in_one_pool,
     place_with_gpus,
     without,
 )
-from distroml.runtime.coordinator.scheduling.topology.connectivity import distance, reachable_from
+from distroml.runtime.coordinator.scheduling.topology.connectivity import (
+    connectivity_reason,
+    reachable_from,
+)
 from distroml.runtime.coordinator.scheduling.topology.free_slots import Pools, pools_of
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.reasons import (
@@ -246,7 +249,7 @@ class _Pass:
         """The jobs that start now or have slots reserved, with their placements."""
         self._waiters: list[tuple[Request, frozenset[str]]] = []
         """Jobs that found too few slots, with the nodes on which it was their turn."""
-        self._outlooks: dict[str, Outlook] = {}
+        self._outlooks: dict[str, StartEstimate] = {}
         self._candidates: list[Request] = []
         """Jobs that wait behind others, and may start out of turn."""
 
@@ -432,11 +435,11 @@ class _Pass:
         """Place a job on ``nodes`` and in those slots of ``beside`` that are not reserved for GPUs."""
         groups = self._capacities.of(request).groups
         if request.need is None and not beside:
-            return place_alike(request, self._pools.among(self._left, nodes, groups))
+            return place_in_one_pool(request, self._pools.among(self._left, nodes, groups))
         hosts = [host for host in self._left.values() if host.node in nodes]
         hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
         if request.need is None:
-            return place_alike(request, pools_of(hosts, groups))
+            return place_in_one_pool(request, pools_of(hosts, groups))
         return place_with_gpus(request, hosts, groups, self._capacities.by_model(request))
 
     def _take(self, request: Request, placed: Placement) -> str:
@@ -506,7 +509,7 @@ class _Pass:
             advice = TO_SPREAD if free >= request.least else ""
             return self._short_of_slots(request, self._absent, request.held, advice)
         versions = shortage(request.least, hosts)
-        apart = distance(request.least, hosts, capacity.groups)
+        apart = connectivity_reason(request.least, hosts, capacity.groups)
         models = self._of_several_models(request)
         domains = scattered(request.requirement, request.least, hosts)
         return self._short_of_slots(
@@ -614,7 +617,7 @@ class _Pass:
                 nodes -= awaited
         return nodes
 
-    def _outlook(self, waiter: Request) -> Outlook:
+    def _outlook(self, waiter: Request) -> StartEstimate:
         if waiter.job_id not in self._outlooks:
             starting = (
                 Tenure(
@@ -632,7 +635,9 @@ class _Pass:
                 if not self._may_yield(tenure, waiter)
             )
             hosts = (self._left[node] for node in self._capacities.of(waiter).nodes)
-            self._outlooks[waiter.job_id] = Outlook(waiter, hosts, safe, self._returning_slots)
+            self._outlooks[waiter.job_id] = StartEstimate(
+                waiter, hosts, safe, self._returning_slots
+            )
         return self._outlooks[waiter.job_id]
 
     def _may_yield(self, running: Tenure, waiter: Request) -> bool:

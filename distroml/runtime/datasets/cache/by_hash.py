@@ -36,7 +36,7 @@ class ByHash(Generic[_V]):
             part.clear()
 
 
-class Row:
+class OrderedHashMap:
     """An ordered map from hashes to strings, stored in pages of at most ``PAGE_ENTRIES`` entries."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from distroml.common.files import replacing
 from distroml.common.host.disk_space import spare_bytes
-from distroml.runtime.datasets.cache.eviction import NOBODY, Ledger
+from distroml.runtime.datasets.cache.eviction import NOBODY, EvictionPolicy
 from distroml.runtime.datasets.stores.direct import has_hash
 
 ASIDE = ".tmp"
@@ -47,7 +47,7 @@ class DiskCache:
         self.directory, self.budget_bytes = directory, budget_bytes
         self.counts = {"evicted": 0, "damaged": 0, "not_written": 0}
         self._lock = threading.Lock()
-        self._ledger = Ledger()
+        self._ledger = EvictionPolicy()
         self._warned_s = -WARN_EVERY_S
 
     def __contains__(self, digest: bytes) -> bool:
@@ -66,7 +66,7 @@ class DiskCache:
         self._evict_for(0, self.budget_bytes)
 
     def reconsider(self, is_needed: Callable[[bytes, str], bool], working_set_bytes: int) -> None:
-        """Update eviction priorities after the set of jobs has changed. See ``Ledger.reconsider``."""
+        """Update eviction priorities after the set of jobs has changed. See ``EvictionPolicy.reconsider``."""
         with self._lock:
             self._ledger.reconsider(is_needed, working_set_bytes)
 
@@ -207,7 +207,7 @@ class SharedCache(DiskCache):
                 self._counting.release()
 
     def _recount(self) -> None:
-        ledger = Ledger()
+        ledger = EvictionPolicy()
         ledger.reconsider(lambda *_: True, self.budget_bytes // self.WORKING_SET_PARTS)
         for used_at, digest, size_bytes in self._found(ABANDONED_S):
             ledger.used(digest, size_bytes, self.USER if used_at >= self._since else NOBODY)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import chain
 
-from distroml.runtime.datasets.cache.by_hash import ByHash, Row
+from distroml.runtime.datasets.cache.by_hash import ByHash, OrderedHashMap
 
 NOBODY = ""
 """The user recorded for chunks that are read outside any job or discovered on disk."""
@@ -22,13 +22,17 @@ MAX_ENTRIES = 1_000_000
 """The maximum number of cached chunks. Each takes a file and about 300 bytes of memory."""
 
 
-class Ledger:
+class EvictionPolicy:
     """The sizes and eviction order of all cached chunks. Not thread-safe, except for ``in``."""
 
     def __init__(self) -> None:
         self.size_bytes = self._count = 0
         self._sizes = ByHash[int]()
-        self._idle, self._needed, self._working_set = Row(), Row(), Row()
+        self._idle, self._needed, self._working_set = (
+            OrderedHashMap(),
+            OrderedHashMap(),
+            OrderedHashMap(),
+        )
         """The three eviction queues. Each maps chunks to their last user, in order of use."""
         self._working_set_bytes = self._working_set_limit_bytes = 0
 

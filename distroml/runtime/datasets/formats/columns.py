@@ -50,7 +50,7 @@ Mapping a page for one value takes four times as long as a read. Smaller values 
 Picture = Callable[[bytes], Any]
 
 
-class _How(NamedTuple):
+class _DecodeOptions(NamedTuple):
     picture: Picture
     file_of: Callable[[pa.Buffer], Sliced | None]
 
@@ -68,7 +68,11 @@ def rows_of(
         picture: decodes the encoded files in image columns.
         file_of: returns the region of a temporary file that a buffer maps, or None.
     """
-    features, how, batches = features_of(table.schema), _How(picture, file_of), batches_of(table)
+    features, how, batches = (
+        features_of(table.schema),
+        _DecodeOptions(picture, file_of),
+        batches_of(table),
+    )
     parts = [_rows(batch, features, constants, how) for batch in batches]
     return parts[0] if len(parts) == 1 else Joined(parts, [batch.num_rows for batch in batches])
 
@@ -133,7 +137,9 @@ def _is_large(column: pa.ChunkedArray) -> bool:
     return bool((compute.max(column).as_py() or 0) >= 2**63)
 
 
-def _rows(batch: pa.RecordBatch, features: dict[str, Any], constants: Sample, how: _How) -> Rows:
+def _rows(
+    batch: pa.RecordBatch, features: dict[str, Any], constants: Sample, how: _DecodeOptions
+) -> Rows:
     getters = {name: _constant(value) for name, value in constants.items()}
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         getters[name] = _getter(column, features.get(name), how)
@@ -144,7 +150,7 @@ def _constant(value: Any) -> Getter:
     return lambda row: value
 
 
-def _getter(column: pa.Array, feature: Any, how: _How) -> Getter:
+def _getter(column: pa.Array, feature: Any, how: _DecodeOptions) -> Getter:
     if types.is_null(column.type):
         return lambda row: None
     get = _present(column, feature, how)
@@ -154,7 +160,7 @@ def _getter(column: pa.Array, feature: Any, how: _How) -> Getter:
     return lambda row: get(row) if is_valid[row] else None
 
 
-def _present(column: pa.Array, feature: Any, how: _How) -> Getter:
+def _present(column: pa.Array, feature: Any, how: _DecodeOptions) -> Getter:
     """Create a getter for the non-null values of a column."""
     data_type = column.type
     if _is_number(data_type):
@@ -195,7 +201,7 @@ def _tensor(flat: Any, shape: Sequence[int], axes: list[int] | None) -> Any:
     return tensor.tolist() if isinstance(flat, list) else tensor
 
 
-def _strings(column: pa.Array, how: _How) -> Getter:
+def _strings(column: pa.Array, how: _DecodeOptions) -> Getter:
     """Create a getter that builds strings or bytes on demand, since converting all up front touches memory twice."""
     if types.is_fixed_size_binary(column.type):
         column = column.cast(pa.large_binary())
@@ -217,7 +223,7 @@ def _strings(column: pa.Array, how: _How) -> Getter:
     return lambda row: data[at[row] : at[row + 1]].tobytes()
 
 
-def _file_of(values: pa.Buffer | None, rows: int, how: _How) -> Sliced | None:
+def _file_of(values: pa.Buffer | None, rows: int, how: _DecodeOptions) -> Sliced | None:
     return how.file_of(values) if values and values.size >= _READ_BYTES * rows else None
 
 
@@ -238,7 +244,7 @@ def without_views(column: pa.Array) -> pa.Array:
     return column.cast(pa.large_binary()) if types.is_binary_view(column.type) else column
 
 
-def _structs(column: pa.Array, feature: Any, how: _How) -> Getter:
+def _structs(column: pa.Array, feature: Any, how: _DecodeOptions) -> Getter:
     inner = feature if isinstance(feature, dict) else {}
     parts = [
         (field.name, _getter(column.field(at), inner.get(field.name), how))
@@ -256,7 +262,7 @@ def _structs(column: pa.Array, feature: Any, how: _How) -> Getter:
     return image
 
 
-def _lists(column: pa.Array, feature: Any, how: _How) -> Getter:
+def _lists(column: pa.Array, feature: Any, how: _DecodeOptions) -> Getter:
     values, bounds = column.values, list_bounds(column)
     if types.is_dictionary(values.type) and _is_number(values.type.value_type):
         values = values.dictionary_decode()
@@ -304,7 +310,7 @@ def _mapping(pairs: list[tuple[Any, ...]]) -> Any:
         return pairs
 
 
-def _others(column: pa.Array, how: _How) -> Getter:
+def _others(column: pa.Array, how: _DecodeOptions) -> Getter:
     """Create a getter for the remaining types, converting values to types that a batch can hold.
 
     Dates and times become ISO 8601 strings, durations become seconds, and decimals become numbers.

@@ -21,7 +21,7 @@ from distroml.runtime.datasets.index import name_problem
 from distroml.runtime.datasets.indexing import choosing, comparing, misspelt_fields
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.metadata import queried_metadata
-from distroml.runtime.datasets.indexing.metadata.describing import described
+from distroml.runtime.datasets.indexing.metadata.describing import join_metadata
 from distroml.runtime.datasets.indexing.splits import cards, naming, split_files
 from distroml.runtime.datasets.indexing.streams import once_available, read_range
 from distroml.runtime.datasets.queries import query
@@ -92,7 +92,7 @@ def plan(
     manifests = choosing.manifests(listed, format.name)
     if split_choice:
         manifests = split_files.own_manifests(manifests, choice.names)
-    metadata_join = described(store, format, choice.names, listed, parsing)
+    metadata_join = join_metadata(store, format, choice.names, listed, parsing)
     selection = metadata_join.selection or format.select(
         sorted({*choice.names, *manifests}), lambda name: _whole(store, name, by_name), parsing
     )

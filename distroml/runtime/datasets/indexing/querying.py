@@ -58,7 +58,7 @@ def applied(
     if query.judged:
         try:
             noted = msgspec.structs.replace(noted, hints=hints_of(query, file_summary))
-            judging = _Judging(query, format, name, parsing, scanned, noted)
+            judging = _FilterPass(query, format, name, parsing, scanned, noted)
         except filters.Mismatch as error:
             raise mismatch(name, error) from None
         noted = querying.undecoded().run(judging.run, _chunks(name, stream, file_summary, scanned))
@@ -190,7 +190,7 @@ def _chunks(
         yield cut, Chunk(read(cut), name, *place, shared, scanned.note, alone.settings)
 
 
-class _Judging:
+class _FilterPass:
     """The second pass over a file, which evaluates the filter and casts.
 
     It decodes chunks exactly as readers will, so that both retain the same samples.

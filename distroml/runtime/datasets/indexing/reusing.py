@@ -32,7 +32,7 @@ from distroml.runtime.datasets.index import Field, Finding
 from distroml.runtime.datasets.indexing.planning import Plan
 from distroml.runtime.datasets.stores.interface import Listed
 
-Why = Literal["new", "changed", "unstamped", "options", "settings", "code", "unkept"]
+RescanReason = Literal["new", "changed", "unstamped", "options", "settings", "code", "unkept"]
 """The reason why a file must be scanned again."""
 
 MAX_STAMPS = 16
@@ -107,7 +107,7 @@ class EarlierScans:
         cached = self._kept(file.name)
         return isinstance(cached, _Kept) and _has_stamp(cached.file, file)
 
-    def of(self, plan: Plan, files: Iterable[Listed]) -> dict[str, Scanned | Why]:
+    def of(self, plan: Plan, files: Iterable[Listed]) -> dict[str, Scanned | RescanReason]:
         """Map each file name to its cached scan, or to the reason why it must be scanned again."""
         settings = _SettingsKeys(plan)
         return {file.name: self._of(plan.format, file, settings) for file in files}
@@ -142,7 +142,7 @@ class EarlierScans:
             _Section(min(files), max(files), _code_key(), self._options, libraries, packed)
         )
 
-    def _of(self, format: str, file: Listed, settings: _SettingsKeys) -> Scanned | Why:
+    def _of(self, format: str, file: Listed, settings: _SettingsKeys) -> Scanned | RescanReason:
         cached = self._kept(file.name, format)
         if not isinstance(cached, _Kept):
             return cached
@@ -158,7 +158,7 @@ class EarlierScans:
             return "unkept"
         return Scanned(fields=cached.fields, **msgspec.structs.asdict(scan))
 
-    def _kept(self, name: str, format: str = "") -> _Kept | Why:
+    def _kept(self, name: str, format: str = "") -> _Kept | RescanReason:
         if not self._sections:
             return "unkept"
         place = bisect_left(self._sections, name, key=lambda entry: entry.last)

@@ -20,7 +20,7 @@ from distroml.runtime.datasets.order import paging
 from distroml.runtime.datasets.order.keyed import Numbers
 from distroml.runtime.datasets.reading import threads, waits
 from distroml.runtime.datasets.reading.member import Member
-from distroml.runtime.datasets.reading.opening import given_bytes
+from distroml.runtime.datasets.reading.opening import bytes_from_env
 from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.retrying import retried
@@ -70,7 +70,7 @@ class DecodedChunks:
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
-        self._given: dict[int, Rows] = {}
+        self._returned: dict[int, Rows] = {}
         """The held chunks that ``get`` has already returned."""
         is_streaming = (
             in_order and sum(member.index.extent.size_bytes for member in members) > IDLE_BYTES
@@ -82,7 +82,7 @@ class DecodedChunks:
         self._threads, self._most_threads = 0, max(map(_threads_for, members))
         self._problems: dict[_Entry, str] = {}
         self._shared = Recent[tuple[int, int], bytes](SHARED_BYTES)
-        configured = given_bytes(os.environ, UNPACKED_VARIABLE)
+        configured = bytes_from_env(os.environ, UNPACKED_VARIABLE)
         self._budget = Budget(UNPACKED_BYTES if configured is None else configured)
         self._decoders = threading.Semaphore(DECODERS)
         waits.announce_reader()
@@ -120,7 +120,7 @@ class DecodedChunks:
         self._budget.trim()
         with self._changed:
             with suppress(KeyError):  # fast path: all were returned before
-                return list(map(self._given.__getitem__, keys))
+                return list(map(self._returned.__getitem__, keys))
             entries = self._hold(keys)
         if pending := deque(entry for entry in entries if entry.rows is None):
             have_arrived = partial(self._have_arrived, pending)
@@ -129,7 +129,7 @@ class DecodedChunks:
             )
         chunks = [entry.rows for entry in entries if entry.rows is not None]
         with self._changed:
-            self._given.update(
+            self._returned.update(
                 pair for pair in zip(keys, chunks, strict=True) if pair[0] in self._held
             )
         return chunks
@@ -137,7 +137,7 @@ class DecodedChunks:
     def release(self, keys: Iterable[int]) -> None:
         with self._changed:
             for key in keys:
-                self._given.pop(key, None)
+                self._returned.pop(key, None)
                 if (entry := self._held.pop(key, None)) is None:
                     continue
                 if entry.rows is None:

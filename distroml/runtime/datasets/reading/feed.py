@@ -49,7 +49,7 @@ class SampleSource(Protocol):
         """The functions to apply to each decoded sample."""
 
 
-class Share(NamedTuple):
+class ShardBatch(NamedTuple):
     """One logical shard's portion of a batch."""
 
     samples: list[Any]
@@ -58,7 +58,7 @@ class Share(NamedTuple):
     """Whether the shard is empty in this batch, so that the samples are borrowed placeholders and must not count."""
 
 
-class Place(Struct, frozen=True, gc=False, kw_only=True):
+class SampleLocation(Struct, frozen=True, gc=False, kw_only=True):
     """The location of the next sample that a logical shard reads from a dataset."""
 
     dataset: str
@@ -71,7 +71,7 @@ class Place(Struct, frozen=True, gc=False, kw_only=True):
 
 
 @dataclass(slots=True)
-class _Planned:
+class _PlannedStep:
     """The samples and chunks that this reader's shards need in one step."""
 
     step: int
@@ -112,16 +112,16 @@ class Feed:
         self._order = MixedOrder(orders, [member.weight for member in members], schedule)
         self._chunks = DecodedChunks(members, in_order=True)
         self._shards: tuple[tuple[int, ...], int] = ((), 0)
-        self._coming: deque[_Planned] = deque()
+        self._prefetched: deque[_PlannedStep] = deque()
         """The current step and the later steps whose chunks are held."""
-        self._coming_bytes = 0
-        self._planned: Iterator[_Planned] = iter(())
+        self._prefetched_bytes = 0
+        self._planned: Iterator[_PlannedStep] = iter(())
         self._needed_until: dict[int, int] = {}
         self._expiring: defaultdict[int, list[int]] = defaultdict(list)
 
     def take(
         self, step: int, shards: Sequence[int], count: int, check: Check | None = None
-    ) -> list[Share]:
+    ) -> list[ShardBatch]:
         """Return the transformed samples of ``step`` for each of ``shards``, out of ``count`` logical shards.
 
         Raises the same errors as ``DecodedChunks.get``.
@@ -132,7 +132,7 @@ class Feed:
             samples = transforms.apply(samples, self._seed, current.epochs.tolist(), ids.tolist())
         cuts = accumulate(map(abs, current.sizes), initial=0)
         return [
-            Share(samples[begin:end], ids[begin:end], size < 0)
+            ShardBatch(samples[begin:end], ids[begin:end], size < 0)
             for (begin, end), size in zip(pairwise(cuts), current.sizes, strict=True)
         ]
 
@@ -149,7 +149,9 @@ class Feed:
         """Return the number of samples consumed from each member before ``step``, across all epochs."""
         return self._order.drawn(step)
 
-    def places(self, step: int, count: int, shards: Sequence[int] | None = None) -> list[Place]:
+    def places(
+        self, step: int, count: int, shards: Sequence[int] | None = None
+    ) -> list[SampleLocation]:
         """Locate the first sample that each logical shard reads from each member in ``step``, without fetching data."""
         shards = range(count) if shards is None else shards
         draws = self._order.draws(range(step, step + 1), shards, count)
@@ -160,7 +162,7 @@ class Feed:
                 member, number = self._dataset.members[draws.members[first]], int(draws.ids[first])
                 file, sample = member.index.place_of(number)
                 places.append(
-                    Place(
+                    SampleLocation(
                         dataset=member.name,
                         shard=shard,
                         epoch=int(draws.epochs[first]),
@@ -181,16 +183,16 @@ class Feed:
 
     def _chunks_of(
         self, step: int, shards: Sequence[int], count: int, check: Check | None
-    ) -> tuple[_Planned, list[Rows]]:
+    ) -> tuple[_PlannedStep, list[Rows]]:
         current = self._go_to(step, (tuple(shards), count))
         chunks = self._chunks.get(current.keys, check)
         self._read_ahead()  # only now, so that the first batch has the store to itself
         return current, chunks
 
-    def _go_to(self, step: int, shards: tuple[tuple[int, ...], int]) -> _Planned:
-        coming = self._coming
+    def _go_to(self, step: int, shards: tuple[tuple[int, ...], int]) -> _PlannedStep:
+        coming = self._prefetched
         if len(coming) > 1 and coming[1].step == step:
-            self._coming_bytes -= coming[0].new_bytes
+            self._prefetched_bytes -= coming[0].new_bytes
             self._expire(coming.popleft().step)
         if not coming or coming[0].step != step or shards != self._shards:
             self._seek(step, shards)
@@ -205,21 +207,21 @@ class Feed:
 
     def _clear(self) -> list[int]:
         held = list(self._needed_until)
-        self._coming.clear()
-        self._coming_bytes = 0
+        self._prefetched.clear()
+        self._prefetched_bytes = 0
         self._needed_until.clear()
         self._expiring.clear()
         return held
 
     def _read_ahead(self) -> None:
-        coming = self._coming
-        ahead_bytes = self._coming_bytes - coming[0].new_bytes
+        coming = self._prefetched
+        ahead_bytes = self._prefetched_bytes - coming[0].new_bytes
         while len(coming) < 2 or (len(coming) <= AHEAD_STEPS and ahead_bytes < AHEAD_BYTES):
             if self.end_step is not None and coming[-1].step + self._stride >= self.end_step:
                 return
             ahead_bytes += self._hold_step(next(self._planned)).new_bytes
 
-    def _hold_step(self, planned: _Planned) -> _Planned:
+    def _hold_step(self, planned: _PlannedStep) -> _PlannedStep:
         """Pin a planned step's chunks, start fetching them, and queue the step."""
         new = []
         for key, last in planned.needed_until:
@@ -231,9 +233,9 @@ class Feed:
                 self._expiring[last].append(key)
         if new:
             planned.new_bytes = self._chunks.stored_bytes(new)
-            self._coming_bytes += planned.new_bytes
+            self._prefetched_bytes += planned.new_bytes
             self._chunks.hold(new)
-        self._coming.append(planned)
+        self._prefetched.append(planned)
         return planned
 
     def _expire(self, done: int) -> None:
@@ -246,7 +248,7 @@ class Feed:
                 del self._needed_until[key]
             self._chunks.release(expired)
 
-    def _plans(self, step: int, shards: Sequence[int], count: int) -> Iterator[_Planned]:
+    def _plans(self, step: int, shards: Sequence[int], count: int) -> Iterator[_PlannedStep]:
         size = self._schedule.batch_size
         local_samples = max(1, size * len(shards) // count)
         max_steps = max(
@@ -258,7 +260,7 @@ class Feed:
             yield from self._plan(block, shards, count)
             step, steps = block.stop, max_steps
 
-    def _plan(self, steps: range, shards: Sequence[int], count: int) -> Iterator[_Planned]:
+    def _plan(self, steps: range, shards: Sequence[int], count: int) -> Iterator[_PlannedStep]:
         draws = self._order.draws(steps, shards, count)
         ids = self._dataset.first_ids[draws.members] + draws.ids
         keys, rows = self._chunks.find(ids)
@@ -275,7 +277,7 @@ class Feed:
         for step, sizes, (begin, end), (first, last) in zip(
             steps, draws.sizes, spans, new_ranges, strict=True
         ):
-            yield _Planned(
+            yield _PlannedStep(
                 step=step,
                 sizes=sizes,
                 ids=ids[begin:end],

@@ -53,12 +53,12 @@ def own_supply(url: str | os.PathLike[str], environ: Mapping[str, str] = os.envi
         return DirectSupply(store)
     home = Path(environ.get("XDG_CACHE_HOME") or "~/.cache", "distroml")
     directory = Path(os.path.expanduser(environ.get(DIRECTORY_VARIABLE) or home), "chunks")
-    configured = given_bytes(environ, BYTES_VARIABLE)
+    configured = bytes_from_env(environ, BYTES_VARIABLE)
     budget_bytes = usual_budget_bytes(directory) if configured is None else configured
     return OwnSupply(store.url, directory.absolute(), budget_bytes)
 
 
-def given_bytes(environ: Mapping[str, str], variable: str) -> int | None:
+def bytes_from_env(environ: Mapping[str, str], variable: str) -> int | None:
     """Parse an environment variable as a number of bytes, or return None if it is unset."""
     value = environ.get(variable, "").strip()
     if value and not value.isdecimal():

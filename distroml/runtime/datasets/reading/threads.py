@@ -58,7 +58,7 @@ def _end() -> None:
             thread.join(max(0.0, started_s + grace_s - time.monotonic()))
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Reset the module's state in a forked child, since a thread of the parent may have held the event's lock."""
     global _ending
     _ending = threading.Event()
@@ -66,4 +66,4 @@ def _begin_anew() -> None:
 
 
 atexit.register(_end)
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

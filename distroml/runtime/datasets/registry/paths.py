@@ -59,7 +59,7 @@ class _Listing(Struct, frozen=True):
     sizes: dict[str, int]
 
 
-def as_it_is(place: str, parsing: Parsing) -> Member:
+def open_unpinned(place: str, parsing: Parsing) -> Member:
     """Index and open the current files at an absolute path or URL, without pinning them."""
     url = once_available(lambda: at_commit(place))
     return Member(url, build_index(open_store(url), parsing), own_supply(url))
@@ -75,7 +75,7 @@ def pinned(place: str, parsing: Parsing, link: NodeLink) -> Member:
         _log.warning("%s is not pinned: %s %s", place, error.detail, _RISK)
         pin_state = None
     if pin_state is None:
-        return as_it_is(place, parsing)
+        return open_unpinned(place, parsing)
     pin, opens, problem = pin_state.pin, _opens[key] + 1, ""
     if pin and pin_state.applies and pin.varies:
         _log.warning(

@@ -10,7 +10,7 @@ from distroml.model.datasets.dataset import DatasetVersion
 from distroml.spec.store_urls import is_on_disk
 
 if TYPE_CHECKING:
-    from distroml.runtime.datasets.indexing.reusing import Why
+    from distroml.runtime.datasets.indexing.reusing import RescanReason
 
 SCANS_SUFFIX: Final = ".scans"
 """The suffix of the result file that holds a lot's file scans."""
@@ -19,7 +19,7 @@ REUSED_BYTES: Final = "reused_bytes"
 READ_BYTES: Final = "read_bytes"
 """Keys in a lot's tally, which also counts the scanned files by the reason for scanning them."""
 
-_WHY: Final[dict[Why, str]] = {
+_WHY: Final[dict[RescanReason, str]] = {
     "new": "new",
     "changed": "changed",
     "unstamped": "that may have changed",

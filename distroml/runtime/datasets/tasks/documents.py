@@ -127,7 +127,7 @@ class DocumentPacker(Packer):
 
     def _fitted(self, document: Document, tally: Counter[str]) -> list[Document]:
         context = self._context
-        if not _teaches(document):
+        if not _has_loss_tokens(document):
             tally[tasks.EMPTY] += 1
             return []
         pieces = [document]
@@ -140,7 +140,7 @@ class DocumentPacker(Packer):
             tally[tasks.TOO_LONG] += 1
             end = {"drop": 0, "truncate": context, "split": len(document)}[self._too_long]
             pieces = [document[at : at + context] for at in range(0, end, context)]
-            pieces = list(filter(_teaches, pieces))
+            pieces = list(filter(_has_loss_tokens, pieces))
             if self._too_long == "truncate":
                 tally[tasks.CUT_OFF] += len(document) - context
                 tally[tasks.CUT_EMPTY] += not pieces
@@ -162,7 +162,7 @@ class DocumentPacker(Packer):
         return samples.framed(packed.encoded(ids, learned, lengths))
 
 
-def _teaches(document: Document) -> bool:
+def _has_loss_tokens(document: Document) -> bool:
     """Return whether any token after a document's first counts toward the loss."""
     return bool((document[1:] >= 0).any())
 

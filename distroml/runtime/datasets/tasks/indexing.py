@@ -18,7 +18,7 @@ from distroml.runtime.datasets.indexing.scanning import scan_each
 from distroml.runtime.datasets.registry import reuse
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 from distroml.runtime.datasets.tasks.lots import cut_for_reading
-from distroml.runtime.datasets.tasks.rank import Rank, Reached
+from distroml.runtime.datasets.tasks.rank import ProgressCallback, Rank
 
 NAME_CHARACTERS = 16
 """The length of the plan digest's prefix in the names of result files."""
@@ -36,19 +36,21 @@ def index(rank: Rank, store: DataStore, parsing: Parsing, scans: bytes = b"") ->
     planned = _kept_plan(rank, store) or plan(store, parsing, earlier.is_unchanged)
     name = planned.digest[:NAME_CHARACTERS]
     if not (rank.results / f"{name}{PLAN_SUFFIX}").exists():
-        rank.leave(f"{name}{PLAN_SUFFIX}", encode_plan(planned))
+        rank.write_result(f"{name}{PLAN_SUFFIX}", encode_plan(planned))
     lots = [
         planned.files[lot.start : lot.stop]
         for lot in cut_for_reading([file.size_bytes for file in planned.files])
     ]
     comparison, done = Comparison(planned.format, planned.settings), set[int]()
 
-    def scanned(number: int, reached: Reached) -> Lot:
+    def scanned(number: int, reached: ProgressCallback) -> Lot:
         results, tally = _found(store, planned, lots[number], parsing, earlier, reached)
         part = part_of(results)
         comparison.add(part.remarks.schemas, has_all_before=len(done) == number)
         done.add(number)
-        rank.leave(f"{name}-{number:04}{reuse.SCANS_SUFFIX}", earlier.section(planned, results))
+        rank.write_result(
+            f"{name}-{number:04}{reuse.SCANS_SUFFIX}", earlier.section(planned, results)
+        )
         return Lot(number=number, count=len(lots), parts=(encode_part(part),), tally=tally)
 
     sizes = [sum(file.size_bytes for file in lot) for lot in lots]
@@ -61,7 +63,7 @@ def _found(
     files: Sequence[Listed],
     parsing: Parsing,
     earlier: EarlierScans,
-    reached: Reached,
+    reached: ProgressCallback,
 ) -> tuple[list[tuple[Listed, Scanned]], dict[str, int]]:
     """Scan files or reuse their cached scans. Return the results and a tally of what was reused or read, and why."""
     known, tally = earlier.of(planned, files), Counter[str]()

@@ -37,7 +37,7 @@ def cut_for_reading(sizes: ArrayLike) -> list[range]:
     return cut(weights, min(MAX_LOT_BYTES, max(MIN_LOT_BYTES, int(weights.sum()) // SPREAD_LOTS)))
 
 
-def dealt(sizes: Sequence[int], rank: int, world_size: int) -> list[int]:
+def assign_lots(sizes: Sequence[int], rank: int, world_size: int) -> list[int]:
     """Return the lots of ``rank``, assigning the largest lots first, each to the least loaded rank.
 
     Finished lots are assigned too, because ranks on one node share a directory and could disagree on which are

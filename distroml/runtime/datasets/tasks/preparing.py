@@ -36,7 +36,7 @@ from distroml.runtime.datasets.tasks.packing import (
     has_files,
 )
 from distroml.runtime.datasets.tasks.prefetch import ahead
-from distroml.runtime.datasets.tasks.rank import Rank, Reached
+from distroml.runtime.datasets.tasks.rank import ProgressCallback, Rank
 from distroml.runtime.datasets.tasks.transforming import Expand, expander
 
 MARK: Final = ".prepared"
@@ -71,7 +71,7 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
     _claim(target, key_of(order.source, how))
     lots = cut(source.chunks["length"], how.lot_bytes)
 
-    def written(number: int, reached: Reached) -> Lot:
+    def written(number: int, reached: ProgressCallback) -> Lot:
         tally: Counter[str] = Counter()
         samples = _samples(source, supply, lots[number], reached, packer.read)
         plans, parts = [], []
@@ -154,7 +154,7 @@ def _samples(
     index: Index,
     supply: Supply,
     chunks: range,
-    reached: Reached,
+    reached: ProgressCallback,
     read: Callable[[Rows, int], Sample],
 ) -> Iterator[tuple[int, Sample]]:
     """Yield the id and contents of each sample in ``chunks``, reporting progress to ``reached``."""

@@ -11,11 +11,11 @@ import msgspec
 import distroml
 from distroml.common.files import replacing
 from distroml.model.datasets.task_jobs import LOT_SUFFIX, TOTAL_BYTES, TOTAL_FILES, Lot
-from distroml.runtime.datasets.tasks.lots import dealt
+from distroml.runtime.datasets.tasks.lots import assign_lots
 
 REPORT_INTERVAL_S = 0.5
 
-Reached = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 """A progress callback that receives the number of bytes completed in the current lot."""
 
 
@@ -34,7 +34,11 @@ class Rank:
         results.mkdir(exist_ok=True)
 
     def work(
-        self, sizes: Sequence[int], files: int, do: Callable[[int, Reached], Lot], of: str = "lot"
+        self,
+        sizes: Sequence[int],
+        files: int,
+        do: Callable[[int, ProgressCallback], Lot],
+        of: str = "lot",
     ) -> None:
         """Call ``do`` for each of this rank's lots that has no result file yet, and write its result.
 
@@ -42,7 +46,7 @@ class Rank:
             sizes: the size in bytes of every lot of the task.
             of: the prefix of the result files' names.
         """
-        assigned = dealt(sizes, self.number, self.world_size)
+        assigned = assign_lots(sizes, self.number, self.world_size)
         names = {number: f"{of}-{number:04}{LOT_SUFFIX}" for number in assigned}
         remaining = [number for number in assigned if not (self.results / names[number]).exists()]
         self._finished_bytes = sum(sizes[lot] for lot in assigned) - sum(
@@ -54,12 +58,12 @@ class Rank:
         )
         self._reached(0)
         for number in remaining:
-            self.leave(names[number], msgspec.msgpack.encode(do(number, self._reached)))
+            self.write_result(names[number], msgspec.msgpack.encode(do(number, self._reached)))
             self._finished_bytes += sizes[number]
             self._reached(0)
         distroml.log(self._totals, step=self._finished_bytes)
 
-    def leave(self, name: str, data: bytes) -> None:
+    def write_result(self, name: str, data: bytes) -> None:
         """Write a result file atomically."""
         with replacing(self.results / name, self.results / f"{name}.{self.number}.tmp") as draft:
             draft.write_bytes(data)

@@ -15,7 +15,7 @@ from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.interface import DataStore
 from distroml.runtime.datasets.tasks.lots import cut_for_reading
 from distroml.runtime.datasets.tasks.prefetch import ahead
-from distroml.runtime.datasets.tasks.rank import Rank, Reached
+from distroml.runtime.datasets.tasks.rank import ProgressCallback, Rank
 
 
 def verify(rank: Rank, store: DataStore, index: Index) -> None:
@@ -23,7 +23,7 @@ def verify(rank: Rank, store: DataStore, index: Index) -> None:
     present = {file.name: file.size_bytes for file in store.list()}
     lots = cut_for_reading(index.files["size_bytes"])
 
-    def check(number: int, reached: Reached) -> Lot:
+    def check(number: int, reached: ProgressCallback) -> Lot:
         names = [index.names[file] for file in lots[number]]
         differences = {
             "missing": [name for name in names if name not in present],
@@ -45,7 +45,11 @@ def verify(rank: Rank, store: DataStore, index: Index) -> None:
 
 
 def _replaced(
-    store: DataStore, index: Index, files: range, present: Mapping[str, int], reached: Reached
+    store: DataStore,
+    index: Index,
+    files: range,
+    present: Mapping[str, int],
+    reached: ProgressCallback,
 ) -> list[str]:
     supply, sizes = DirectSupply(store), index.files["size_bytes"]
     existing = [file for file in files if index.names[file] in present]

@@ -44,7 +44,7 @@ class _Unconfirmed:
     """Heads of the jobs that were taken from ``jobs``."""
     written: dict[StreamKey, int] = field(default_factory=dict)
     """Heads of streams that this node's ranks wrote since the link came up."""
-    at_once: int = 1
+    batch_size: int = 1
     """The number of jobs in the next announcement.
 
     It grows while the voter keeps up, so that a thousand nodes cannot overwhelm a restarted voter.
@@ -118,8 +118,8 @@ class Handover:
             for heads in (unconfirmed.stored, unconfirmed.written):
                 if heads.get(key, head + 1) <= head:
                     del heads[key]
-        grown = min(2 * unconfirmed.at_once, MAX_JOBS_AT_ONCE)
-        unconfirmed.at_once = 1 if reply.is_partial else grown
+        grown = min(2 * unconfirmed.batch_size, MAX_JOBS_AT_ONCE)
+        unconfirmed.batch_size = 1 if reply.is_partial else grown
         if had_stored and not unconfirmed.stored:
             unconfirmed.due_s = 0.0
             if self.is_urgent:
@@ -136,7 +136,7 @@ class Handover:
     def _take_jobs(self, unconfirmed: _Unconfirmed) -> None:
         if unconfirmed.jobs is None and self._store.is_ordered:
             unconfirmed.jobs = self._store.jobs()[::-1]
-        for _ in range(MAX_JOBS_AT_ONCE if self.is_urgent else unconfirmed.at_once):
+        for _ in range(MAX_JOBS_AT_ONCE if self.is_urgent else unconfirmed.batch_size):
             if unconfirmed.jobs and len(unconfirmed.stored) < MAX_SPANS:
                 unconfirmed.stored |= self._store.heads(unconfirmed.jobs.pop())
                 self._store.close_idle_jobs()
@@ -152,7 +152,7 @@ class Handover:
         return spans
 
 
-class Questions:
+class HandoverPoller:
     """Polls other nodes for whether their handover is complete.
 
     A response echoes the request's time, from which its age is measured. ``clock`` returns monotonic seconds.

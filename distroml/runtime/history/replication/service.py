@@ -23,7 +23,7 @@ from distroml.model.levels import Feature
 from distroml.runtime.history.placement import Placement
 from distroml.runtime.history.replication import sync
 from distroml.runtime.history.replication.catching_up import CatchingUp
-from distroml.runtime.history.replication.handover import Handover, Questions
+from distroml.runtime.history.replication.handover import Handover, HandoverPoller
 from distroml.runtime.history.replication.outgoing import Outgoing
 from distroml.runtime.history.replication.pulls import Pulls, ReplicationCounts
 from distroml.runtime.history.replication.sharing import Sharing
@@ -124,7 +124,7 @@ class HistoryReplicator:
             clock=clock,
         )
         self._handover = Handover(store, known_jobs=known_jobs, send=self._send, clock=clock)
-        self._questions = Questions(send=self._send, clock=clock)
+        self._questions = HandoverPoller(send=self._send, clock=clock)
         self._opens_left, self._opens_until_s = 0, 0.0
         self._next_compare = 0.0
         self._rotation = 0
@@ -270,7 +270,9 @@ class HistoryReplicator:
                     continue
                 self._opens_left -= 1
             self._pulls.note(peer, span)
-            heads.append((key, span.next if self._store.gave_up(key) else self._store.span(key)[1]))
+            heads.append(
+                (key, span.next if self._store.is_stream_evicted(key) else self._store.span(key)[1])
+            )
         if message.is_urgent:
             self._store.hurry()
         self._send(peer, Confirm(tuple(heads), is_partial))

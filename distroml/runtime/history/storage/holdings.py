@@ -40,7 +40,7 @@ class Holdings:
         clock: Callable[[], float],
     ) -> None:
         self._directory = directory
-        self._doom = schedule_removal
+        self._schedule_removal = schedule_removal
         self._clock = clock
         self.touched: dict[str, float] = {}
         """When each job that has history here was last written; 0 until ``find_times`` has found out."""
@@ -54,7 +54,7 @@ class Holdings:
         self._directory.mkdir(parents=True, exist_ok=True)
         for name in os.listdir(self._directory):
             if name.endswith(REMOVED):
-                self._doom([self._directory / name])
+                self._schedule_removal([self._directory / name])
             elif name.endswith(EVICTED):
                 self.evicted.add(name.removesuffix(EVICTED))
             elif valid_id(name):
@@ -112,7 +112,7 @@ class Holdings:
         """Drop the eviction mark of a job that no longer exists."""
         if job_id in self.evicted:
             self.evicted.discard(job_id)
-            self._doom([self._directory / f"{job_id}{EVICTED}"])
+            self._schedule_removal([self._directory / f"{job_id}{EVICTED}"])
 
     def remove(self, job_id: str) -> None:
         """Remove a job's files."""
@@ -124,5 +124,5 @@ class Holdings:
         try:
             self.path(job_id).rename(gone)
         except OSError:  # an earlier one of this name is still being removed
-            self._doom([self.path(job_id)])
-        self._doom([gone])
+            self._schedule_removal([self.path(job_id)])
+        self._schedule_removal([gone])

@@ -251,7 +251,7 @@ class HistoryStore:
             return None
         return self.next_seq(key)
 
-    def gave_up(self, key: StreamKey) -> bool:
+    def is_stream_evicted(self, key: StreamKey) -> bool:
         """Return whether a stream was evicted along with its job or its generation."""
         job = self._job(key.job_id)
         return self.evicted(key.job_id) or bool(job and job.below_floor(key))

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from distroml.model import Job
 from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_metric
-from distroml.runtime.history.series import Passage
+from distroml.runtime.history.series import TrainedRange
 from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.integrations.postgres import rows
 
@@ -116,7 +116,9 @@ async def _insert(
     The range of steps that each metric has covered is updated too.
     """
     passage_rows = await connection.fetch(_PASSAGES, *stream, list({name for name, *_ in points}))
-    passages = defaultdict(Passage, {name: Passage(*fields) for name, *fields in passage_rows})
+    passages = defaultdict(
+        TrainedRange, {name: TrainedRange(*fields) for name, *fields in passage_rows}
+    )
     for name, step, *_ in points:
         passages[name].add(step)
     last = {point[:2]: point for point in points}

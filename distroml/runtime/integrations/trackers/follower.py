@@ -135,7 +135,7 @@ class Follower:
     async def _has_records(self) -> bool:
         await self._sources.caught_up(self._job.job_id)
         waited_s = self._sources.monotonic() - self._began_s
-        return waited_s >= RECORDS_TIMEOUT_S or not self._reader.lacks(self._progress)
+        return waited_s >= RECORDS_TIMEOUT_S or not self._reader.is_missing_records(self._progress)
 
     async def _send(self, sink: Sink) -> bool:
         """Send one batch. Returns whether there was nothing left to send."""

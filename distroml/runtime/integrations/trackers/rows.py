@@ -106,7 +106,7 @@ class RowReader:
                 break
         return tuple(batch)
 
-    def lacks(self, progress: Progress) -> bool:
+    def is_missing_records(self, progress: Progress) -> bool:
         """Return whether this node is still waiting for records that a previous leader has already read."""
         return any(
             self._store.span(key := self._key(part))[1] < part.end

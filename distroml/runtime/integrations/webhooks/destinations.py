@@ -98,7 +98,7 @@ def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> 
             _covers(pattern, host) for pattern in _hosts(allowed, port) if isinstance(pattern, str)
         )
     else:
-        if _is_never(address):
+        if _is_forbidden(address):
             raise InvalidSpec(f"{host} {_NEVER_TEXT}", field=field) from None
         is_allowed = _is_listed(address, port, allowed)
     if not is_allowed:
@@ -111,14 +111,14 @@ def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> 
 def address_refusal(host: str, port: int, allowed: Iterable[str]) -> str | None:
     """Return why connecting to a resolved IP address is forbidden, or None if it is allowed."""
     address = _plain(host)
-    if _is_never(address):
+    if _is_forbidden(address):
         return f"{host} {_NEVER_TEXT}"
     if address.is_global or _is_listed(address, port, allowed):
         return None
     return f"Its name leads to {host}, which is not a public address. {_HOW.format(host)}"
 
 
-def shown(text: str) -> str:
+def redact_url(text: str) -> str:
     """Redact the path and query of a receiver's URL, which would let anybody post to a chat."""
     url = URL(text)
     return f"{url.origin()}/" + ("" if url.raw_path_qs in ("", "/") else "...")
@@ -163,7 +163,7 @@ def _covers(pattern: str, name: str) -> bool:
     return name.endswith(pattern[1:]) if pattern.startswith("*") else name == pattern
 
 
-def _is_never(address: IPv4Address | IPv6Address) -> bool:
+def _is_forbidden(address: IPv4Address | IPv6Address) -> bool:
     return any(address in network for network in _NEVER)
 
 

@@ -19,7 +19,7 @@ from distroml.errors import DistroMLError
 from distroml.model.commands import AnyCommand, Outcome
 from distroml.model.commands.webhooks import BeginDelivery, EndDelivery, SetWebhookSecret
 from distroml.model.webhooks import ANSWER_TIMEOUT_S, LEASE_S, Delivery, DeliveryStatus, Outbox
-from distroml.runtime.integrations.webhooks.destinations import shown
+from distroml.runtime.integrations.webhooks.destinations import redact_url
 from distroml.runtime.integrations.webhooks.message import new_secret
 from distroml.runtime.integrations.webhooks.posting import post
 
@@ -124,7 +124,7 @@ class Notifier:
             _log.warning(
                 "notification %s to %s, attempt %d: %s",
                 name,
-                shown(delivery.url),
+                redact_url(delivery.url),
                 number,
                 attempt.result,
             )

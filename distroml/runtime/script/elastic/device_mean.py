@@ -25,7 +25,7 @@ class DeviceMean(OverlappedMean):
     ) -> None:
         super().__init__(group, parameters, options)
         self._device = parameters[0].device
-        self._beside = Stream(self._device)
+        self._side_stream = Stream(self._device)
         self._computing = torch.accelerator.current_stream(self._device)
         self._summed: torch.Event | None = None
         """The event recorded on the side stream after the last reduction."""
@@ -51,11 +51,11 @@ class DeviceMean(OverlappedMean):
             allocate(memory, bucket.rows.nbytes)
             bucket.rows.zero_()
         self._fill(bucket, places)
-        with self._beside.after(self._beside.mark()):
+        with self._side_stream.after(self._side_stream.mark()):
             try:
                 self._sum.reduce(bucket)
             finally:
-                self._summed = self._beside.mark()
+                self._summed = self._side_stream.mark()
 
     def _await_sums(self) -> None:
         if self._summed is not None:

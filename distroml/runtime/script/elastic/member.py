@@ -41,7 +41,7 @@ from distroml.runtime.script.elastic.launchers import Standalone, Worker
 from distroml.runtime.script.elastic.options import tell_worker
 from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
-from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting, StateLost
+from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, RecoveryContext, StateLost
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
 from distroml.runtime.script.elastic.recovery.protection import StepProtection
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
@@ -103,7 +103,7 @@ class Member:
         self._spec, self._feedback = options, ErrorFeedback()
         self._gradients = self._alone = self._new_mean(has_old_ranks=False)
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
-        self._keeping = ReplicatedState(state, saver)
+        self._store = ReplicatedState(state, saver)
         self._copies, self._has_old_ranks = copies, False
         self._protection = self._new_protection()
         self._marks = Marks()
@@ -126,15 +126,15 @@ class Member:
         atexit.register(self._save_on_leaving)
         try:
             self._await_generation()
-            self._take_options()
+            self._apply_options()
             while True:
                 with suppress(CollectiveBroken):
-                    self._meet()
+                    self._connect_and_recover()
                     yield from self._train()
                     break
                 if self._launcher.recovers:
                     self._protection.rescue()
-                    self._restart_if_ahead_of(self._keeping.newest_step)
+                    self._restart_if_ahead_of(self._store.newest_step)
                 self._await_generation()
         except StateLost as lost:
             self.step = 0
@@ -193,7 +193,7 @@ class Member:
                 self._protection.rescue()
             # An error within backward, such as a lack of memory, leaves the others waiting for its gradients.
             can_exchange = self._can_exchange and not self._gradients.is_awaited
-            self._keeping.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
+            self._store.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
 
     def _has_threads(self) -> bool:
         """Return whether the background threads still run, unlike in a forked child or at interpreter exit.
@@ -219,16 +219,16 @@ class Member:
         self._marks, self._timing = Marks(left_at=left_at), None
         self.group, self._can_exchange = group, True
 
-    def _take_options(self) -> None:
+    def _apply_options(self) -> None:
         """Apply the job's options, and choose between replicated and sharded state."""
         state, saver = self._state, self._saver
         self._spec = spec = self._launcher.options(self._spec)
         if spec.distributed.kind == "zero":
-            self._keeping = ShardedState(
+            self._store = ShardedState(
                 state, saver, ShardedOptimizers(state, spec, self._after_update)
             )
         elif spec.compression.has_error_feedback:
-            self._keeping = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
+            self._store = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
         self._protection = self._new_protection()
         tell_worker(spec)
 
@@ -242,9 +242,9 @@ class Member:
             )
         if has_feedback or self._saver is None:
             every = 1  # ``commit`` then decides whether to copy
-        return StepProtection(self._state, self._keeping, every, partial(tell_worker, self._spec))
+        return StepProtection(self._state, self._store, every, partial(tell_worker, self._spec))
 
-    def _meet(self) -> None:
+    def _connect_and_recover(self) -> None:
         """Connect to the other ranks of the new generation, and recover the state together."""
         group, launcher = self.group, self._launcher
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
@@ -255,10 +255,10 @@ class Member:
             self._devices.open()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
-        meeting = Meeting(
+        meeting = RecoveryContext(
             self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
         )
-        step, source, self._has_old_ranks = self._keeping.resume(group, meeting)
+        step, source, self._has_old_ranks = self._store.resume(group, meeting)
         self._restart_if_ahead_of(step)
         self.step, self._protection.skipped_copy = step, False
         self._gradients = self._new_mean(has_old_ranks=self._has_old_ranks)
@@ -269,7 +269,7 @@ class Member:
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
 
     def _explain_copies(self) -> None:
-        if self._copies.reason and self._keeping.size_bytes > SMALL_STATE_BYTES:
+        if self._copies.reason and self._store.size_bytes > SMALL_STATE_BYTES:
             say(f"distroml: {self._copies.reason}.")
 
     def _new_mean(self, *, has_old_ranks: bool) -> GradientMean:
@@ -303,17 +303,17 @@ class Member:
             self.group.abort("completed steps are repeated by new processes")
             self._hand_over(
                 f"a failure came after step {self.step + 1} had changed the state, and this was its last copy (copy_every)",
-                writes=self._keeping.is_needed_on_disk(self.group.rank, self._launcher.nodes),
+                writes=self._store.is_needed_on_disk(self.group.rank, self._launcher.nodes),
             )
 
     def _hand_over(self, why: str, *, writes: bool = True) -> NoReturn:
         """Write the memory snapshot for this worker's next process if ``writes`` is set, and wait to be killed."""
         say(
-            f"distroml: the script restarts with the state of step {self._keeping.newest_step}: {why}"
+            f"distroml: the script restarts with the state of step {self._store.newest_step}: {why}"
         )
         if writes and self._launcher.handover_path is not None:
             try:
-                self._keeping.hand_over(self._launcher.handover_path)
+                self._store.hand_over(self._launcher.handover_path)
             except DistroMLError as error:
                 say(str(error))
         self._launcher.leave()
@@ -341,7 +341,7 @@ class Member:
             if self._marks.stepped_at is None:
                 self._mark(stepped_at=host_time())
         if self._marks.stepped_at is None:
-            self._keeping.save(self.group)
+            self._store.save(self.group)
         self.group.barrier()  # no rank drops its snapshot before the file is written
         if stop and self.step < self._total_steps:
             self._launcher.stop.wait(ORDER_TIMEOUT_S)
@@ -405,7 +405,7 @@ class Member:
         self._protection.commit(group, done, by_rank, copies=copies, saves=saves)
         self.step = done
         if saves:
-            self._keeping.save(group)
+            self._store.save(group)
         step_committed()
         return stop
 

@@ -43,7 +43,7 @@ class OverlappedMean(GradientMean, ABC):
         self._passes = 0
         self._unsent: deque[tuple[Bucket, Places]] | None = None
         """The predicted buckets that the current pass has not sent yet, or None before it starts."""
-        self._came: set[nn.Parameter] = set()
+        self._ready: set[nn.Parameter] = set()
         self._sent: dict[nn.Parameter, tuple[Tensor | None, object]] = {}
         """The gradients that were sent early, each with its ``_stamp`` of that time."""
 
@@ -56,10 +56,10 @@ class OverlappedMean(GradientMean, ABC):
         unsent, parameter = self._begin(), self._parameters[index]
         # Another hook may still change this gradient. Its bucket then waits for the next one.
         if len(accumulation_hooks(parameter) or ()) == 1:
-            self._came.add(parameter)
-        while unsent and self._came.issuperset(reversed(unsent[0][1].values())):
+            self._ready.add(parameter)
+        while unsent and self._ready.issuperset(reversed(unsent[0][1].values())):
             self._send(*unsent.popleft())
-        self._came.add(parameter)
+        self._ready.add(parameter)
 
     @property
     def is_awaited(self) -> bool:
@@ -92,7 +92,7 @@ class OverlappedMean(GradientMean, ABC):
             self._accept(used)
             self._expect_again(needed)
         finally:
-            self._unsent, self._came, self._sent = None, set(), {}
+            self._unsent, self._ready, self._sent = None, set(), {}
 
     def _begin(self) -> deque[tuple[Bucket, Places]]:
         """Start the current backward pass if necessary, and return its unsent buckets."""

@@ -47,7 +47,7 @@ class Registry:
         if name in known:
             raise DistroMLError(f"distroml.elastic: two objects are registered as '{name}'.")
         name = name or f"{type(thing).__name__}-{len(known)}"
-        if members := _several(thing):
+        if members := _stateful_members(thing):
             for index, member in enumerate(members):
                 self.add(member, f"{name}-{index}")
         elif isinstance(thing, nn.Module):
@@ -145,7 +145,7 @@ def reads_rank_variables(frame: FrameType | None) -> bool:
     return False
 
 
-def _several(obj: object) -> list[object]:
+def _stateful_members(obj: object) -> list[object]:
     """Return the members of a list, tuple or dict if all have a ``state_dict``, or else an empty list."""
     if not isinstance(obj, list | tuple | dict):
         return []

@@ -104,9 +104,9 @@ def elastic(
     # Only warn, because the script may never use the missing torch internals.
     if missing := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
         logging.getLogger(__name__).warning("distroml.elastic may fail: %s", missing)
-    every = None if save_every is None else _whole(save_every, "save_every", least=1)
+    every = None if save_every is None else _checked_integer(save_every, "save_every", least=1)
     if copy_every not in (None, "auto"):
-        copy_every = _whole(copy_every, "copy_every", least=1)
+        copy_every = _checked_integer(copy_every, "copy_every", least=1)
     arguments = {"strategy": strategy, "compression": compression, "reduction": reduction}
     options = as_spec(
         **{name: arguments.pop(name) for name in list(arguments) if is_option(arguments[name])}
@@ -132,7 +132,7 @@ class Run:
         self._values: dict[str, Any] = {}
         registry.add(self._values, "run.values")
         self._member: Member | None = None
-        self._has_loop = self._remembers_place = self._asks_for_place = False
+        self._has_loop = self._may_have_cached_rank = self._reads_rank_in_loop = False
 
     @property
     def rank(self) -> int:
@@ -213,7 +213,7 @@ class Run:
             batch_size, drop_last, collate: options for a ``distroml.dataset``. The batch size counts the samples of all
                 ranks together, and each global batch is the same at any world size.
         """
-        seed = _whole(seed, "seed", least=0)
+        seed = _checked_integer(seed, "seed", least=0)
         if is_registered(loader):
             if sharded is not None:
                 raise DistroMLError(
@@ -226,7 +226,7 @@ class Run:
                 f"{type(loader).__name__} makes its batches itself."
             )
         batches = Batches(loader, self._place_in_loop, seed=seed, sharded=sharded)
-        self._remembers_place |= batches.sharded
+        self._may_have_cached_rank |= batches.sharded
         self.register(batches)
         return batches
 
@@ -241,13 +241,13 @@ class Run:
         # Imported late, because ``reads_registered`` takes the reader's import as a sign of its use.
         from distroml.runtime.script.elastic.dataset_batches import DatasetBatches
 
-        size = _whole(batch_size, "batch_size of run.batches(dataset)", least=1)
+        size = _checked_integer(batch_size, "batch_size of run.batches(dataset)", least=1)
         batches = DatasetBatches(
             dataset,
             Schedule(len(dataset), size, drop_last),
             self._place_in_loop,
             lambda: self.interrupted,
-            lambda waited_s: self._begun("next(batches)").waited_for_data(waited_s),
+            lambda waited_s: self._require_member("next(batches)").waited_for_data(waited_s),
             seed=seed or dataset.seed,
             collate=collate,
         )
@@ -263,7 +263,7 @@ class Run:
             DistroMLError: the script has already had such a loop, or an object that steps change is not registered.
             SystemExit: the job was stopped or moved, and the state has been saved.
         """
-        total = _whole(total, "The total of run.steps", least=0)
+        total = _checked_integer(total, "The total of run.steps", least=0)
         if self._has_loop:
             raise DistroMLError(_ONE_LOOP)
         check_no_process_group()
@@ -276,7 +276,7 @@ class Run:
         }
         state = State(self._registry, generators)
         # A script on a GPU has chosen that GPU by its local rank.
-        self._remembers_place |= reads_rank_variables(caller) or state.device != CPU
+        self._may_have_cached_rank |= reads_rank_variables(caller) or state.device != CPU
         if state.device != CPU:
             _adopt(state.device)
         self._has_loop = True
@@ -291,7 +291,7 @@ class Run:
 
         They are averaged by the next backward pass outside this context, or at the end of the step.
         """
-        member = self._begun("run.no_sync()")
+        member = self._require_member("run.no_sync()")
         before, member.syncs = member.syncs, False
         try:
             yield
@@ -303,7 +303,7 @@ class Run:
 
         In an ``interrupted`` step, the number is returned unchanged.
         """
-        member = self._begun("run.mean()")
+        member = self._require_member("run.mean()")
         own = float(value.detach() if isinstance(value, Tensor) else value)
         rows = member.gather("run.mean()", _NUMBER.pack(own))
         return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
@@ -327,7 +327,7 @@ class Run:
         ):
             yield from member.steps()
 
-    def _begun(self, call: str) -> Member:
+    def _require_member(self, call: str) -> Member:
         """Return the loop's ``Member``, or raise an error that names ``call`` if the loop has not started."""
         if self._member is None:
             raise DistroMLError(
@@ -338,13 +338,13 @@ class Run:
     def _place(self) -> tuple[int, int]:
         """Return the rank and world size, and record whether the script read them before or inside the loop."""
         if self._member is None:
-            self._remembers_place = True
+            self._may_have_cached_rank = True
             return place_in_environment()
-        self._asks_for_place = True
+        self._reads_rank_in_loop = True
         return self._member.group.rank, self._member.group.world_size
 
     def _place_in_loop(self) -> tuple[int, int]:
-        self._begun("next(batches)")
+        self._require_member("next(batches)")
         return self._place()
 
     def _is_pinned(self) -> bool:
@@ -352,7 +352,7 @@ class Run:
 
         When in doubt, assume so: a restart costs seconds, but two processes with the same rank ruin the run.
         """
-        return self._remembers_place or not self._asks_for_place
+        return self._may_have_cached_rank or not self._reads_rank_in_loop
 
 
 def _adopt(device: torch.device) -> None:
@@ -363,7 +363,7 @@ def _adopt(device: torch.device) -> None:
     torch.accelerator.set_device_index(device)
 
 
-def _whole(number: object, name: str, *, least: int) -> int:
+def _checked_integer(number: object, name: str, *, least: int) -> int:
     """Validate that the argument ``name`` is an integer of at least ``least``, and return it."""
     if isinstance(number, bool) or not isinstance(number, Integral) or int(number) < least:
         raise DistroMLError(f"{name} must be an integer of at least {least}, not {number!r}.")

@@ -226,7 +226,7 @@ class Channel:
         if len(self.members) == 1:
             return self._alone(operation).clone()
         if loop.is_joining:
-            entry = self._of_opening(operation)
+            entry = self._setup_entry(operation)
         else:
             if not self._completed:
                 with nullcontext() if call.ready is None else _beside_backward(call):
@@ -240,7 +240,7 @@ class Channel:
         """Return the result that ``operation`` would have if every rank sent this rank's data."""
         return operation.combine([flat_bytes(operation.sent)] * len(self.members))
 
-    def _of_opening(self, operation: Operation) -> Entry | None:
+    def _setup_entry(self, operation: Operation) -> Entry | None:
         """Return the journal entry for a collective that a newcomer issues before its first step, if any.
 
         A newcomer finds caches filled and checkpoints absent, so it may skip collectives and add barriers. Any other
@@ -263,7 +263,7 @@ class Channel:
             )
         return None
 
-    def _kept(self, call: _Call) -> Entry | None:
+    def _replayed_entry(self, call: _Call) -> Entry | None:
         """Return the journal entry of ``call``, if there is one, after checking that the replay matches it."""
         with self._member.steady() as holdings:
             entry = holdings.journal.find(call.section, call.number)
@@ -275,10 +275,10 @@ class Channel:
         """Execute the batch of ``call`` and return its journal entries, retrying in each new generation."""
         member, operation, journal = self._member, call.operation, self._member.holdings.journal
         while True:
-            if entry := self._kept(call):
+            if entry := self._replayed_entry(call):
                 return [entry]
             group = member.open_group()
-            if entry := self._kept(call):  # another rank had completed it
+            if entry := self._replayed_entry(call):  # another rank had completed it
                 return [entry]
             batch, memory = self._batch(call), None
             if operation.sent.is_cpu and operation.kept_on is not None:
@@ -292,7 +292,9 @@ class Channel:
             with member.steady():
                 if member.group is not group:  # the new generation does not know this result
                     continue
-                entries = [self._keep(*pair) for pair in zip(batch, entries, strict=False)]
+                entries = [
+                    self._add_to_journal(*pair) for pair in zip(batch, entries, strict=False)
+                ]
                 if call.ready is not None:  # the reducer and a recovery read on other streams
                     torch.accelerator.current_stream().synchronize()
                 if entries and self.name == WORLD:
@@ -328,7 +330,7 @@ class Channel:
             batch.append(call)
         return batch
 
-    def _keep(self, call: _Call, entry: Entry) -> Entry:
+    def _add_to_journal(self, call: _Call, entry: Entry) -> Entry:
         """Add a completed collective to the journal, and return its entry with the result for the script."""
         operation, journal, stored_result = (
             call.operation,

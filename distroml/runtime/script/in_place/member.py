@@ -29,7 +29,7 @@ from distroml.runtime.script.elastic.launchers import Worker
 from distroml.runtime.script.elastic.member import ORDER_TIMEOUT_S
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.recovery.holdings import Holdings
-from distroml.runtime.script.in_place.recovery.plan import Restart, Resume, Standing, plan
+from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -76,7 +76,9 @@ class Member:
         self._worker = Worker(address, self._progress)
         self._restarting = threading.Lock()
         """The lock that the first thread to request a restart acquires and never releases."""
-        self._thread = threading.Thread(target=self._live, name="in-place-member", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_recoveries, name="in-place-member", daemon=True
+        )
         self._thread.start()
         with self._changed:
             self._await(lambda: not self._is_meeting or self.is_behind)
@@ -176,13 +178,13 @@ class Member:
 
     # --- the recovery thread -----------------------------------------------------------------------------------
 
-    def _live(self) -> None:
+    def _run_recoveries(self) -> None:
         try:
             while self._await_failure():
                 with suppress(CollectiveBroken):
                     group = self._next_group()
                     with inside_torch():
-                        self._meet(group)
+                        self._join_generation(group)
         # Also SystemExit, or the script would wait for a thread that is gone.
         except BaseException as error:
             if not isinstance(error, DistroMLError):
@@ -212,13 +214,15 @@ class Member:
         self.group = group
         return group
 
-    def _meet(self, group: RankGroup) -> None:
+    def _join_generation(self, group: RankGroup) -> None:
         """Connect to the new generation, agree on a plan, transfer state, and wait for newcomers to catch up."""
         group.open()
         met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
         own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step
         messages = transport.gather(msgspec.msgpack.encode(own))
-        rows = [msgspec.msgpack.decode(message, type=tuple[Standing, int]) for message in messages]
+        rows = [
+            msgspec.msgpack.decode(message, type=tuple[RankSummary, int]) for message in messages
+        ]
         if len({standing.format for standing, _ in rows}) > 1:
             # Ranks of an older version do not detect this; their workers notify them.
             self._restart("its processes run different versions of DistroML")

@@ -109,7 +109,7 @@ class Rank:
         self._guard: Guard | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
-        self._untold: list[tuple[float, int | None, int]] = []
+        self._unreported_steps: list[tuple[float, int | None, int]] = []
         """The first steps, withheld for the script's loop to report. They are sent if it falls back too early."""
         self._risks: dict[str, tuple[str, str]] = {}
         """The reason and the advice of each source, the oldest first."""
@@ -194,8 +194,8 @@ class Rank:
         self.loop_ended()
         step = self._own_step() if self._has_caught_up else None
         self._line.tell("FallsBack", _shortened(reason), step)
-        while self._untold and not self._has_caught_up:
-            self._line.tell("Stepped", *self._untold.pop(0))
+        while self._unreported_steps and not self._has_caught_up:
+            self._line.tell("Stepped", *self._unreported_steps.pop(0))
 
     def at_risk(self, source: str, reason: str, advice: str) -> None:
         """Record or withdraw a source's risk. Only the oldest active risk is reported to the worker."""
@@ -348,8 +348,8 @@ class Rank:
         fields = (time.monotonic(), number, os.getpid())
         if self.own_count is None:
             self._line.tell("Stepped", *fields)
-        elif len(self._untold) < MAX_UNTOLD_STEPS:
-            self._untold.append(fields)
+        elif len(self._unreported_steps) < MAX_UNTOLD_STEPS:
+            self._unreported_steps.append(fields)
 
 
 def _own_thread() -> tuple[int, int]:

@@ -67,7 +67,7 @@ class Offer(Struct, frozen=True, array_like=True):
         return msgspec.json.decode(data, type=cls)
 
 
-class Place:
+class RankEndpoints:
     """A rank's endpoints in one generation: a reserved port, and optionally torch's store and a file server.
 
     Args:

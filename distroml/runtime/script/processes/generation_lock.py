@@ -40,7 +40,7 @@ class GenerationLock:
         """Mark the script's processes as active in ``generation``."""
         (self.directory / f"{_AT_WORK}{generation}").touch()
 
-    def rest(self) -> None:
+    def mark_idle(self) -> None:
         """Mark the script's processes as idle, waiting for the next generation."""
         for marker in self.directory.glob(f"{_AT_WORK}*"):
             marker.unlink()

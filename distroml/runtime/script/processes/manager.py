@@ -20,7 +20,7 @@ from distroml.runtime.script.processes.addresses import LastStart, interface_of,
 from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
 from distroml.runtime.script.processes.generation_lock import await_earlier_processes
 from distroml.runtime.script.processes.launcher_link import LauncherLink
-from distroml.runtime.script.processes.on_restart import restart_words
+from distroml.runtime.script.processes.on_restart import restart_arguments
 from distroml.runtime.script.processes.program import Launch, Program
 from distroml.runtime.script.processes.same_path import SamePath, View
 from distroml.runtime.script.processes.standby import Activity, StandbySlot
@@ -120,7 +120,7 @@ class ProcessManager:
         """
         self.launch = launch = self._launch(join)
         if self.program is not None:
-            self.program.tenancy.begin(join.generation)
+            self.program.generation_lock.begin(join.generation)
             return self.program
         if join.local_rank == 0 and join.gpu_note not in ("", self._gpu_note):
             say(f"distroml: {join.gpu_note}")
@@ -129,7 +129,7 @@ class ProcessManager:
         may_resume = (restarts or spec.continues is not None) and not joins
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
-        added = restart_words(
+        added = restart_arguments(
             spec.on_restart if resumes else "",
             launch.folder,
             self.folder.is_foreign,

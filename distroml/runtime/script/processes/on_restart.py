@@ -29,7 +29,7 @@ _MARKED_BEST = re.compile(r"(?<=[0-9])[-_.]?best")
 _EXTENSIONS = re.compile(r"(\.([a-z]+|h5|hdf5|md5|sha[0-9]+))+$")
 
 
-def restart_words(
+def restart_arguments(
     on_restart: str,
     folder: Path,
     is_foreign: Callable[[str], bool] = lambda path: False,

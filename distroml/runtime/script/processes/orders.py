@@ -90,7 +90,7 @@ class Orders:
         """Return whether ``generation`` was aborted or superseded, so that its ranks must stop immediately."""
         return generation <= self._over
 
-    def is_to_end(self, generation: int) -> bool:
+    def should_stop(self, generation: int) -> bool:
         """Return whether ``generation`` must shut down gracefully, because the run stops or resumes elsewhere."""
         return self.stops or self._vacated == generation
 

@@ -89,7 +89,7 @@ class Program:
 
     def __init__(self, launch: Launch, root: Path) -> None:
         self.launch = launch
-        self.tenancy = GenerationLock(root)
+        self.generation_lock = GenerationLock(root)
         self.pipe = ProgressPipe(self.file(line.PIPE))
         self.error_file = self.file("error.json")
         self.held_errors = self.file(line.HELD_ERRORS if launch.streams else line.HELD_OUTPUT)
@@ -110,12 +110,12 @@ class Program:
         self.elastic_loop: ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
-        self._unheard: list[News] = []
+        self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
 
     def file(self, name: str) -> Path:
-        return self.tenancy.directory / name
+        return self.generation_lock.directory / name
 
     def redirect(self, files: LogFiles, log: str) -> None:
         """Set the process's streams, and the log that gets a copy. Call before ``start`` under ``distroml-run``."""
@@ -133,7 +133,7 @@ class Program:
             InvalidSpec: there is no such command or file.
             OSError: there are no resources for another process.
         """
-        self.tenancy.begin(generation)
+        self.generation_lock.begin(generation)
         gate, self._gate = self._gate, None
         if gate is None:
             with contextlib.ExitStack() as opened:
@@ -181,16 +181,16 @@ class Program:
             )
         set_expendable(self.pid, True)
 
-    def news(self) -> list[News]:
+    def read_messages(self) -> list[News]:
         """Return the messages that the script has sent since the last call."""
         self.listen()
-        messages, self._unheard = self._unheard, []
+        messages, self._pending_messages = self._pending_messages, []
         return messages
 
     def listen(self) -> None:
-        """Read the script's pending messages, update the status from them, and queue them for ``news``."""
+        """Read the script's pending messages, update the status from them, and queue them for ``read_messages``."""
         for message in self.pipe.read():
-            self._unheard.append(message)
+            self._pending_messages.append(message)
             if isinstance(message, Started):
                 self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
             elif isinstance(message, Met):
@@ -224,7 +224,7 @@ class Program:
         if self._gate is not None:
             os.close(self._gate)
         self.pipe.close()
-        self.tenancy.end()
+        self.generation_lock.end()
 
     def _spawn(
         self,
@@ -239,7 +239,7 @@ class Program:
             _check_file(launch)
         path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
         own = {
-            line.DIRECTORY: str(self.tenancy.directory),
+            line.DIRECTORY: str(self.generation_lock.directory),
             "PYTHONPATH": os.pathsep.join(path),
             _ERROR_FILE: str(self.error_file),
         }

@@ -76,7 +76,7 @@ class Observer:
         with self._lock:
             return self.progress.records(time.time())
 
-    def look(self, standby: Iterable[int], *, final: bool = False) -> None:
+    def poll(self, standby: Iterable[int], *, final: bool = False) -> None:
         """Poll the script's messages, metrics and activity. With ``final``, read everything that remains."""
         now_s = time.monotonic()
         # A failed script is not polled again. After a kill, the recovery is more urgent than metrics.
@@ -96,7 +96,7 @@ class Observer:
     def _hear(self) -> None:
         with self._lock:
             if self._program is not None:
-                self.progress.hear(self._program.news(), time.monotonic())
+                self.progress.apply_messages(self._program.read_messages(), time.monotonic())
 
     def _survey(self, pids: list[int], now_s: float) -> None:
         progress, used_s, log_bytes = self.progress, cpu_time_s(pids), _log_bytes()

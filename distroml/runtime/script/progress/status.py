@@ -41,13 +41,13 @@ class Status:
         """Note stages of a recovery, to be reported with the next phase."""
         self._marks = replace(self._marks, **marks)
 
-    def prepares(self) -> None:
+    def report_preparing(self) -> None:
         """Report that packages or files are being fetched; those steps have their own time
         limits."""
         lasted_s = int(time.monotonic() - self._began_s)
         self._tell(self.position._replace(signs_of_life=lasted_s), self._marks)
 
-    def runs(
+    def report_running(
         self,
         observer: Observer,
         loop: Progress | None,
@@ -90,7 +90,7 @@ class Status:
         )
         self._tell(position, marks, observer.records())
 
-    def finishes(self) -> None:
+    def report_finishing(self) -> None:
         """Report that the script has exited, and that its files are being committed."""
         self.waiting_s = 0.0
         ended = self.position._replace(

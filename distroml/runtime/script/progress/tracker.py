@@ -135,7 +135,7 @@ class ScriptProgress:
         if lap_s is not None:
             self._waited_s = (self._waited_s or 0.0) + lap_s
 
-    def hear(self, messages: Iterable[News], now_s: float) -> None:
+    def apply_messages(self, messages: Iterable[News], now_s: float) -> None:
         """Update the progress from the messages of the script's processes."""
         for message in messages:
             match message:
@@ -146,7 +146,7 @@ class ScriptProgress:
                 case Counted(monotonic_s=at_s, step=step):
                     self.step, self.counted = step, True
                     self.stepped_s = self.stepped_s or at_s
-                    self._book(self.last_step_s, at_s)
+                    self._record_step_time(self.last_step_s, at_s)
                     self.last_step_s = at_s
                 case Logged(step=step, name=name, value=value):
                     self._add(Source.LOG, step, {name: value}, now_s)
@@ -193,7 +193,7 @@ class ScriptProgress:
         self.step, self.counted, self._met, self._restarted = step, True, True, False
         self.stepped_s = self.stepped_s or stepped_s
         if stepped_s is not None and (new_steps > 0 or self._followed_s is None):
-            self._book(self._followed_s, stepped_s, new_steps)
+            self._record_step_time(self._followed_s, stepped_s, new_steps)
             self._followed_s = stepped_s
 
     def with_waits(self, timing: StepTiming | None) -> StepTiming | None:
@@ -228,10 +228,10 @@ class ScriptProgress:
                 self.resume_step = message.step - 1
             self.step = self.resume_step or 0
         self.step += 1
-        self._book(self.last_step_s, message.monotonic_s)
+        self._record_step_time(self.last_step_s, message.monotonic_s)
         self.last_step_s = message.monotonic_s
 
-    def _book(self, began_s: float | None, ended_s: float, steps: int = 1) -> None:
+    def _record_step_time(self, began_s: float | None, ended_s: float, steps: int = 1) -> None:
         """Attribute a time interval, and the dataset waits that fit into it, to the last ``steps`` steps."""
         lasted_s = math.inf if began_s is None else max(0.0, ended_s - began_s)
         steps = 1 if began_s is None else steps

@@ -15,7 +15,7 @@ UNSEEN_STEPS_S = 60.0
 """The time without a visible step after which a script is provisionally assumed to recover by restart."""
 
 
-class Outlook:
+class RecoveryEvidence:
     """A collector of evidence on how one rank's script recovers, and on its newest checkpoint.
 
     It lives as long as the worker, because what a restart has shown still holds after later recoveries.

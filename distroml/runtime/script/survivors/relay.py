@@ -121,7 +121,7 @@ class Relay:
                     self._end(generation)
                 case RendezvousKeys():
                     self._keys.append(message)
-                    self._tell(message)
+                    self._send(message)
                 case Stop():
                     self._stop = True
                     self._pass_on_stop()
@@ -152,7 +152,7 @@ class Relay:
                 return False
             if not self._waiting.pinned or _place(join) == _place(self._join):
                 return True
-            self._tell(HandOver())
+            self._send(HandOver())
             self._changed.wait_for(lambda: not self.attached, HANDOVER_TIMEOUT_S)
             return False
 
@@ -161,7 +161,7 @@ class Relay:
         with self._changed:
             return bool(self._waiting and self._join and _place(join) == _place(self._join))
 
-    def hear_out(self) -> None:
+    def drain(self) -> None:
         """Wait briefly for the remaining messages of a script that has exited."""
         with self._changed:
             self._changed.wait_for(lambda: not self.attached, LAST_WORDS_S)
@@ -182,27 +182,27 @@ class Relay:
 
     # --- to the script; the lock is held -----------------------------------------------------------------------
 
-    def _tell(self, message: ToScript) -> None:
+    def _send(self, message: ToScript) -> None:
         if self._script is not None:
             self._sender.submit(self._script.send, message)
 
     def _end(self, generation: int) -> None:
         if generation > self._over:
             self._over, self._keys = generation, []
-            self._tell(Abort(generation=generation))
+            self._send(Abort(generation=generation))
 
     def _admit(self) -> None:
         join = self._join
         if self._waiting and join and join.generation > max(self._joined, self._over):
             self._joined, self._waiting = join.generation, None
-            self._tell(join)
+            self._send(join)
             for keys in self._keys:
-                self._tell(keys)
+                self._send(keys)
             self._pass_on_stop()
 
     def _pass_on_stop(self) -> None:
         if self._joined and (self._stop or self._vacated == self._joined):
-            self._tell(Stop())
+            self._send(Stop())
 
     # --- from the script ---------------------------------------------------------------------------------------
 
@@ -218,13 +218,13 @@ class Relay:
     def _attend(self, script: Channel) -> None:
         with self._changed:
             self._script, self.was_used = script, True
-            self._tell(self._welcome)
+            self._send(self._welcome)
         try:
             for message in script.messages(FromScript):
                 if isinstance(message, Rendezvous):
                     self._link.send(message)
                 else:
-                    self._hear(message)
+                    self._handle_script_message(message)
         except UNDECODABLE as error:
             say(
                 f"the script's distroml is not the node's; leave it out of its environment ({error})"
@@ -232,7 +232,9 @@ class Relay:
         self.detach()
         self._ring()
 
-    def _hear(self, message: Waiting | Leaving | Restarting | Done | Progress) -> None:
+    def _handle_script_message(
+        self, message: Waiting | Leaving | Restarting | Done | Progress
+    ) -> None:
         with self._changed:
             match message:
                 case Waiting() if self.attached:

@@ -93,7 +93,7 @@ class Survival:
         local_ranks = [offer.local_rank if offer.survivor else None for offer in offers]
         return offers, as_script_sees(self._join, local_ranks)
 
-    def gives_up(self, error: str = "") -> str:
+    def kill_if_restart_needed(self, error: str = "") -> str:
         """Kill the script if all ranks must restart, and return the reason, or else an empty string.
 
         The next offer notifies the other ranks.

@@ -26,7 +26,7 @@ from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
 from distroml.runtime.storage.blobs.transfer.repair import TreeRepair
 from distroml.runtime.storage.blobs.wire import Piece
 from distroml.runtime.storage.peers import placement
-from distroml.runtime.storage.peers.replication import Neighbours, Placed, place
+from distroml.runtime.storage.peers.replication import Neighbours, ReplicationResult, place
 from distroml.runtime.storage.peers.rpc import Links, RpcError
 from distroml.runtime.storage.stores.opening import Stores
 
@@ -148,7 +148,7 @@ class Blobs:
             return "" if placed.held else placed.why
         return ""
 
-    async def replicate(self, root: Root, job: Job | None) -> Placed:
+    async def replicate(self, root: Root, job: Job | None) -> ReplicationResult:
         """Fsync a locally complete tree and copy it to as many of the required peers as possible."""
 
         async def ask(node: str) -> None:
@@ -162,13 +162,13 @@ class Blobs:
         return await place(
             root.key,
             writer=self.node,
-            copies=lambda: self._takers().copies(root.replicas),
-            neighbours=self._takers,
+            copies=lambda: self._replica_targets().copies(root.replicas),
+            neighbours=self._replica_targets,
             connected=self.exchange.connected,
             ask=ask,
         )
 
-    def _takers(self) -> Neighbours:
+    def _replica_targets(self) -> Neighbours:
         """Return the peers that can store copies, falling back to draining or unregistered voters."""
         near = self._neighbours()
         return replace(

@@ -102,8 +102,8 @@ class RunStore:
                 by_node.setdefault(node, set()).add(name)
         return by_node
 
-    async def sources(self) -> list[Written]:
-        return [Written(self, node, names) for node, names in (await self.listing()).items()]
+    async def sources(self) -> list[StoreSource]:
+        return [StoreSource(self, node, names) for node, names in (await self.listing()).items()]
 
     async def put(self, node: str, blobs: BlobDirectory, sizes: Mapping[str, int]) -> None:
         """Upload these local blobs to this node's directory; they are durable on return."""
@@ -114,7 +114,7 @@ class RunStore:
             await self.call(lambda store: store.put_if_absent(path, [content]))
             self._owner = None
         put = partial(_put, blobs, may_replace=self.may_act_outside())
-        await _some_at_once(
+        await _gather_bounded(
             partial(self.call, partial(put, name, size, self.path(node, name)), size)
             for name, size in sizes.items()
         )
@@ -125,7 +125,7 @@ class RunStore:
         return self._written is None or path in self._written
 
     async def delete(self, paths: Iterable[str]) -> None:
-        await _some_at_once(partial(self.call, partial(self._delete, path)) for path in paths)
+        await _gather_bounded(partial(self.call, partial(self._delete, path)) for path in paths)
 
     def _delete(self, path: str, store: CheckpointStore) -> None:
         self._deleting.add(path)
@@ -156,7 +156,7 @@ class RunStore:
 
 
 @dataclass(frozen=True)
-class Written:
+class StoreSource:
     """One node's directory in a shared store, wrapped as a ``BlobSource``."""
 
     run: RunStore
@@ -172,7 +172,7 @@ class Written:
         return await self._ask(name, lambda store, path: store.size(path))
 
     async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]:
-        return await _some_at_once(
+        return await _gather_bounded(
             partial(self._ask, piece.name, partial(_read, piece)) for piece in pieces
         )
 
@@ -246,7 +246,7 @@ def _drop_if_damaged(name: str, store: CheckpointStore, path: str) -> None:
         store.delete(path)
 
 
-async def _some_at_once(calls: Iterable[Callable[[], Awaitable[_T]]]) -> list[_T]:
+async def _gather_bounded(calls: Iterable[Callable[[], Awaitable[_T]]]) -> list[_T]:
     """Run ``CALLS_AT_ONCE`` calls at a time and return their results in order; stop at the first failure."""
     waiting = enumerate(calls)
     results: dict[int, _T] = {}

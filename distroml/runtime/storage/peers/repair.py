@@ -70,7 +70,7 @@ class Check(Struct, frozen=True):
         return counted | (self.unasked | self.missed).intersection(nodes)
 
 
-class Rounds(ABC, Generic[_Item]):
+class RepairLoop(ABC, Generic[_Item]):
     """Base class of the loops that check and repair replicas. Runs on every node but acts only on the leader.
 
     Args:
@@ -201,7 +201,7 @@ class Evacuation:
     Items created after a drain started have no copies on that node, so a stream of new items cannot delay its removal.
     """
 
-    def __init__(self, rounds: Rounds[Any]) -> None:
+    def __init__(self, rounds: RepairLoop[Any]) -> None:
         self._rounds = rounds
         self._unchecked: dict[str, frozenset[str]] = {}
         """The items that were unchecked when each node was first seen draining."""

@@ -42,7 +42,7 @@ class Neighbours(Struct, frozen=True):
         return max(wanted - 1, min(1, len(self.others)) if self.must_share else 0)
 
 
-class Placed(Struct, frozen=True):
+class ReplicationResult(Struct, frozen=True):
     """The outcome of asking other nodes for copies."""
 
     held: list[str]
@@ -65,7 +65,7 @@ async def place(
     neighbours: Callable[[], Neighbours],
     connected: Callable[[], Iterable[str]],
     ask: Callable[[str], Awaitable[None]],
-) -> Placed:
+) -> ReplicationResult:
     """Request copies from peers until ``copies`` of them have one or no more can be obtained.
 
     Peers in other failure domains are preferred; ties follow the placement order of ``key``.
@@ -74,7 +74,7 @@ async def place(
         ask: returns once that node has a durable copy; raises ``RpcError``.
     """
     held: list[str] = []
-    attempts = _Asking(asyncio.get_running_loop().time)
+    attempts = _PeerRetries(asyncio.get_running_loop().time)
     while (missing := copies() - len(held)) > 0:
         near = neighbours()
         candidates = near.others - set(held)
@@ -93,7 +93,7 @@ async def place(
             else:
                 held.append(node)
     why = "; ".join(attempts.problems.values()) or "no other node can be reached"
-    return Placed(held, max(0, missing), attempts.refusals, why)
+    return ReplicationResult(held, max(0, missing), attempts.refusals, why)
 
 
 async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
@@ -105,7 +105,7 @@ async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
     return ""
 
 
-class _Asking:
+class _PeerRetries:
     """Per-peer retry state for the replication of one file."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:

@@ -152,7 +152,7 @@ class RpcChannel(ABC, Generic[_Q, _S]):
             self.counts["malformed"] += 1
             _log.warning("copies: a message from %s is refused: %s", peer, error)
 
-    def _take_answer(self, peer: str, number: int, response: Struct) -> None:
+    def _on_response(self, peer: str, number: int, response: Struct) -> None:
         pending = self._pending.get(number)
         if pending is None or pending.peer != peer or pending.response.done():
             return  # late, or not for us
@@ -163,7 +163,7 @@ class RpcChannel(ABC, Generic[_Q, _S]):
         else:
             pending.response.set_result(response)
 
-    def _take_question(self, peer: str, number: int, request: _Q) -> None:
+    def _on_request(self, peer: str, number: int, request: _Q) -> None:
         if self._handler is None or len(self._serving) >= MAX_SERVING:
             self.counts["refused"] += 1
             if number != NO_REPLY:

@@ -29,7 +29,7 @@ def pinned_dataset(plan: WorkerPlan) -> Dataset:
     dataset, spec = _opened(plan, plan.datasets), plan.spec
     if dataset.classes and spec.init_from and spec.init_from.job:
         before = waits.with_retries(partial(_classes_before, NodeLink.of_plan(plan)))
-        dataset = job_labels.after(before, dataset, spec)
+        dataset = job_labels.align_with_lineage(before, dataset, spec)
     return job_labels.settled(dataset, spec)
 
 

@@ -12,7 +12,7 @@ from distroml.runtime.datasets.schema.labels import Classes, Names, shown
 from distroml.spec import JobSpec
 
 
-def after(lineage: Sequence[Classes], dataset: Dataset, spec: JobSpec) -> Dataset:
+def align_with_lineage(lineage: Sequence[Classes], dataset: Dataset, spec: JobSpec) -> Dataset:
     """Renumber the dataset's classes to match the jobs that produced the initial weights, if compatible."""
     numbering = {}
     for field, own in dataset.classes.items():

@@ -139,7 +139,7 @@ class IndexedBatches(BatchSource):
         schedule = schedule_of(samples, batch_size, drop_last, least_samples)
         name = _name_of(dataset)
         whole = dataset.samples if isinstance(dataset, CollatedDataset) else dataset
-        self.digest = f"{name}/{samples}/{_chosen(whole)}"
+        self.digest = f"{name}/{samples}/{_subset_digest(whole)}"
         self.batches_per_epoch: int = schedule.batches_per_epoch
         self.dataset, self._schedule, self._seed = dataset, schedule, seed
         self._order = SampleOrder(samples, name, seed)
@@ -284,12 +284,12 @@ def _name_of(dataset: Any) -> str:
     return hashlib.sha256(name.encode()).hexdigest()
 
 
-def _chosen(samples: Any) -> str:
+def _subset_digest(samples: Any) -> str:
     """Identify the samples that a ``Subset`` selects, also within a ``ConcatDataset``: ranks that
     split it differently would train on each other's held-out samples."""
     if isinstance(samples, Subset):
         own = hashlib.sha256(np.asarray(samples.indices, dtype=np.int64).tobytes()).hexdigest()
-        return f"{own[:16]}:{_chosen(samples.dataset)}"
+        return f"{own[:16]}:{_subset_digest(samples.dataset)}"
     if isinstance(samples, ConcatDataset):
-        return "+".join(_chosen(part) for part in samples.datasets)
+        return "+".join(_subset_digest(part) for part in samples.datasets)
     return ""

@@ -79,7 +79,7 @@ class StreamedBatches(BatchSource):
         self._step = -1
         self._batch: list[Any] = []
         """The samples of ``_step``, cached because an interrupted step requests them again."""
-        self._goes_on = True
+        self._has_more = True
         self._ends = EpochEnds()
 
     def cursor(self, step: int) -> DataCursor:
@@ -95,7 +95,7 @@ class StreamedBatches(BatchSource):
         cursor = self.cursor(step)
         self._go_to(step, cursor)
         self._check_agreement(cursor, ranks)
-        if not self._goes_on:
+        if not self._has_more:
             self._ends = self._ends.add(step + 1)
         return [self._shard(cursor, step, shard, ranks.shards.count) for shard in ranks.shards.mine]
 
@@ -109,12 +109,12 @@ class StreamedBatches(BatchSource):
             samples=end - begin,
             batch_samples=len(self._batch),
             epoch=cursor.epoch,
-            ends_epoch=not self._goes_on,
+            ends_epoch=not self._has_more,
         )
 
     def _check_agreement(self, cursor: DataCursor, ranks: Ranks) -> None:
         """Check that the stream is as long for all ranks; else some would wait for the others forever."""
-        rows = ranks.all_gather([float(len(self._batch)), float(self._goes_on)])
+        rows = ranks.all_gather([float(len(self._batch)), float(self._has_more)])
         other = [rank for rank, row in enumerate(rows) if row != rows[0]]
         if other:
             raise DistroMLError(
@@ -168,8 +168,8 @@ class StreamedBatches(BatchSource):
         with self._others.reading():
             self._seed_for("stream", step)
             self._read += islice(self._iterator, wanted - len(self._read))
-        self._goes_on = len(self._read) == wanted
-        if self._goes_on:
+        self._has_more = len(self._read) == wanted
+        if self._has_more:
             self._batch, self._read = self._read[:size], self._read[size:]
             return
         # What is left is too little for a batch of its own.

@@ -103,7 +103,7 @@ class Checkpointer:
         self._identity: ShardIdentity | None = None
         self._newest: int | None = None
         self._committed: int | None = None
-        self._told_late = False
+        self._reported_slow_write = False
         """Whether the slowness of the latest shard has been reported."""
         self._begun_step = self._save_request = 0
         """The step and save request of the latest shard."""
@@ -192,7 +192,7 @@ class Checkpointer:
             self._give_up(me, step)
             return
         self._newest = self._begun_step = step
-        self._told_late, self._save_request = False, save_request
+        self._reported_slow_write, self._save_request = False, save_request
         shard = _shard_of(me, blob, pieces)
         in_memory, others = self._split(me, shard.tensors, is_sharded=bool(pieces))
         on_disk = spilled(others)
@@ -208,8 +208,8 @@ class Checkpointer:
         shard."""
         me = self._identity
         assert me is not None
-        if not self._told_late:
-            self._told_late = True
+        if not self._reported_slow_write:
+            self._reported_slow_write = True
             self._give_up(me, step)
 
     def _give_up(self, me: ShardIdentity, step: int) -> None:

@@ -49,7 +49,7 @@ class OrderedSum:
         """Scratch buffers, keyed by (bucket id, use) for small buckets and by (dtype, use) for large ones."""
         self._on_host: dict[int, HostSum] = {}
         """The sums of the buckets that go through shared memory."""
-        self._is_apart = not isinstance(line, RankGroup)
+        self._has_no_shared_memory = not isinstance(line, RankGroup)
         """Whether the ranks are known to share no memory."""
         self._between_hosts = SumChoice(line, shards)
         self._between_devices = DeviceSumChoice(line, shards, for_devices=self._cuts_for_devices)
@@ -73,14 +73,14 @@ class OrderedSum:
 
     def reduce_on_host(self, bucket: Bucket) -> bool:
         """Sum ``bucket`` through shared memory, and return False if the ranks share none."""
-        if self._is_apart:
+        if self._has_no_shared_memory:
             return False
         host_sum = self._on_host.get(id(bucket))
         if host_sum is None:
             assert isinstance(self._line, RankGroup)  # else they are apart
             host_sum = HostSum.of(self._line, self._shards, bucket)
             if host_sum is None:
-                self._is_apart = True
+                self._has_no_shared_memory = True
                 return False
             self._on_host[id(bucket)] = host_sum
         host_sum.reduce(bucket)

@@ -142,18 +142,18 @@ class SumChoice:
         self._costs = (Cost(0.0, 0), Cost(0.0, 0))
         self._times_s: list[float] = []
         """The measured times, alternating between flat and hierarchical."""
-        self._is_made = False
+        self._is_decided = False
 
     def reduce(self, bucket: Bucket, flat: Reduce) -> None:
         """Sum ``bucket`` into its first row, hierarchically or with ``flat``, timing both until one is chosen."""
-        is_due = not self._is_made and self._count(bucket) > MEASURE_AFTER
+        is_due = not self._is_decided and self._count(bucket) > MEASURE_AFTER
         if is_due and self._hierarchical is None:
             self._find_hosts(bucket)
         if self._hierarchical is None:
             flat(bucket)
         elif is_due:
             self._time(bucket, self._hierarchical.reduce if len(self._times_s) % 2 else flat)
-        elif self._is_made:
+        elif self._is_decided:
             self._hierarchical.reduce(bucket)
         else:
             flat(bucket)
@@ -173,7 +173,7 @@ class SumChoice:
         running_bytes = bucket.count * summing_dtype(bucket.rows.dtype).itemsize
         self._costs = flat, hierarchical = costs_of(topology, bucket.size_bytes, running_bytes)
         if len(topology.hosts) == 1:
-            self._is_made = True
+            self._is_decided = True
         elif hierarchical.sizes_bytes < flat.sizes_bytes:
             self._hierarchical = HierarchicalSum(self._group, topology)
         else:
@@ -192,7 +192,7 @@ class SumChoice:
             self._make(*choose(flat, self._costs[1]._replace(time_s=min(times_s[1::2]))))
 
     def _make(self, is_hierarchical: bool, reason: str) -> None:
-        self._is_made = True
+        self._is_decided = True
         if not is_hierarchical:
             self._hierarchical = None
         _tell(self._group, is_hierarchical, reason)

@@ -97,7 +97,7 @@ class GradientSync:
         self._layouts: dict[tuple[int, ...], GradientLayout] = {}
         """Cached layouts, keyed by the ids of their parameters, with the most recently used last."""
         self._followed = trained.names
-        self._layout = self._layout_of_now()
+        self._layout = self._current_layout()
 
     def share_wait(self, readback: Readback, exchange_notes: Callable[[], object]) -> None:
         """Share the accelerator's wait for the sums with ``readback``, and confirm the sums through the step's notes.
@@ -114,9 +114,9 @@ class GradientSync:
         """
         if self._followed is not self._trained.names:
             self._followed = self._trained.names
-            self._layout = self._layout_of_now()
+            self._layout = self._current_layout()
 
-    def _layout_of_now(self) -> GradientLayout:
+    def _current_layout(self) -> GradientLayout:
         key = tuple(map(id, self._followed))
         layout = self._layouts.pop(key, None) or self._new_layout()
         self._layouts[key] = layout
@@ -195,7 +195,7 @@ class GradientSync:
         try:
             if loss is not None:
                 loss.backward()
-            self._fill_gaps()
+            self._zero_unused_gradients()
             if last and layout.buckets:
                 self._finish()
                 if self._compressor is not None and loss is not None:
@@ -230,7 +230,7 @@ class GradientSync:
         assert row is not None
         number, place = layout.places[index]
         if number < self._next:
-            raise self._came_too_often(index)
+            raise self._extra_gradient_error(index)
         target = layout.buckets[number].target(row, place)
         if gradient.layout != torch.strided:
             self._sparse.add(index)
@@ -245,7 +245,7 @@ class GradientSync:
         parameter.grad = None  # what comes next must not be added to it
         self._settle(index, number)
 
-    def _came_too_often(self, index: int) -> DistroMLError:
+    def _extra_gradient_error(self, index: int) -> DistroMLError:
         return extra_gradient_error(self._followed[self._layout.parameters[index]])
 
     def _settle(self, index: int, number: int) -> None:
@@ -260,7 +260,7 @@ class GradientSync:
             self._submit(buckets[self._next])
             self._next += 1
 
-    def _fill_gaps(self) -> None:
+    def _zero_unused_gradients(self) -> None:
         """Record which parameters this part used, and fill in zero gradients for the others."""
         if not self._silent:
             self._used = [
@@ -273,7 +273,7 @@ class GradientSync:
         for index, (number, place) in enumerate(self._layout.places):
             if not self._arrived[index]:
                 if number < self._next:
-                    raise self._came_too_often(index)
+                    raise self._extra_gradient_error(index)
                 if not self._adding:
                     self._layout.buckets[number].target(self._row, place).zero_()
                 self._settle(index, number)
@@ -353,13 +353,13 @@ class GradientSync:
         layout = self._layout
         with layout.stream.after(filled):
             if self._probe.is_on:
-                self._look_at(bucket)
+                self._probe_bucket(bucket)
             if bucket is layout.carrier and self._notes is not None:
                 self._gathered = layout.ordered.reduce_with_note(bucket, self._notes)
             else:
                 layout.sum.reduce(bucket)
 
-    def _look_at(self, bucket: Bucket) -> None:
+    def _probe_bucket(self, bucket: Bucket) -> None:
         """Probe a bucket for non-finite gradients. The last bucket's marker carries the result for all buckets."""
         for place in range(len(self._shards.mine)):
             self._probe.add(place, [bucket.arrived[place, : bucket.count - 1]])

@@ -26,7 +26,7 @@ from distroml.runtime.training.health.failures import described
 from distroml.runtime.training.health.repeats.permission import (
     effects_of,
     first_reason,
-    tell_shards_stay,
+    log_pinned_shards,
 )
 from distroml.runtime.training.health.shard_results import Recorder, ShardResult
 from distroml.runtime.training.recovery.state_transfer import allocate, pack
@@ -108,7 +108,7 @@ def trial(
     with nullcontext() if is_asked_for else effects.undone(context):
         results = _weighted_trial(context, shards, places, clock)
     if reason := first_reason(context, effects.failure or effects.seen.removeprefix(seen)):
-        tell_shards_stay(context, reason)
+        log_pinned_shards(context, reason)
         return []
     return results
 

@@ -18,7 +18,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state import guesses
 
-Places = tuple[tuple[object, object], ...]
+SchedulerPositions = tuple[tuple[object, object], ...]
 _DECLARE = "write steps_scheduler = True in the adapter's class"
 
 
@@ -40,7 +40,7 @@ def calls_step(adapter: object, scheduler: object) -> bool:
     )
 
 
-def places(scheduler: Any) -> Places:
+def places(scheduler: Any) -> SchedulerPositions:
     """Return the step counters of a scheduler and its nested schedulers, which every ``step`` changes."""
     return tuple(
         (getattr(inner, torch_compat.STEP_COUNT, None), getattr(inner, "last_epoch", None))
@@ -53,7 +53,7 @@ def is_declared(adapter: object) -> bool:
     return getattr(adapter, "steps_scheduler", False) is True
 
 
-def is_left_to(adapter: object, scheduler: object) -> bool:
+def is_stepped_by(adapter: object, scheduler: object) -> bool:
     """Return whether the adapter steps the scheduler itself, and log it if that is inferred from its code."""
     if is_declared(adapter):
         return True

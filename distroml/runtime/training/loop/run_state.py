@@ -156,9 +156,9 @@ class Run:
             self.state.loss_scale = LossScale(*more["loss_scale"])
         if not more:  # saved by a version that put all layers into training mode
             modes.begin_to_train(self.state.model)
-        self._go_on_from(step, records)
+        self._merge_records(step, records)
 
-    def begin_anew(self) -> None:
+    def reset_for_new_job(self) -> None:
         """Reset the per-job bookkeeping, such as the reason to stop, when the run continues in a new job."""
         control = self.control
         control.ended, control.asked_to_end, control.stopping = "", False, Progress()
@@ -172,7 +172,7 @@ class Run:
         """Return the metric records from ``step`` on, inclusive, because a step may have two records."""
         return [record for record in self.records if record.step >= step]
 
-    def _go_on_from(self, step: int, records: Sequence[MetricRecord]) -> None:
+    def _merge_records(self, step: int, records: Sequence[MetricRecord]) -> None:
         """Adopt ``records``, and keep the older local ones only if no gap separates them from these or ``step``."""
         first = records[0].step if records else step + 1
         own = [record for record in self.records if record.step < first]

@@ -175,7 +175,7 @@ class Strategy(StepRules):
     def refresh(self, state: TrainState) -> None:
         """Rebuild the model's working weights from the pieces if they are stale. May wait for other ranks."""
 
-    def outdate(self) -> None:
+    def mark_stale(self) -> None:
         """Mark the working weights as stale, so that the next ``refresh`` rebuilds them."""
 
     def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:

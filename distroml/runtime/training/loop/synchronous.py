@@ -41,7 +41,7 @@ class SynchronousStepper(Stepper):
         self._metrics = MetricExchange(
             training.dist, may_differ=may_differ and arithmetic_flags.agrees_on_metrics()
         )
-        self._scheduler_before: lr_scheduling.Places = ()
+        self._scheduler_before: lr_scheduling.SchedulerPositions = ()
         self._lr: dict[str, float] = {}
         """The learning rate of the current step, as a metric."""
         self._own_loss: bool | None = None
@@ -134,7 +134,7 @@ class SynchronousStepper(Stepper):
         for observer in training.observers:
             observer.before_skip(training.save_and_wait)
         training.skips.add(training.state.step + 1)
-        return training.skip(skipping.Passed(batch.epoch, batch.ends_epoch))
+        return training.skip(skipping.SkippedBatch(batch.epoch, batch.ends_epoch))
 
     def _record(self, attempt: AttemptResult, batch: LocalBatch) -> StepResult:
         """Make a completed step part of the run, without any other rank."""

@@ -219,7 +219,7 @@ class Training:
 
     def _begin(self) -> None:
         """Set up the generation: determine the steps to skip, align drifted replicas, and load the user's variables."""
-        if lr_scheduling.is_left_to(self.adapter, self.state.scheduler):
+        if lr_scheduling.is_stepped_by(self.adapter, self.state.scheduler):
             self.run.control.schedules_itself = True
         spec, log = self.adapter.spec, say if self.dist.rank == 0 else lambda text: None
         self.skips = skipping.Skips(self.run, given_skips(spec), self.logged_skips, log)
@@ -356,7 +356,7 @@ class Training:
             self.has_stepped = True
             self.on_first_step()
 
-    def skip(self, passed: skipping.Passed) -> Boundary | None:
+    def skip(self, passed: skipping.SkippedBatch) -> Boundary | None:
         """Skip the next step on all ranks together. Return None if the run turns out to be over before it."""
         own_flags, ready = self.requested_flags(), self.ready_to_save()
         flags, save_request, any_busy = skipping.exchange_requests(

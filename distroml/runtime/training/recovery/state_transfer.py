@@ -77,7 +77,7 @@ class Tensors(Contents, frozen=True, kw_only=True):
     regions: dict[str, Region] = {}
 
 
-class Arrived(NamedTuple):
+class ReceivedState(NamedTuple):
     """The state that a lagging rank has received."""
 
     blob: StateBlob
@@ -102,10 +102,10 @@ class PackedState:
         return sum(tensor.numel() * tensor.element_size() for tensor in self.tensors)
 
 
-class Landing(NamedTuple):
+class ReceiveBuffers(NamedTuple):
     """An allocated state that is about to be received, with its tensors grouped by transport."""
 
-    arrived: Arrived
+    arrived: ReceivedState
     tensors: list[Tensor]
     streamed: list[Tensor]
     striped: list[Tensor]
@@ -194,28 +194,30 @@ def _tied_weights(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     return tied
 
 
-def allocate(header: bytes, device: torch.device = CPU, memory: Memory | None = None) -> Landing:
+def allocate(
+    header: bytes, device: torch.device = CPU, memory: Memory | None = None
+) -> ReceiveBuffers:
     """Allocate the tensors that ``header`` describes. Striped tensors reuse ``memory`` where it offers any."""
     described = msgspec.msgpack.decode(header, type=Tensors)
     forms, streamed, striped = described.forms(), described.streamed, described.striped
     allocated = dict(memory({name: forms[name] for name in striped})) if memory and striped else {}
     missing = {name: forms[name] for name in (*streamed, *striped) if name not in allocated}
-    allocated |= _where_there_is_room(missing, device)
+    allocated |= _allocate_with_fallback(missing, device)
     allocated |= {name: allocated[first] for name, first in described.tied.items()}
     tensors = {
         name: allocated[name] if name in allocated else torch.empty(shape, dtype=dtype)
         for name, (shape, dtype) in forms.items()
     }
     blob = StateBlob(tensors, from_store(described.values), described.regions)
-    return Landing(
-        Arrived(blob, described.step, described.records),
+    return ReceiveBuffers(
+        ReceivedState(blob, described.step, described.records),
         [tensor for name, tensor in tensors.items() if name not in allocated],
         [allocated[name] for name in streamed],
         [allocated[name] for name in striped],
     )
 
 
-def _where_there_is_room(forms: Mapping[str, Form], device: torch.device) -> dict[str, Tensor]:
+def _allocate_with_fallback(forms: Mapping[str, Form], device: torch.device) -> dict[str, Tensor]:
     """Allocate tensors on ``device``, or on the CPU if they do not fit.
 
     A survivor may run out of device memory, because it keeps its own state until the new one is complete.
@@ -273,7 +275,7 @@ class Transfer:
         self._stream(parcel.streamed)
         self._stripe(parcel.striped)
 
-    def receive(self, memory: Memory | None = None) -> Arrived:
+    def receive(self, memory: Memory | None = None) -> ReceivedState:
         """Receive the state, on a rank that is behind."""
         header, _ = self._receive_header()
         arrived, tensors, streamed, striped = allocate(header, self._delivery.target, memory)

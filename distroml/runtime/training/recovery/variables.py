@@ -113,7 +113,7 @@ class VariableSync(AttemptObserver):
         """Reset the agreed variables before each shard but the first, so that a counter still counts steps."""
         # A mesh has run all of its passes before it goes through the shards.
         if index > 0 and not self._is_mesh:
-            self._tracker.put_back(self._variables.agreed)
+            self._tracker.restore(self._variables.agreed)
 
     def before_update(self, totals: StepTotals) -> None:
         """Exchange the mirrors while the step can still be withdrawn."""
@@ -128,7 +128,7 @@ class VariableSync(AttemptObserver):
         self._may_differ = bool(halves & halves >> _CHECKSUM_BITS)
         if self._staged is not None:
             self._variables.mirrors, self._staged = self._staged, None
-        self._tracker.settle(scans=_is_due(self._steps))
+        self._tracker.commit_step(scans=_is_due(self._steps))
 
     def after_step(self) -> None:
         """Mirror what has changed after ``dist.backward``, and compare the variables if that is due."""
@@ -147,14 +147,14 @@ class VariableSync(AttemptObserver):
     def after_evaluation(self) -> None:
         """Record and mirror the variables that an evaluation has changed."""
         self._evaluations += 1
-        self._tracker.settle(scans=_is_due(self._evaluations))
+        self._tracker.commit_step(scans=_is_due(self._evaluations))
         if self._variables.mirrors:
             self._variables.mirrors = self._exchanged(self._variables.mirrors)
 
     def before_saving(self) -> None:
         """Make sure that a checkpoint has all variables, and that the ranks agree on its contents."""
         if self._steps:
-            self._tracker.settle(scans=True)
+            self._tracker.commit_step(scans=True)
         if self._variables.is_carried:
             self._compare()
         self._report()

@@ -54,7 +54,9 @@ def spill_copies(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
 
     Most such copies are never used, and in memory they would nearly double the rank's footprint.
     """
-    return {piece: _aside(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()}
+    return {
+        piece: _spill_copy(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()
+    }
 
 
 def take_in_memory(
@@ -69,7 +71,7 @@ def take_in_memory(
         take({**pieces, **{at: copy_of(blob) for at, blob in on_disk.items()}})
 
 
-def _aside(blob: StateBlob, room_bytes: int) -> StateBlob:
+def _spill_copy(blob: StateBlob, room_bytes: int) -> StateBlob:
     """Copy ``blob``, spilling to disk the tensors that do not fit into ``room_bytes``."""
     _, large = split_at(blob.tensors, room_bytes)
     large = {name: tensor for name, tensor in large.items() if is_storable(tensor)}

@@ -179,7 +179,7 @@ class Carried:
             aside.tensors |= waiting.tensors
         if late or self._waiting:
             saved[LATE] = sorted({*late, *self._waiting})
-            self._tell_of_waiting(state.step)
+            self._log_pending(state.step)
         return saved
 
     def load(
@@ -191,7 +191,7 @@ class Carried:
     ) -> None:
         """Restore the output of ``dump`` into an adapter of the same class."""
         components = self.beside(state)
-        self._go_back(
+        self._reset_unsaved(
             {name: component for name, component in components.items() if name not in saved}
         )
         late = saved.get(LATE, ())
@@ -241,7 +241,7 @@ class Carried:
         except Exception as error:
             _log_once(f"self.{name} cannot load its saved state: {error}")
 
-    def _go_back(self, unsaved: Mapping[str, Any]) -> None:
+    def _reset_unsaved(self, unsaved: Mapping[str, Any]) -> None:
         """Reset the attributes that a loaded state omits to their initial values.
 
         Raises:
@@ -285,7 +285,7 @@ class Carried:
             return _has_parameters(component) and _contents(component) != self._made[name]
         return isinstance(component, (Optimizer, LRScheduler, torch.amp.GradScaler))
 
-    def _tell_of_waiting(self, step: int) -> None:
+    def _log_pending(self, step: int) -> None:
         if self._waits_since_step is None:
             self._waits_since_step = step
         if step - self._waits_since_step >= WARN_AFTER_STEPS:

@@ -14,7 +14,7 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import checks
-from distroml.runtime.training.step.backward.accumulation import KeptGradients
+from distroml.runtime.training.step.backward.accumulation import AccumulatedGradients
 from distroml.runtime.training.step.backward.note_exchange import NoteExchange
 from distroml.runtime.training.step.backward.scaled_loss import Scaling, remember_scaling
 from distroml.runtime.training.step.dist import Dist
@@ -23,7 +23,7 @@ from distroml.runtime.training.step.rules import GradientExchange, StepRules
 from distroml.runtime.training.step.running_stats import Peers, RunningStatistics
 from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.units import has_parts
-from distroml.runtime.training.step.weighting.weights import Weights
+from distroml.runtime.training.step.weighting.weights import LossWeightings
 from distroml.spec import JobSpec
 
 
@@ -42,7 +42,7 @@ class StepContext:
     statistics: RunningStatistics
     notes: NoteExchange
     optimizers: OptimizerWatch
-    gradients: KeptGradients
+    gradients: AccumulatedGradients
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class StepContext:
         """Whether a rank may come to compute several logical shards in one step."""
         self.sync: GradientExchange | None = None
         """The exchange that sums the gradients, or None if there is nothing to sum."""
-        self.weightings = Weights(self.group, dist.shards)
+        self.weightings = LossWeightings(self.group, dist.shards)
         self.readback = Readback(dist.device, self.group.wait_for)
         self.scaling = Scaling()
         self.has_stepped = False
@@ -109,7 +109,7 @@ class StepContext:
         self.optimizers = OptimizerWatch(
             self.spec.hyperparameters.clip_norm, dist.device.type, clip
         )
-        self.gradients = KeptGradients(
+        self.gradients = AccumulatedGradients(
             state, trained, optimizers, self.optimizers, shared=shards.count > 1
         )
         self.sync = self.rules.exchange(trained, self.group, shards, line)

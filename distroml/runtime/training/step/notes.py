@@ -46,7 +46,7 @@ class Pace(NamedTuple):
         return self.read_s + self.compute_s + self.update_s
 
 
-class Fixed(NamedTuple):
+class NoteHeader(NamedTuple):
     """The fixed header of a packed note.
 
     It is followed by the divisors of a representative part, the rank's ``Pace``, ``_more_evidence``, and the metric
@@ -76,11 +76,11 @@ class Fixed(NamedTuple):
     """The loss factor of the representative part, which the other ``part_`` fields describe too."""
 
 
-_DIVISORS_AT = len(Fixed._fields)
+_DIVISORS_AT = len(NoteHeader._fields)
 _PACE_AT = _DIVISORS_AT + DIVISORS
 _MORE_AT = _PACE_AT + len(Pace._fields)
 _FIXED_EVIDENCE = Evidence._fields.index("empty_samples")
-"""The fields of ``Evidence`` before this one are in ``Fixed``."""
+"""The fields of ``Evidence`` before this one are in ``NoteHeader``."""
 
 
 @dataclass(frozen=True)
@@ -178,7 +178,7 @@ def write(note: ShardNote, facts: RankFacts, row: Tensor) -> None:
     """Pack ``note`` into the bytes of ``row``."""
     shard = combined(note.parts, is_first_step=facts.step == 0)
     part = shard.part
-    fixed = Fixed(
+    fixed = NoteHeader(
         facts.step, note.loss_sum, shard.samples, facts.flags, facts.waited_s, *note.ids, facts.save_request,
         note.parameters, facts.options, note.balance, note.data_wait_s, shard.counted,
         shard.adds_up, part.samples, part.counted, part.factor,
@@ -200,7 +200,7 @@ def _more_evidence(shard: Evidence) -> tuple[Any, ...]:
     return shard.part.is_keyword, *shard[_FIXED_EVIDENCE:]
 
 
-def _evidence_in(note: Fixed, row: Sequence[Any]) -> Evidence:
+def _evidence_in(note: NoteHeader, row: Sequence[Any]) -> Evidence:
     """Unpack a shard's evidence from its row without the metrics."""
     is_keyword, *more = row[_MORE_AT:] or [False]
     divisors, remark = tuple(row[_DIVISORS_AT:_PACE_AT]), FROM_KEYWORD if is_keyword else ""
@@ -222,7 +222,7 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
     """
     packed = rows.contiguous().view(torch.float64).view(len(rows), -1).tolist()
     width = len(packed[0]) - len(names)
-    notes = [Fixed(*row[:_DIVISORS_AT]) for row in packed]
+    notes = [NoteHeader(*row[:_DIVISORS_AT]) for row in packed]
     if any(note.step != step for note in notes):
         raise DistroMLError(
             "The workers exchanged different things at the same time. train_step must return the same metrics on all of them in the "

@@ -139,7 +139,7 @@ class RunningStatistics:
         packed = [entry for entry in entries if not (self._has_second_round and is_table(entry))]
         # widest first, so that each lies at a multiple of its own size among the packed bytes
         self._shared = sorted(packed, key=lambda entry: -entry.form.dtype.itemsize)
-        self._anew = [entry for entry in self._shared if not entry.rule.goes_on]
+        self._reset_per_part = [entry for entry in self._shared if not entry.rule.goes_on]
         self._attributes = [entry for entry in entries if not entry.place.is_buffer]
         self._not_caches = [entry for entry in entries if not entry.may_be_cache]
         self._value_bytes = sum(entry.nbytes for entry in self._shared)
@@ -154,7 +154,7 @@ class RunningStatistics:
     @property
     def restorable(self) -> set[tuple[int, str]]:
         """The values that ``restore`` is guaranteed to restore, as pairs of owner id and name."""
-        places = (entry.place for entry in self._all if not entry.is_apart)
+        places = (entry.place for entry in self._all if not entry.is_excluded)
         return {(id(place.owner), place.name) for place in places if not place.is_checked}
 
     @property
@@ -231,12 +231,12 @@ class RunningStatistics:
         if not adding:
             self._readback.then(self._forget_parts)
             return
-        if self._anew:
+        if self._reset_per_part:
             self._readback.then(self._join_parts)
             before = {
                 entry.path: row for entry, row in zip(self._remembered, self._before, strict=True)
             }
-            for entry in self._anew:
+            for entry in self._reset_per_part:
                 entry.put(
                     before[entry.path] if entry.path in before else torch.zeros_like(entry.row())
                 )
@@ -253,10 +253,10 @@ class RunningStatistics:
             self._first_changes.report()
         if self._has_second_round and self._is_split:
             self._second.end_part([entry for entry in self._reshaped() if entry.place.is_buffer])
-        if self._anew:
-            rows = self._readback.request(clones([entry.row() for entry in self._anew]))
+        if self._reset_per_part:
+            rows = self._readback.request(clones([entry.row() for entry in self._reset_per_part]))
             part = (
-                {entry.path: row for entry, row in zip(self._anew, rows, strict=True)},
+                {entry.path: row for entry, row in zip(self._reset_per_part, rows, strict=True)},
                 self._samples,
             )
             self._readback.then(lambda: self._parts.append(part))
@@ -264,7 +264,7 @@ class RunningStatistics:
     def end_alone(self) -> None:
         """Write the merged results of all parts into the model, in a job with a single shard."""
         parts, self._parts = self._of_parts() if len(self._parts) > 1 else {}, []
-        _put([(entry, parts[entry.path]) for entry in self._anew if parts])
+        _put([(entry, parts[entry.path]) for entry in self._reset_per_part if parts])
         if not self._is_split:
             return
         self._second.end_alone()
@@ -332,7 +332,7 @@ class RunningStatistics:
             if entry.path in sent:
                 continue
             start = self._start_of(entry, part[0])
-            values = entry.of_shards(start, part, shares, has_exchanged=has_exchanged)
+            values = entry.merge_shards(start, part, shares, has_exchanged=has_exchanged)
             merged.append((entry, values))
             if entry.path in self._starts:  # a step may call dist.backward again
                 self._starts[entry.path] = values
@@ -395,14 +395,16 @@ class RunningStatistics:
         """Return the merged results of the current shard's parts, by path."""
         shares = shares_of([count for _, count in self._parts])
         merged = {}
-        for entry in self._anew:
+        for entry in self._reset_per_part:
             rows = torch.stack(
                 [
                     part[entry.path] if entry.path in part else entry.flat()
                     for part, _ in self._parts
                 ]
             )
-            merged[entry.path] = entry.of_parts(self._start_of(entry, rows[0]), rows, shares)
+            merged[entry.path] = entry.merge_micro_batches(
+                self._start_of(entry, rows[0]), rows, shares
+            )
         return merged
 
     def _start_of(self, entry: Shared, now: Tensor) -> Tensor:

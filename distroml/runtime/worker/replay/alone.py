@@ -101,7 +101,7 @@ class Hooks:
     digests: Digests
 
 
-class Alone(Membership):
+class ReplayRank(Membership):
     """A single rank that computes all logical shards until ``step`` is complete."""
 
     def __init__(

@@ -39,7 +39,7 @@ from distroml.runtime.training.state.values.tensor_bytes import as_tensor
 SHARD = "worker_0.safetensors"
 
 
-class _Place(Struct, frozen=True):
+class _TensorEntry(Struct, frozen=True):
     dtype: str
     shape: tuple[int, ...]
     data_offsets: tuple[int, int]
@@ -48,7 +48,7 @@ class _Place(Struct, frozen=True):
 class _Header(NamedTuple):
     data: bytes
     values: dict[str, Any]
-    places: dict[str, _Place]
+    places: dict[str, _TensorEntry]
     """The location of each tensor in the file, by checkpoint name."""
 
 
@@ -116,7 +116,7 @@ def _header(file: BinaryIO, export: Export) -> _Header:
     entries = msgspec.json.decode(body)
     values = msgspec.json.decode(entries.pop("__metadata__")["values"])
     places = {
-        name: msgspec.convert(entries[name.removeprefix(MODEL_PREFIX)], _Place)
+        name: msgspec.convert(entries[name.removeprefix(MODEL_PREFIX)], _TensorEntry)
         for name in export.names
     }
     return _Header(length + body, values, places)

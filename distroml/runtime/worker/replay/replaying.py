@@ -38,7 +38,7 @@ from distroml.runtime.worker import program
 from distroml.runtime.worker.first_checkpoint import first_checkpoint
 from distroml.runtime.worker.prepared import Prepared, prepare
 from distroml.runtime.worker.replay import exports
-from distroml.runtime.worker.replay.alone import Alone, Digests, Hooks, NoAgent
+from distroml.runtime.worker.replay.alone import Digests, Hooks, NoAgent, ReplayRank
 from distroml.runtime.worker.replay.datasets import OwnDatasets
 from distroml.runtime.worker.replay.debugging import Debugger
 from distroml.runtime.worker.replay.report import Computed, Finding
@@ -134,7 +134,7 @@ class Replay:
             order.step, self._debugger, partial(_in_dataset, prepared), partial(_weights, prepared)
         )
         intercept_train_step(watch)
-        rank = Alone(join, group, prepared, link, order.step, Hooks(watch.on_batches, digests))
+        rank = ReplayRank(join, group, prepared, link, order.step, Hooks(watch.on_batches, digests))
         try:
             outcome = rank.outcome()
         finally:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from distroml.model.layout.footprint import ModelSize
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
-from distroml.runtime.training.state.initialization.initial_weights import CUT_THE_MODEL
+from distroml.runtime.training.state.initialization.initial_weights import MODEL_SHARDING_STRATEGIES
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 
@@ -37,7 +37,7 @@ def certain_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
     own code may leave any weight without a gradient, and may convert a sharded model before it gets memory.
     """
     likely = likely_size(adapter, model)
-    if adapter.spec.distributed.kind in CUT_THE_MODEL and _has_own_optimizer(adapter):
+    if adapter.spec.distributed.kind in MODEL_SHARDING_STRATEGIES and _has_own_optimizer(adapter):
         return replace(likely, weight_bytes=0, trained_bytes=0)
     weight_bytes = _bytes_of(
         weight

@@ -14,7 +14,7 @@ from blake3 import blake3
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.workspace.environments import cache
-from distroml.runtime.workspace.environments.failures import Unmet
+from distroml.runtime.workspace.environments.failures import UnmetRequirement
 from distroml.runtime.workspace.environments.installing import Installer
 from distroml.runtime.workspace.secrets import secrets_of
 from distroml.spec.scripts import variables_of
@@ -63,7 +63,7 @@ class Builder:
         """Build ``folder`` with ``make`` unless it is cached, and protect it from eviction until this process exits.
 
         Raises:
-            Unmet: the build failed.
+            UnmetRequirement: the build failed.
         """
         self._obtain(folder, what, make, INSTALL_TIMEOUT_S)
 
@@ -76,10 +76,10 @@ class Builder:
 
         def make_once(installer: Installer) -> None:
             if failed.exists():
-                raise Unmet("was not installed at this job's first try")
+                raise UnmetRequirement("was not installed at this job's first try")
             try:
                 make(installer)
-            except Unmet:
+            except UnmetRequirement:
                 with suppress(OSError):
                     failed.parent.mkdir(parents=True, exist_ok=True)
                     failed.touch()
@@ -87,8 +87,8 @@ class Builder:
 
         try:
             self._obtain(folder, what, make_once, OPTIONAL_TIMEOUT_S)
-        except (Unmet, OSError) as error:
-            why = error if isinstance(error, Unmet) else f"was not installed: {error}"
+        except (UnmetRequirement, OSError) as error:
+            why = error if isinstance(error, UnmetRequirement) else f"was not installed: {error}"
             say(f"environment: {what} on node {self.plan.node} {why}. The job goes on without it")
             return False
         return True
@@ -125,7 +125,7 @@ class _InstallWait:
     def pause(self, what: str) -> None:
         self._check()
         if time.monotonic() - self._began_s >= self._limit_s:
-            raise Unmet(
+            raise UnmetRequirement(
                 f"was not installed within {self._limit_s:g} s; the job's log shows how far it got. Send wheels of "
                 "what takes so long, or install it on the nodes"
             )

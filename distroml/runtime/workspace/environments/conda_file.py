@@ -11,7 +11,7 @@ from msgspec import Struct
 from distroml.common.text import documents
 from distroml.common.text.decoding import Unreadable
 from distroml.common.text.suggestions import meant
-from distroml.runtime.workspace.environments.failures import Unmet
+from distroml.runtime.workspace.environments.failures import UnmetRequirement
 
 _SECTIONS: Final = ("name", "prefix", "channels", "dependencies", "variables")
 _SELECTORS: Final = {
@@ -40,19 +40,21 @@ def parse_conda_file(text: str) -> CondaFile:
     """Check the text of a conda file, and return its contents.
 
     Raises:
-        Unmet: the file is invalid.
+        UnmetRequirement: the file is invalid.
     """
     try:
         document = documents.parse(text, "yaml", may_be_empty=True)
     except Unreadable as error:
-        raise Unmet(f"cannot be read: {str(error).rstrip('.')}") from None
+        raise UnmetRequirement(f"cannot be read: {str(error).rstrip('.')}") from None
     for section in map(str, document):
         # Other tools keep sections of their own here, so only a likely misspelling is an error.
         if section not in _SECTIONS and (hint := meant(section, set(_SECTIONS) - set(document))):
-            raise Unmet(f"has the unknown section '{section}'{hint}. Rename or remove it")
+            raise UnmetRequirement(
+                f"has the unknown section '{section}'{hint}. Rename or remove it"
+            )
     listed = document.get("dependencies")
     if not isinstance(listed, list) or not listed:
-        raise Unmet(
+        raise UnmetRequirement(
             "has no list of dependencies. A conda file has 'dependencies:', and below it lines such as '- python=3.12'"
         )
     packages: list[Any] = []
@@ -74,12 +76,14 @@ def parse_conda_file(text: str) -> CondaFile:
 
 def _lines(value: Any, section: str) -> tuple[str, ...]:
     if not isinstance(value, list | None):
-        raise Unmet(f"has no list under '{section}'. Give each entry a line that begins with '- '")
+        raise UnmetRequirement(
+            f"has no list under '{section}'. Give each entry a line that begins with '- '"
+        )
     entries = tuple(entry for entry in value or () if entry is not None)
     for entry in entries:
         is_text = isinstance(entry, str) and "\0" not in entry
         if not is_text or (section != "pip" and re.search(r"^-| - ", entry)):
-            raise Unmet(
+            raise UnmetRequirement(
                 f"has the entry {entry!r} under '{section}'. Write one name on each line, such as '- numpy=2.1'; only "
                 "'- pip:' has a list below it, which may have options"
             )
@@ -88,5 +92,7 @@ def _lines(value: Any, section: str) -> tuple[str, ...]:
 
 def _variables(value: Any) -> dict[str, str]:
     if not isinstance(value, dict) or any(isinstance(item, dict | list) for item in value.values()):
-        raise Unmet("has something else than lines such as 'NAME: value' under 'variables'")
+        raise UnmetRequirement(
+            "has something else than lines such as 'NAME: value' under 'variables'"
+        )
     return {str(name): "" if item is None else str(item) for name, item in value.items()}

@@ -53,7 +53,7 @@ _CONDA_CONFLICT: Final = re.compile(
 )
 
 
-class Unmet(Exception):
+class UnmetRequirement(Exception):
     """An environment's requirements cannot be satisfied.
 
     The message continues a sentence whose subject is the environment file, and says what to do.
@@ -64,35 +64,35 @@ class Unmet(Exception):
         return InvalidSpec(f"{field}: {value} on node '{node}' {self}.", field=field)
 
 
-class TransientError(Unmet):
+class TransientError(UnmetRequirement):
     """A failure to build an environment that may succeed on retry."""
 
     def named(self, value: str, node: str, field: str = "environment") -> DistroMLError:
         return Unavailable(super().named(value, node, field).detail, field=field)
 
 
-class OtherTorch(Unmet):
+class OtherTorch(UnmetRequirement):
     """Something asks for a torch that is not the node's, so the environment cannot be layered over the node's packages."""
 
     def __init__(self, present: str) -> None:
         super().__init__(f"needs another torch than the node's {present}")
 
 
-def other_python(wanted: str) -> Unmet:
+def other_python(wanted: str) -> UnmetRequirement:
     """Return the error for a requirement that does not support the environment's Python."""
-    return Unmet(
+    return UnmetRequirement(
         f"needs another Python version ({wanted}). Choose one that fits, as with --python 3.12"
     )
 
 
-def missing_uv() -> Unmet:
+def missing_uv() -> UnmetRequirement:
     """Return the error for a project that needs uv on a node without it."""
-    return Unmet(
+    return UnmetRequirement(
         "needs uv, which is missing on the node. Install it there, or name the file that 'uv export -o pylock.toml' writes"
     )
 
 
-def diagnose(output: str, exit_code: int, torch: str = "") -> Unmet:
+def diagnose(output: str, exit_code: int, torch: str = "") -> UnmetRequirement:
     """Work out why an installer failed.
 
     Args:
@@ -104,26 +104,30 @@ def diagnose(output: str, exit_code: int, torch: str = "") -> Unmet:
     if "No space left on device" in text:
         return TransientError("was not installed: no space left on the disk. Free disk space there")
     if _REFUSED.search(text):
-        return Unmet("was refused by a package index. Give it credentials, as a secret of the job")
+        return UnmetRequirement(
+            "was refused by a package index. Give it credentials, as a secret of the job"
+        )
     if _UNREACHABLE.search(text):
         return TransientError(
             "needs a package index that cannot be reached. Check its URL and the network"
         )
     if _HASH.search(text):
-        return Unmet("has a hash that a package does not match. Lock it again if that is expected")
+        return UnmetRequirement(
+            "has a hash that a package does not match. Lock it again if that is expected"
+        )
     if unresolved := _unresolved(text, torch):
         return unresolved
     if _BUILD.search(text):
-        return Unmet(
+        return UnmetRequirement(
             "has a package that cannot be built; the job's log says why. Choose a version that has a wheel"
         )
     last = (_ERROR.findall(output) or [f"exit code {exit_code}"])[-1]
-    return Unmet(
+    return UnmetRequirement(
         f"cannot be installed: {last[:MAX_QUOTED_CHARS].rstrip('.')}; the job's log has more"
     )
 
 
-def diagnose_conda(output: str, exit_code: int) -> Unmet:
+def diagnose_conda(output: str, exit_code: int) -> UnmetRequirement:
     """Work out why micromamba, mamba or conda failed."""
     text = " ".join(_DECORATION.sub("", output).split())
     general = diagnose(output, exit_code)
@@ -131,7 +135,7 @@ def diagnose_conda(output: str, exit_code: int) -> Unmet:
         return general
     # Before solving, mamba also warns about files that a valid channel need not have.
     if _NO_CHANNEL.search(text) and "Could not solve" not in text:
-        return Unmet(
+        return UnmetRequirement(
             "has a channel that does not exist or refuses it; the job's log names it. Check its spelling and credentials"
         )
     if _CHANNEL_DOWN.search(text):
@@ -139,18 +143,18 @@ def diagnose_conda(output: str, exit_code: int) -> Unmet:
             "needs a channel that cannot be reached. Check its URL and the network"
         )
     if missing := _found(_CONDA_MISSING, text):
-        return Unmet(
+        return UnmetRequirement(
             f"needs {missing}, which its channels do not have for this machine. Check its spelling and the channels; "
             "from another platform, export with 'conda env export --from-history'"
         )
     if cause := _found(_CONDA_CONFLICT, text):
-        return Unmet(
+        return UnmetRequirement(
             f"has requirements in conflict. Loosen one of them: {shorten(cause.replace('─', ''), MAX_QUOTED_CHARS)}; the job's log has more"
         )
     return general
 
 
-def _unresolved(text: str, torch: str) -> Unmet | None:
+def _unresolved(text: str, torch: str) -> UnmetRequirement | None:
     """Return the error for a dependency resolution failure in ``text``, or None if there is none."""
     if package := _found(_PYTHON, text):
         return other_python(f"for {package}")
@@ -161,12 +165,12 @@ def _unresolved(text: str, torch: str) -> Unmet | None:
     if missing and _OTHER_PYTHONS in text and _is_ignored(missing, text):
         return other_python(f"for {missing}")
     if missing:
-        return Unmet(
+        return UnmetRequirement(
             f"needs {missing}, and there is no such package or version. Check its spelling, and the index that has it"
         )
     if _CONFLICT.search(text):
         cause = _found(_CAUSE, text)[:MAX_QUOTED_CHARS]
-        return Unmet(f"has requirements in conflict. Loosen one of them: {cause}")
+        return UnmetRequirement(f"has requirements in conflict. Loosen one of them: {cause}")
     return None
 
 

@@ -15,10 +15,10 @@ from typing import IO, Final
 
 from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.workspace.environments.failures import Unmet, diagnose
+from distroml.runtime.workspace.environments.failures import UnmetRequirement, diagnose
 from distroml.runtime.workspace.environments.interpreters import probe
 
-Explain = Callable[[str, int], Unmet]
+Explain = Callable[[str, int], UnmetRequirement]
 """Finds the cause of a failure in a program's output and exit code."""
 
 SOURCES: Final = "sources"
@@ -94,7 +94,9 @@ class Installer:
         if find_spec("pip") is not None:
             return [sys.executable, "-Pu", "-m", "pip", "--python", python]
         if not Path(python).is_relative_to(self.folder):
-            raise Unmet("needs uv or pip, which are missing on the node. Install one of them there")
+            raise UnmetRequirement(
+                "needs uv or pip, which are missing on the node. Install one of them there"
+            )
         self.call(python, "-I", "-m", "ensurepip")
         return own
 
@@ -104,7 +106,7 @@ class Installer:
         """Run a program, with its output in the job's log.
 
         Raises:
-            Unmet: it failed, for the reason that ``explain`` gives.
+            UnmetRequirement: it failed, for the reason that ``explain`` gives.
         """
         last: deque[str] = deque(maxlen=KEPT_LINES)
         path = self.folder / "output"

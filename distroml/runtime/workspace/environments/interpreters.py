@@ -16,7 +16,7 @@ from msgspec import Struct
 from distroml.runtime.workspace.environments.failures import (
     MAX_QUOTED_CHARS,
     TransientError,
-    Unmet,
+    UnmetRequirement,
 )
 
 PROBE_TIMEOUT_S: Final = 60.0
@@ -70,7 +70,7 @@ def probe(python: str, variables: Mapping[str, str], prefix: Sequence[str] = ())
         prefix: the command prefix that runs a program in the interpreter's container.
 
     Raises:
-        Unmet: the program cannot be run, or is not Python.
+        UnmetRequirement: the program cannot be run, or is not Python.
     """
     try:
         result = subprocess.run(
@@ -119,8 +119,8 @@ def _shebang(program: str | None) -> list[str]:
     return []
 
 
-def _unusable(python: str, cause: str) -> Unmet:
-    return Unmet(
+def _unusable(python: str, cause: str) -> UnmetRequirement:
+    return UnmetRequirement(
         f"cannot be used: {python} does not run ({cause}). Name an interpreter that the job's user can run on every node, "
         "such as /opt/env/bin/python"
     )

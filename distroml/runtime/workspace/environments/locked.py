@@ -10,7 +10,11 @@ from typing import TYPE_CHECKING
 from packaging import markers, tags
 from packaging.specifiers import Specifier
 
-from distroml.runtime.workspace.environments.failures import OtherTorch, Unmet, other_python
+from distroml.runtime.workspace.environments.failures import (
+    OtherTorch,
+    UnmetRequirement,
+    other_python,
+)
 from distroml.runtime.workspace.environments.interpreters import Interpreter
 
 try:
@@ -40,17 +44,19 @@ def requirements_of(
         python: the target interpreter, or None for the node's.
 
     Raises:
-        Unmet: it is not a lock file, or not one for this node.
+        UnmetRequirement: it is not a lock file, or not one for this node.
     """
     try:
         lock = pylock.Pylock.from_dict(tomllib.loads(file.read_text("utf-8")))
         selected = list(lock.select() if python is None else _select_for(python, lock))
     except pylock.PylockValidationError as error:
-        raise Unmet(f"is not a valid lock file. Lock it again: {error}") from None
+        raise UnmetRequirement(f"is not a valid lock file. Lock it again: {error}") from None
     except pylock.PylockSelectError as error:
         if wanted := str(error).partition("Python version requirement ")[2]:
             raise other_python(wanted) from None
-        raise Unmet(f"is for another Python or platform. Lock it for the node's: {error}") from None
+        raise UnmetRequirement(
+            f"is for another Python or platform. Lock it for the node's: {error}"
+        ) from None
     lines = []
     for package, source in selected:
         is_present = _is_release(package, present.get(package.name))

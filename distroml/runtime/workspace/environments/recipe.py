@@ -18,7 +18,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from distroml.common.text import documents
 from distroml.common.text.decoding import Unreadable, decode
 from distroml.runtime.workspace.environments.conda_file import CondaFile, parse_conda_file
-from distroml.runtime.workspace.environments.failures import Unmet
+from distroml.runtime.workspace.environments.failures import UnmetRequirement
 
 _EXPORTED_BY: Final = {
     "poetry.lock": "poetry export",
@@ -52,7 +52,7 @@ class Recipe:
     """A job's parsed dependency file, together with the local files that it references.
 
     Raises:
-        Unmet: a file is missing, malformed, or of another kind.
+        UnmetRequirement: a file is missing, malformed, or of another kind.
     """
 
     def __init__(self, code_dir: Path, file: str) -> None:
@@ -133,13 +133,13 @@ class Recipe:
     def _read(self, path: Path) -> str:
         subject = "" if path == self.file else f"needs {path}, which "
         if not _is_inside(path) or not os.path.isfile(self._code_dir / path):
-            raise Unmet(
+            raise UnmetRequirement(
                 f"{subject}is not a file in the job's code. Submit the directory that has it, and see that it is not ignored"
             )
         try:
             self.texts[path] = decode((self._code_dir / path).read_bytes())
         except Unreadable as error:
-            raise Unmet(f"{subject}cannot be read: {error}") from None
+            raise UnmetRequirement(f"{subject}cannot be read: {error}") from None
         return self.texts[path]
 
     def _read_toml(self, path: Path) -> dict[str, Any]:
@@ -148,14 +148,18 @@ class Recipe:
         except Unreadable as error:
             if path != self.file:
                 return {}  # leave it to uv, which may support a newer TOML than Python does
-            raise Unmet(f"cannot be read: {str(error).rstrip('.')}") from None
+            raise UnmetRequirement(f"cannot be read: {str(error).rstrip('.')}") from None
 
     def _read_requirements(self, path: Path, above: tuple[Path, ...] = ()) -> None:
         if path in above:
-            raise Unmet(f"has files that include each other. Remove the line that includes {path}")
+            raise UnmetRequirement(
+                f"has files that include each other. Remove the line that includes {path}"
+            )
         lines = self._read(path).replace("\\\n", "").splitlines()
         if "@EXPLICIT" in lines:
-            raise Unmet("is a list of conda's files. Name the file that 'conda env export' writes")
+            raise UnmetRequirement(
+                "is a list of conda's files. Name the file that 'conda env export' writes"
+            )
         self._note_lines(path, lines, above)
 
     def _note_lines(self, path: Path, lines: Iterable[str], above: tuple[Path, ...]) -> None:
@@ -188,7 +192,7 @@ class Recipe:
         project = _table(document, "project")
         listed = project.get("dependencies")
         if not isinstance(listed, list) and not (listed is None and self.is_uv_project):
-            raise Unmet(
+            raise UnmetRequirement(
                 "has no list of dependencies in [project]. Name a requirements file instead; one with the line '.' installs "
                 "the project with all that it needs"
             )
@@ -246,7 +250,7 @@ def _kind_of(name: str) -> Kind:
     if kind := {"pyproject.toml": Kind.PROJECT, "uv.lock": Kind.UV_LOCK}.get(name):
         return kind
     if name in _EXPORTED_BY or name.endswith(_OTHER_KINDS):
-        raise Unmet(
+        raise UnmetRequirement(
             "is of a kind that is not supported. Name a pyproject.toml, pylock.toml, uv.lock, environment.yml or a requirements file, which "
             f"'{_EXPORTED_BY.get(name, 'pip freeze')}' writes"
         )
@@ -258,7 +262,9 @@ def _required_python(table: dict[str, Any]) -> SpecifierSet:
     try:
         return SpecifierSet(wanted)
     except InvalidSpecifier:
-        raise Unmet(f"has requires-python = '{wanted}'. Write a range such as '>=3.11'") from None
+        raise UnmetRequirement(
+            f"has requires-python = '{wanted}'. Write a range such as '>=3.11'"
+        ) from None
 
 
 def _first_line(file: Path) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import TransientError, Unmet
+from distroml.runtime.workspace.environments.failures import TransientError, UnmetRequirement
 from distroml.runtime.workspace.environments.interpreters import named_by, probe
 from distroml.runtime.workspace.environments.kinds import (
     conda,
@@ -53,8 +53,12 @@ def stack_for(plan: WorkerPlan, code_dir: Path, check: Callable[[], None]) -> St
             say(f"environment: the job's Python is {stack.python}")
         else:
             stack = Stack()
-    except (Unmet, OSError) as error:
-        unmet = error if isinstance(error, Unmet) else TransientError(f"was not installed: {error}")
+    except (UnmetRequirement, OSError) as error:
+        unmet = (
+            error
+            if isinstance(error, UnmetRequirement)
+            else TransientError(f"was not installed: {error}")
+        )
         field = "environment" if spec.environment else "python"
         raise unmet.named(getattr(spec, field), plan.node, field) from None
     return _for_command(stack, spec.script, builder) if spec.script else stack
@@ -128,7 +132,7 @@ def _for_command(stack: Stack, script: str, builder: Builder) -> Stack:
         return stack
     try:
         interpreter = probe(named, variables)
-    except Unmet:
+    except UnmetRequirement:
         return stack  # if the command really runs it, the script's start reports the problem
     return replace(stack, python_path=provide(interpreter, builder) or stack.python_path)
 

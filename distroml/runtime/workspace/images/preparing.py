@@ -14,7 +14,7 @@ from distroml.runtime.accelerators import locks
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import Unmet
+from distroml.runtime.workspace.environments.failures import UnmetRequirement
 from distroml.runtime.workspace.environments.interpreters import probe
 from distroml.runtime.workspace.environments.support.providing import provide
 from distroml.runtime.workspace.images import entering, pulling, variables
@@ -54,7 +54,7 @@ def stack_for(plan: WorkerPlan, pinning: pulling.Pinning, check: Callable[[], No
         raise Unavailable(
             f"image: {name} cannot be started on node '{plan.node}': {error}"
         ) from None
-    except Unmet as error:
+    except UnmetRequirement as error:
         raise error.named(name, plan.node, "image") from None
 
 

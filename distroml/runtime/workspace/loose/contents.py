@@ -17,7 +17,7 @@ from distroml.errors import StoreError
 from distroml.model.nodes.loose_files import Directory
 from distroml.model.trees import MAX_ENTRIES, Entry, tree_of
 from distroml.runtime.storage.blobs.local.directory import CHUNK_BYTES, BlobDirectory
-from distroml.runtime.workspace.loose.places import Place
+from distroml.runtime.workspace.loose.places import LooseDirectory
 from distroml.runtime.workspace.workdir.layout import Check
 
 MAX_MEASURED = 1_000_000
@@ -28,11 +28,11 @@ class Measured(Struct, frozen=True):
     """A directory of loose files, with the id and the summary that the log records for it."""
 
     loose_id: str
-    place: Place
+    place: LooseDirectory
     directory: Directory
 
 
-def measure(node: str, place: Place) -> Measured | None:
+def measure(node: str, place: LooseDirectory) -> Measured | None:
     """Count a directory's loose files and derive the id of their record. Returns None if there are none."""
     file_count = size_bytes = fingerprint = 0
     is_empty = True
@@ -101,7 +101,7 @@ def _copy_file(
     )
 
 
-def _walk(place: Place) -> Iterator[tuple[str, os.stat_result | OSError]]:
+def _walk(place: LooseDirectory) -> Iterator[tuple[str, os.stat_result | OSError]]:
     """Yield each file and link by its relative path, and an error for whatever cannot be examined."""
     pending = [""] if place.names is None else list(place.names)
     while pending:

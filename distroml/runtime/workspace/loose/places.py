@@ -18,7 +18,7 @@ _JOB_ID = re.compile(r"job-[0-9a-z-]+")
 _RUN_ID = re.compile(r"run-[0-9a-z-]+")
 
 
-class Place(Struct, frozen=True):
+class LooseDirectory(Struct, frozen=True):
     """A directory that may hold loose files."""
 
     root: Path
@@ -30,7 +30,7 @@ class Place(Struct, frozen=True):
     """The job's latest generation, included so that the directory is measured again after a rerun."""
 
 
-def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterator[Place]:
+def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterator[LooseDirectory]:
     """Find the directories of runs that have no workers here and have left something behind."""
     runs = {name: RunDirectory(runs_dir / name) for name in _names(runs_dir) if name not in busy}
     left = {name: names for name, run in runs.items() if (names := run.loose_names())}
@@ -39,29 +39,29 @@ def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterat
     job_ids = recorded_runs(state) | {job.run_id: job.job_id for job in state.jobs.values()}
     for name, names in left.items():
         if runs[name].is_unlisted:
-            yield Place(runs_dir / name, LooseKind.UNLISTED, names=names)
+            yield LooseDirectory(runs_dir / name, LooseKind.UNLISTED, names=names)
         elif job_id := job_ids.get(name):
             kind = LooseKind.UNCOMMITTED if runs[name].files.name in names else LooseKind.OUTSIDE
             generation = state.jobs[job_id].generation_number if job_id in state.jobs else 0
-            yield Place(runs_dir / name, kind, job_id, names, generation)
+            yield LooseDirectory(runs_dir / name, kind, job_id, names, generation)
 
 
-def kept_by_restores(*directories: Path) -> Iterator[Place]:
+def kept_by_restores(*directories: Path) -> Iterator[LooseDirectory]:
     """Find the directories ``unlisted`` in a node's data and store directories."""
     roots = (directory / UNLISTED for directory in directories)
-    return (Place(root, LooseKind.UNLISTED) for root in roots if root.is_dir())
+    return (LooseDirectory(root, LooseKind.UNLISTED) for root in roots if root.is_dir())
 
 
-def in_store(store_dir: Path) -> list[Place]:
+def in_store(store_dir: Path) -> list[LooseDirectory]:
     """List the directories of all runs in a node's store, whether or not the log knows them."""
     return [
-        Place(store_dir / job_id / run_id, LooseKind.UNLISTED, job_id)
+        LooseDirectory(store_dir / job_id / run_id, LooseKind.UNLISTED, job_id)
         for job_id in filter(_JOB_ID.fullmatch, _names(store_dir))
         for run_id in filter(_RUN_ID.fullmatch, _names(store_dir / job_id))
     ]
 
 
-def unowned(stored: Collection[Place], state: ClusterState) -> list[Place]:
+def unowned(stored: Collection[LooseDirectory], state: ClusterState) -> list[LooseDirectory]:
     """Return the directories in ``stored`` that belong to no current or removed job."""
     owned = {tuple(path.split("/")[:2]) for path in _named_paths(state)} if stored else set()
     return [

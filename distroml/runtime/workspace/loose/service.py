@@ -27,7 +27,7 @@ from distroml.model.nodes.loose_files import MAX_RECORDS, DiskSearch, LooseFiles
 from distroml.runtime.workspace.loose import places
 from distroml.runtime.workspace.loose.contents import Measured, measure
 from distroml.runtime.workspace.loose.handover import Handover, is_due
-from distroml.runtime.workspace.loose.places import Place
+from distroml.runtime.workspace.loose.places import LooseDirectory
 from distroml.runtime.workspace.workdir.layout import remove
 
 ROUND_S = 2.0
@@ -78,9 +78,9 @@ class LooseFilesService:
         self._monotonic = monotonic
         self._thorough_due_s = -math.inf
         self._took_s = 0.0
-        self._stored: list[Place] = []
+        self._stored: list[LooseDirectory] = []
         """The directories in the store that had no owner when it was last listed."""
-        self._measured: dict[Place, Measured | None] = {}
+        self._measured: dict[LooseDirectory, Measured | None] = {}
         self._retry_s: dict[str, float] = {}
         self.search = DiskSearch()
         """The outcome of the last disk search, which is included in the node's reports."""

@@ -13,7 +13,7 @@ from distroml.runtime.workspace.workdir.code import has_contents, place
 from distroml.runtime.workspace.workdir.detection.scanning import Listing, Stamp, Stamps
 from distroml.runtime.workspace.workdir.layout import Check
 from distroml.runtime.workspace.workdir.merge import Entries, without_clashes
-from distroml.runtime.workspace.workdir.site import Site
+from distroml.runtime.workspace.workdir.site import WorkdirContext
 
 CODE_AGE_NS = 2 * 10**9
 """How far submitted files are backdated, since some scripts treat the newest file as their last save."""
@@ -34,7 +34,7 @@ class Arrangement:
 
     def __init__(
         self,
-        site: Site,
+        site: WorkdirContext,
         ledger: Ledger,
         entries: Entries,
         *,

@@ -11,13 +11,13 @@ from distroml.model.trees import encode, name_of, path_problem, tree_of
 from distroml.runtime.workspace.workdir.backup.capturing import MAX_FILES
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.backup.versions import Versions
-from distroml.runtime.workspace.workdir.detection.leases import Held
+from distroml.runtime.workspace.workdir.detection.leases import LeasedFile
 from distroml.runtime.workspace.workdir.detection.scanning import Scanner
 from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
 from distroml.runtime.workspace.workdir.merge import Entries, without_clashes
 
 
-class Aside:
+class DisplacedFiles:
     """Manages a run's displaced files on one node. Only the worker that holds the directory's lock may use it."""
 
     def __init__(self, run: RunDirectory, versions: Versions, node: str) -> None:
@@ -75,6 +75,6 @@ class Aside:
 
     def _add(self, path: str, source: Path, ledger: Ledger) -> None:
         if len(ledger.set_aside) < MAX_FILES and not path_problem(path):
-            with contextlib.suppress(OSError, UnicodeError), Held(source) as file:
+            with contextlib.suppress(OSError, UnicodeError), LeasedFile(source) as file:
                 ledger.set_aside[path] = self._versions.add(path, file, file.stamp)
                 ledger.revision += 1

@@ -56,7 +56,7 @@ def as_listed(
         entries = union_at(folder, trees, agreement.agreed(agreement.histories_of(folder)))
     else:
         entries = newest_union(folder, trees)
-    aside = taken_back(folder, trees, entries) if has_ended else {}
+    aside = displaced_entries(folder, trees, entries) if has_ended else {}
     for record in folder.set_aside:
         aside |= by_path(trees[record.tree])
     if has_failed:
@@ -106,7 +106,7 @@ def newest_union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
     return _merged(folder, trees, _newest(folder))
 
 
-def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
+def displaced_entries(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
     """Return the files that nodes wrote and ``chosen`` omits, keyed by their paths as displaced files."""
     displaced = Entries()
     for part, _, written in _changes(folder, trees, _newest(folder)):

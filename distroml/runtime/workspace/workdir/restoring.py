@@ -16,20 +16,20 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.storage.blobs.local.directory import MissingBlob
 from distroml.runtime.workspace.workdir import agreement, merge, older_parts
 from distroml.runtime.workspace.workdir.arranging import Arrangement
-from distroml.runtime.workspace.workdir.backup.copier import Copier
+from distroml.runtime.workspace.workdir.backup.copier import Snapshotter
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version, load, store
 from distroml.runtime.workspace.workdir.backup.notices import log_paths, log_set_aside
 from distroml.runtime.workspace.workdir.backup.publishing import offer_of
 from distroml.runtime.workspace.workdir.backup.stored import note_stored
 from distroml.runtime.workspace.workdir.code import fetching, place
 from distroml.runtime.workspace.workdir.detection import names, shards
-from distroml.runtime.workspace.workdir.detection.evidence import Left, unfinished
+from distroml.runtime.workspace.workdir.detection.evidence import ExitAssessment, unfinished
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 from distroml.runtime.workspace.workdir.detection.scanning import Listing
 from distroml.runtime.workspace.workdir.detection.writers import runs
 from distroml.runtime.workspace.workdir.layout import Check
 from distroml.runtime.workspace.workdir.merge import Entries
-from distroml.runtime.workspace.workdir.site import Site
+from distroml.runtime.workspace.workdir.site import WorkdirContext
 
 _FAILED = "the script failed at its start, and the newest ones may be an incomplete save"
 _JOINED = "a new process had not caught up with the others"
@@ -56,14 +56,14 @@ class Restorer:
     by another worker.
     """
 
-    def __init__(self, site: Site, join: Join, restart: Restart, check: Check) -> None:
+    def __init__(self, site: WorkdirContext, join: Join, restart: Restart, check: Check) -> None:
         self._site, self._join, self._restart, self._check = site, join, restart, check
         self._ledger = load(site.run)
         self._moved: list[str] = []
         """Files displaced on this node that are not yet reported in the job's log."""
-        self._copier: Copier = site.copier(self._ledger)
+        self._copier: Snapshotter = site.copier(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
-        self._left: Left | None = None
+        self._left: ExitAssessment | None = None
         self._unfinished = ""
         """Why the files on a node with survivors are an incomplete save, which stays on disk but is not backed up yet.
         """
@@ -129,7 +129,7 @@ class Restorer:
         """Commit this node's part, and return a log index at which other nodes will see it."""
         site, ledger, left = self._site, self._ledger, self._left
         if left is not None and not left.doubt and not self._unfinished:
-            if not self._copier.keep_left(left):
+            if not self._copier.snapshot_after_exit(left):
                 self._left = left._replace(doubt="its newest files could not be copied")
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(site.run, ledger)
@@ -159,7 +159,7 @@ class Restorer:
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(self._site.run, self._ledger)
 
-    def _is_cut_short(self, left: Left) -> bool:
+    def _is_cut_short(self, left: ExitAssessment) -> bool:
         """Return whether a save was really interrupted, rather than merely paused while survivors wait."""
         site, ledger = self._site, self._ledger
         ranks, records = site.boundaries.read(), site.writers(ledger).records()
@@ -170,7 +170,7 @@ class Restorer:
             or bool(unfinished(ledger, left.changes, ranks))
         )
 
-    def _without_torn(self, left: Left) -> Left:
+    def _without_torn(self, left: ExitAssessment) -> ExitAssessment:
         """Roll back only the files that a process's death truncated, and return the updated assessment.
 
         Everything that survivors wrote stays, because they will not write it again.
@@ -216,7 +216,7 @@ class Restorer:
         trees = {name: site.versions.blobs.read_tree(name) for name in folder.working_trees}
         entries, fallback, falls_back = self._choose(folder, trees)
         is_inherited = bool(folder.parts) and not folder.since
-        displaced = {} if is_inherited else merge.taken_back(folder, trees, entries)
+        displaced = {} if is_inherited else merge.displaced_entries(folder, trees, entries)
         if falls_back:
             displaced |= merge.set_aside(
                 merge.missing_from(merge.base_of(folder, trees).values(), entries),
@@ -386,7 +386,7 @@ class Restorer:
         log_set_aside(set(set_aside), self._site.plan.job_id)
 
     def _begin(
-        self, since: int, base: Entries, fallback: Entries | None, stays: Left | None
+        self, since: int, base: Entries, fallback: Entries | None, stays: ExitAssessment | None
     ) -> None:
         """Write the ledger of the new generation. ``stays`` is what the scripts had left, if that is still on disk."""
         site, before, join = self._site, self._ledger, self._join

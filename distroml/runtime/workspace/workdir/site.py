@@ -10,8 +10,8 @@ from distroml.model.trees import is_within
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
-from distroml.runtime.workspace.workdir.aside import Aside
-from distroml.runtime.workspace.workdir.backup.copier import Copier
+from distroml.runtime.workspace.workdir.aside import DisplacedFiles
+from distroml.runtime.workspace.workdir.backup.copier import Snapshotter
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.backup.notices import Notices
 from distroml.runtime.workspace.workdir.backup.publishing import Offer, Publisher
@@ -24,7 +24,7 @@ from distroml.runtime.workspace.workdir.layout import RunDirectory
 from distroml.runtime.workspace.workdir.merge import Entries
 
 
-class Site:
+class WorkdirContext:
     """One worker's scanner, file copies, publisher and paths for a working directory, shared across generations."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
@@ -36,17 +36,17 @@ class Site:
         self.versions = Versions(run.versions, BlobDirectory(plan.blob_dir))
         self.publisher = Publisher(plan, link, self.versions)
         self.boundaries = Boundaries(run.boundaries)
-        self.aside = Aside(run, self.versions, plan.node)
+        self.aside = DisplacedFiles(run, self.versions, plan.node)
         self.notices = Notices()
         self.code: Entries = {}
 
     def writers(self, ledger: Ledger) -> Writers:
         return Writers(self.run.writers, ledger.generation, ledger.scripts)
 
-    def copier(self, ledger: Ledger) -> Copier:
+    def copier(self, ledger: Ledger) -> Snapshotter:
         pinned = set(filter(is_program, self.code))
         self._leave_out(ledger.left_out)
-        return Copier(
+        return Snapshotter(
             ledger,
             self.scanner,
             self.versions,

@@ -25,11 +25,16 @@ from distroml.runtime.workspace.workdir.backup.stored import StoredFile, stored_
 from distroml.runtime.workspace.workdir.backup.watching import RETRY_S, Watch
 from distroml.runtime.workspace.workdir.code import shipped
 from distroml.runtime.workspace.workdir.detection.evidence import exports
-from distroml.runtime.workspace.workdir.detection.writers import OwnWriter, Scripts, Status, Writers
+from distroml.runtime.workspace.workdir.detection.writers import (
+    OwnWriter,
+    ScriptsOutcome,
+    Status,
+    Writers,
+)
 from distroml.runtime.workspace.workdir.interface import CHECK_S, WorkingDirectory
 from distroml.runtime.workspace.workdir.layout import Check, locked
 from distroml.runtime.workspace.workdir.restoring import Restart, Restorer
-from distroml.runtime.workspace.workdir.site import Site
+from distroml.runtime.workspace.workdir.site import WorkdirContext
 
 FINISH_S = 90.0
 """How long the worker of a stopped or failed script retries its final commit if a disk or store fails."""
@@ -39,7 +44,7 @@ FAILED_S = 3.0
 _FIRST = Restart()
 
 
-class _Kept(Enum):
+class _CommitOutcome(Enum):
     """How much of what the scripts have left is committed."""
 
     ALL = auto()
@@ -60,7 +65,7 @@ class Folder(WorkingDirectory):
     """
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
-        self._site = Site(plan, link)
+        self._site = WorkdirContext(plan, link)
         super().__init__(link, self._site.run.files, self._site.run.originals)
         self._join: Join | None = None
         self._watch: Watch | None = None
@@ -145,15 +150,17 @@ class Folder(WorkingDirectory):
             return
         is_result = writers.have_reached(Status.DONE)
         site.versions.expects_saves = not is_result
-        kept = self._commit_patiently(join, check, is_result=is_result)
-        if kept in (_Kept.SOME, _Kept.QUEUED) and (left_out := sorted(load(site.run).left_out)):
+        kept = self._commit_with_retries(join, check, is_result=is_result)
+        if kept in (_CommitOutcome.SOME, _CommitOutcome.QUEUED) and (
+            left_out := sorted(load(site.run).left_out)
+        ):
             problem = f"{', '.join(left_out)} would exceed the limit of {MAX_FILES:,} files"
             self._report(join, UnstoredKind.LEFT_OUT, problem, check)
         self._leave(kept)
 
-    def _commit_patiently(self, join: Join, check: Check, *, is_result: bool) -> _Kept:
+    def _commit_with_retries(self, join: Join, check: Check, *, is_result: bool) -> _CommitOutcome:
         """Retry the final commit until it succeeds, the agent takes it over, or it times out."""
-        began_s, limit_s, kept = time.monotonic(), FINISH_S, _Kept.ALL
+        began_s, limit_s, kept = time.monotonic(), FINISH_S, _CommitOutcome.ALL
         for failures in itertools.count(1):
             try:
                 return self._commit(
@@ -167,14 +174,18 @@ class Folder(WorkingDirectory):
             except CommitQueued as error:
                 if is_result:
                     say(f"distroml: the job completes once its files are stored: {error}")
-                    return _Kept.QUEUED
+                    return _CommitOutcome.QUEUED
                 self._site.log_uncommitted(error)
-                kept = _Kept.QUEUED
+                kept = _CommitOutcome.QUEUED
             except (DistroMLError, OSError) as error:
                 self._site.log_uncommitted(error)
-                if kept is not _Kept.STALE and self._report_error(join, error, check) and is_result:
+                if (
+                    kept is not _CommitOutcome.STALE
+                    and self._report_error(join, error, check)
+                    and is_result
+                ):
                     limit_s = STORE_WAIT_S
-                kept = _Kept.STALE
+                kept = _CommitOutcome.STALE
                 if isinstance(error, TooManyFiles):
                     break
             if time.monotonic() - began_s >= limit_s:
@@ -221,13 +232,13 @@ class Folder(WorkingDirectory):
 
         if (join := self._join) is None:
             return
-        kept = _Kept.STALE
+        kept = _CommitOutcome.STALE
         try:
             kept = self._commit(
                 join, check, is_final=join.local_world_size == 1, sets_aside=by_itself
             )
         except CommitQueued:
-            kept = _Kept.QUEUED
+            kept = _CommitOutcome.QUEUED
         except TimeoutError:
             pass  # the agent continues the commit if it has received it
         except (DistroMLError, OSError) as error:
@@ -235,22 +246,24 @@ class Folder(WorkingDirectory):
                 self._report_error(join, error, check)
         self._leave(kept, unless=", unless it starts again")
 
-    def _leave(self, kept: _Kept, unless: str = "") -> None:
+    def _leave(self, kept: _CommitOutcome, unless: str = "") -> None:
         """Protect uncommitted files from cleanup at the end of the job, and log where they remain."""
-        if kept is _Kept.ALL:
+        if kept is _CommitOutcome.ALL:
             self._site.run.unmark_only_copy()
         else:
-            self._site.mark_only_copy(until=None if kept is _Kept.SOME else self._whole_offer)
+            self._site.mark_only_copy(
+                until=None if kept is _CommitOutcome.SOME else self._whole_offer
+            )
         if strays := self._site.run.strays():
             say(
                 f"distroml: {', '.join(f'../{name}' for name in strays)}: outside of the working directory, so not among the "
                 f"job's files. It stays in {self.path.parent} on node '{self._site.plan.node}' until the job is removed."
             )
-        if kept is _Kept.QUEUED:
+        if kept is _CommitOutcome.QUEUED:
             say(
                 f"distroml: node '{self._site.plan.node}' keeps trying to store the files. Until then they are in {self.path}."
             )
-        elif kept is not _Kept.ALL:
+        elif kept is not _CommitOutcome.ALL:
             say(
                 f"distroml: not all files could be kept. They stay in {self.path} on node '{self._site.plan.node}' until the "
                 f"job is removed{unless}."
@@ -281,7 +294,7 @@ class Folder(WorkingDirectory):
         sets_aside: bool,
         is_result: bool = False,
         is_retry: bool = False,
-    ) -> _Kept:
+    ) -> _CommitOutcome:
         """Scan the directory once more, commit it, and return how much was committed.
 
         Args:
@@ -294,12 +307,12 @@ class Folder(WorkingDirectory):
         with self._turn(check):
             ledger = load(site.run)
             if ledger.generation != join.generation or not ledger.scripts:
-                return _Kept.ALL  # the next generation owns the directory now
+                return _CommitOutcome.ALL  # the next generation owns the directory now
             copier = site.copier(ledger)
             left = copier.assess()
-            has_all = not left.doubt and copier.keep_left(left, is_final=is_final)
+            has_all = not left.doubt and copier.snapshot_after_exit(left, is_final=is_final)
             if left.doubt and sets_aside:
-                was_killed = site.writers(ledger).ending() is not Scripts.FAILED
+                was_killed = site.writers(ledger).ending() is not ScriptsOutcome.FAILED
                 finished = exports(ledger, copier.finder, left, was_killed=was_killed)
                 has_all = site.aside.copy(left.changes.files, ledger, finished)
                 say(f"distroml: the script ended in the middle of a save: {left.doubt}")
@@ -321,7 +334,7 @@ class Folder(WorkingDirectory):
             has_all &= site.aside.is_committed(ledger, site.publisher.committed)
         if is_final:
             site.aside.drop_committed(ledger, site.publisher.committed)
-        return _Kept.ALL if has_all and not omits_some else _Kept.SOME
+        return _CommitOutcome.ALL if has_all and not omits_some else _CommitOutcome.SOME
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:
         """Have all nodes commit and then restore the merged result, repeating until all saw the same commits."""

@@ -61,9 +61,9 @@ def parks(local: LocalWorker) -> None:
 def test_what_a_rank_saved_before_a_planned_change_stays_known(tmp_path: Path) -> None:
     local = training(tmp_path)
     local.take(control.ShardDurable(generation=1, shard=shard(1, 6)))
-    local.tell(join(2, 0, at_boundary=True), leaving=1)
+    local.send_join(join(2, 0, at_boundary=True), leaving=1)
     parks(local)
-    local.tell(join(2, 0), leaving=1)
+    local.send_join(join(2, 0), leaving=1)
     local.take(progress(2))
     assert local.fact.shards == ()
     assert local.take(control.ShardDurable(generation=1, shard=shard(1, 12)))
@@ -83,7 +83,7 @@ def test_what_a_rank_saved_before_it_was_told_of_a_planned_change_stays_known(
     local = training(tmp_path)
     local.take(control.ShardDurable(generation=1, shard=shard(1, 6)))
     parks(local)
-    local.tell(join(2, 0), leaving=1)
+    local.send_join(join(2, 0), leaving=1)
     assert local.fact.former == Former(generation=1, rank=1, shards=(shard(1, 6),))
 
 
@@ -92,16 +92,16 @@ def test_what_a_rank_saved_stays_known_when_the_change_is_undone_after_it_has_le
 ) -> None:
     local = training(tmp_path)
     local.take(control.ShardDurable(generation=1, shard=shard(1, 6)))
-    local.tell(join(2, 0, at_boundary=True), leaving=1)
+    local.send_join(join(2, 0, at_boundary=True), leaving=1)
     local.take(progress(2))
-    local.tell(join(3, 1), leaving=1)
+    local.send_join(join(3, 1), leaving=1)
     assert (local.fact.generation, local.fact.rank) == (3, 1)
     assert local.fact.former == Former(generation=1, rank=1, shards=(shard(1, 6),))
 
 
 def test_what_it_saved_in_a_generation_that_failed_is_stale(tmp_path: Path) -> None:
     local = training(tmp_path)
-    local.tell(join(2))
+    local.send_join(join(2))
     assert not local.take(control.ShardDurable(generation=1, shard=shard(1, 12)))
     assert (local.fact.former, local.stale_frames) == (None, 1)
 
@@ -113,7 +113,7 @@ def test_a_shard_whose_copies_are_made_later_counts_where_it_belongs(tmp_path: P
     assert local.fact.copying == (6, 12, 18)
     local.end_copying(6, control.ShardDurable(generation=1, shard=shard(1, 6)))
     assert (local.fact.shards, local.fact.copying) == ((shard(1, 6),), (12, 18))
-    local.tell(join(2, 0, at_boundary=True), leaving=1)
+    local.send_join(join(2, 0, at_boundary=True), leaving=1)
     local.take(progress(2))
     local.end_copying(12, control.ShardDurable(generation=1, shard=shard(1, 12)))
     local.end_copying(18, control.ShardAbandoned(generation=1, step=18, reason="slow"))
@@ -128,7 +128,7 @@ def test_a_shard_is_stale_when_its_generation_failed_while_copies_were_made(
 ) -> None:
     local = training(tmp_path)
     local.begin_copying(6)
-    local.tell(join(2))
+    local.send_join(join(2))
     local.end_copying(6, control.ShardDurable(generation=1, shard=shard(1, 6)))
     assert (local.fact.shards, local.fact.copying, local.stale_frames) == ((), (), 1)
 
@@ -140,10 +140,10 @@ def test_whether_it_holds_a_state_is_known_from_when_it_parked(tmp_path: Path) -
         control.Parked(generation=1, step=13, at=50.0, reason="peers are gone", has_state=False)
     )
     assert not local.fact.has_state
-    local.tell(join(2, 0))
+    local.send_join(join(2, 0))
     local.take(control.Parked(generation=2, step=14, at=51.0, reason="peers are gone"))
     assert local.fact.has_state
-    local.tell(join(3, 0))
+    local.send_join(join(3, 0))
     assert local.fact.has_state, "it takes it along"
 
 
@@ -194,6 +194,6 @@ def test_a_state_from_before_a_rollback_is_not_reported_however_late_it_parks(
 ) -> None:
     local = training(tmp_path)
     parks(local)
-    local.tell(replace(join(2), health=RunHealth(valid_since=2)))
+    local.send_join(replace(join(2), health=RunHealth(valid_since=2)))
     parks(local)
     assert (local.fact.has_state, local.fact.step) == (False, 0)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
+from distroml.runtime.checkpoint.replicas.arriving import ContentMismatch, IncomingFile
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.stores.file import FileStore
@@ -29,7 +29,7 @@ def parts(content: bytes, cuts: list[int]) -> list[bytes]:
     return [content[begin:end] for begin, end in pairwise(edges)]
 
 
-def feed(arriving: Arriving, content: bytes, cuts: list[int]) -> None:
+def feed(arriving: IncomingFile, content: bytes, cuts: list[int]) -> None:
     for part in parts(content, cuts):
         arriving.feed(part)
 
@@ -42,7 +42,7 @@ def test_what_is_right_is_whole_however_it_is_cut(
     contents: list[tuple[File, bytes]], cuts: list[int]
 ) -> None:
     for file, content in contents:
-        arriving = Arriving(file, len(content))
+        arriving = IncomingFile(file, len(content))
         for part in parts(content, cuts):
             assert not arriving.complete
             arriving.feed(part)
@@ -58,7 +58,7 @@ def test_a_wrong_bit_is_noticed_and_only_its_piece_comes_again(
     file, content = contents[which]
     wrong = bytearray(content)
     wrong[at % len(content)] ^= 1 << bit
-    arriving = Arriving(file, len(content))
+    arriving = IncomingFile(file, len(content))
     with pytest.raises(ContentMismatch):
         feed(arriving, bytes(wrong), cuts)
     begin = arriving.rewind()
@@ -70,11 +70,11 @@ def test_a_wrong_bit_is_noticed_and_only_its_piece_comes_again(
 
 def test_more_or_less_than_the_file_is_not_the_file(contents: list[tuple[File, bytes]]) -> None:
     for file, content in contents:
-        longer = Arriving(file, len(content) + 1)
+        longer = IncomingFile(file, len(content) + 1)
         with pytest.raises(ContentMismatch):
             longer.feed(content + b"x")
-        shorter = Arriving(file, len(content))
+        shorter = IncomingFile(file, len(content))
         shorter.feed(content[:-1])
         assert not shorter.complete
         with pytest.raises(ContentMismatch):
-            Arriving(file, len(content)).feed(content + b"x")
+            IncomingFile(file, len(content)).feed(content + b"x")

@@ -34,7 +34,7 @@ async def test_a_shard_is_settled_once_another_node_has_it(tmp_path: Path) -> No
         (fact,) = write_shards(world.store("a"), world_size=1)
         settled = list[str]()
         workers = world.nodes["a"].for_workers
-        assert workers.must_secure(JOB)
+        assert workers.must_replicate(JOB)
         workers.secure(JOB, RUN, fact, settled.append)
         assert settled == []
         async with within():
@@ -132,7 +132,7 @@ async def test_the_final_shard_of_an_isolated_worker_is_tried_again(
     monkeypatch.setattr(for_workers, "FINAL_RETRY_S", 0)
     scene, reported = Scene("a").running("a"), []
     handover = Mock(take=AsyncMock(side_effect=[StoreError("away"), None]))
-    workers = for_workers.ForWorkers(
+    workers = for_workers.WorkerReplication(
         Mock(has_others=False), None, lambda: scene.log.state, handover=handover
     )
     local = Mock(
@@ -155,7 +155,7 @@ class TestAnAgentThatComesBack:
             settled: list[str] = []
             (fact,) = shards_at(world, "a", 1)
             workers = world.nodes["a"].for_workers
-            assert workers.must_secure(JOB), "it takes itself for alone"
+            assert workers.must_replicate(JOB), "it takes itself for alone"
             workers.secure(JOB, RUN, fact, settled.append)
             await asyncio.sleep(0)
             assert settled == []

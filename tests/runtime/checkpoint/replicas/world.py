@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from distroml.consensus.handlers.change import Context, forgotten
+from distroml.consensus.handlers.change import Context, move_to_leftovers
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.model import Checkpoint, Job, JobStatus, Node, NodeStatus, levels
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.replicas import wire
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.peers import messages
 from distroml.runtime.storage.stores.file import FileStore
@@ -119,7 +119,7 @@ class World:
         self.records_shared = asyncio.Event()
         """Whether what nodes recorded of jobs is on others."""
         self.records_shared.set()
-        self.nodes: dict[str, Copies] = {}
+        self.nodes: dict[str, ReplicaService] = {}
         self.landed: list[tuple[str, str]] = []
 
     async def __aenter__(self) -> World:
@@ -136,11 +136,11 @@ class World:
         for name in list(self.nodes):
             await self.stop(name)
 
-    def start(self, name: str) -> Copies:
+    def start(self, name: str) -> ReplicaService:
         """Its process begins; rounds of upkeep are the test's to make."""
         links = self.network.links[name] = FakeLinks(name, self.network)
         self.network.down.discard(name)
-        copies = self.nodes[name] = Copies(
+        copies = self.nodes[name] = ReplicaService(
             node=name,
             voters=self.voters,
             directory=self.root / name,
@@ -194,7 +194,7 @@ class World:
         """End the job and remove it, as a cluster at this level does."""
         job = msgspec.structs.replace(self.state.jobs[JOB], status=JobStatus.COMPLETED)
         state = msgspec.structs.replace(self.state, jobs={JOB: job}, level=level)
-        self.state, _ = forgotten(state, Context(1, 0.0), [JOB], evicted=evicted)
+        self.state, _ = move_to_leftovers(state, Context(1, 0.0), [JOB], evicted=evicted)
 
     def store(self, name: str) -> FileStore:
         return FileStore(self.root / name)

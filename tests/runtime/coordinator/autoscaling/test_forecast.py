@@ -26,7 +26,7 @@ from distroml.runtime.coordinator.autoscaling.forecast import (
     forecast,
 )
 from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
-from distroml.runtime.coordinator.autoscaling.supply import Heard
+from distroml.runtime.coordinator.autoscaling.supply import ReportSummary
 from distroml.spec import Resources, Topology
 from tests.builders import Log, drain, form, members, node, submit
 from tests.consensus.handlers.test_anomalies import record
@@ -137,7 +137,7 @@ def test_nodes_are_told_apart_by_the_labels_that_jobs_name() -> None:
     log = cluster()
     log.ok(node("b"))
     queue(log, 4, 4, node_selector="ssd")
-    heard = {"b": Heard(Inventory(labels={"ssd": ""}))}
+    heard = {"b": ReportSummary(Inventory(labels={"ssd": ""}))}
     found = forecast(log.state, heard)
     assert (missing(found), [one.slots for one in found.idle]) == ({"waiting": 4}, [4])
 
@@ -250,7 +250,7 @@ def test_its_work_does_not_grow_with_jobs_times_hosts() -> None:
         log = cluster()
         queue(log, 3)
         nodes = {f"n{at}": replace(log.state.nodes["a"], name=f"n{at}") for at in range(hosts)}
-        heard = {name: Heard(Inventory(labels={"host": name})) for name in nodes}
+        heard = {name: ReportSummary(Inventory(labels={"host": name})) for name in nodes}
         many = (replace(log.job(), job_id=f"job-{at}", submit_index=at) for at in range(jobs))
         state, gangs = replace(log.state, nodes=nodes, jobs={j.job_id: j for j in many}), Gangs()
         forecast(state, heard, gangs=gangs)

@@ -17,7 +17,7 @@ from distroml.model.nodes.pools import Pool
 from distroml.model.nodes.provider_calls import Answer, Call, HostAnswer
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.autoscaling.autoscaler import Autoscaler
-from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster, Made
+from distroml.runtime.coordinator.autoscaling.forecaster import CachedForecast, Forecaster
 from distroml.runtime.coordinator.autoscaling.provider import ProviderError
 from distroml.runtime.coordinator.autoscaling.supply import ExternalPool
 from distroml.spec.node_labels import parse_labels
@@ -28,7 +28,9 @@ from tests.consensus.handlers.test_pools import set_pool
 class _FreshForecaster(Forecaster):
     """Keeps no forecast for its cost, which is measured in real time."""
 
-    async def get(self, external: ExternalPool | None = None, *, fresh: bool = False) -> Made:
+    async def get(
+        self, external: ExternalPool | None = None, *, fresh: bool = False
+    ) -> CachedForecast:
         return await super().get(external, fresh=True)
 
 

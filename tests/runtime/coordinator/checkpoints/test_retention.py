@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from distroml.model import Cause, Checkpoint, CheckpointStatus, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.runtime.coordinator.checkpoints.garbage import (
-    begun_with,
     directories_in,
     garbage,
+    initial_directories,
     needed,
 )
 from distroml.runtime.coordinator.checkpoints.retention import describe_policy, kept, surplus
@@ -84,7 +84,7 @@ class TestGarbage:
         return directories_in([*paths, "job-1/run-job-1/checkpoints/LATEST", "other/x"], job)
 
     def gone(self, log: Log, found: dict[str, int], now_s: float = 0.0) -> dict[int, str]:
-        held = needed(log.job(), begun_with(log.state))
+        held = needed(log.job(), initial_directories(log.state))
         seen = dict.fromkeys(found, 0.0)
         told = garbage(log.job(), found, held, seen, now_s, grace_s=60.0)
         return {found[one.directory]: one.reason for one in told}
@@ -135,7 +135,7 @@ class TestGarbage:
         log.ok(c.CancelJob(job_id="job-1", reason="r"))
         log.ok(submit("job-2", init_from=InitFrom(job="job-1")))
         forgotten = replace(log.job(), checkpoints=())
-        held = needed(forgotten, begun_with(log.state))
+        held = needed(forgotten, initial_directories(log.state))
         found = self.listed(log, 20)
         assert garbage(forgotten, found, held, dict.fromkeys(found, 0.0), 1e9, grace_s=0) == ()
 
@@ -256,7 +256,7 @@ class World:
 
     def _garbage(self, found: dict[str, int]) -> list[str]:
         job = self.log.job()
-        held = needed(job, begun_with(self.log.state))
+        held = needed(job, initial_directories(self.log.state))
         told = garbage(job, found, held, dict.fromkeys(found, 0.0), 1e9, grace_s=1.0)
         return [one.directory for one in told]
 

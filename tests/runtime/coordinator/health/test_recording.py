@@ -80,7 +80,7 @@ def test_a_restart_replaces_the_suspects_and_keeps_the_steps() -> None:
     scene.dies(1)  # its agent has ended it
     formed = only(scene.step(), c.FormGeneration).generation
     assert (formed.resume_step, formed.joining) == (35, (1,))
-    assert scene.job().is_to_blame("a", 2)
+    assert scene.job().is_culprit("a", 2)
 
 
 def test_a_checkpoint_waits_only_for_skips_that_it_has_left_out() -> None:

@@ -14,7 +14,7 @@ from distroml.runtime.coordinator.decisions import WriteManifest
 from distroml.runtime.coordinator.monitoring.facts import Now
 from distroml.runtime.coordinator.monitoring.log_clock import is_measured
 from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
-from distroml.runtime.coordinator.scheduling.queue_window import present_part
+from distroml.runtime.coordinator.scheduling.queue_window import relevant_state
 from tests.runtime.coordinator.scenes import Scene, commit, names, only, recovering
 
 PAUSE, RESUME = PauseJob(job_id="job-1"), ResumeJob(job_id="job-1")
@@ -45,7 +45,7 @@ def test_a_paused_job_holds_no_slots_and_keeps_its_place() -> None:
     scene = saved(pausing())
     assert scene.job().reason == "paused on request; step 17 is saved"
     assert (scene.log.state.slots_used(), scene.turn()) == ({}, [])
-    assert present_part(scene.log.state, scene.log.state.index).jobs == {}
+    assert relevant_state(scene.log.state, scene.log.state.index).jobs == {}
     scene.submitted("later", workers=2).log.ok(RESUME)
     formed = only(scene.step(), c.FormGeneration)
     assert (formed.job_id, formed.generation.checkpoint_step) == ("job-1", 17)

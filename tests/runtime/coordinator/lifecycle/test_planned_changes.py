@@ -99,7 +99,7 @@ def test_a_newcomer_that_fails_disturbs_nobody() -> None:
     scene.dies(2)
     decisions = scene.step()
     assert reasons(decisions) == ["generation 3 stays as it was: worker 2 killed by SIGKILL"]
-    assert scene.job().at_work.number == 1
+    assert scene.job().training_generation.number == 1
     scene.train()
     assert names(scene.step()) == ["MarkRunning"]
     assert (scene.job().restarts, scene.job().incidents) == (0, ())
@@ -118,7 +118,7 @@ def test_a_newcomer_that_hangs_is_given_up_however_often_checkpoints_are_saved()
             if isinstance(decision.action, WriteManifest):
                 commit(scene, decision.action)
     assert reasons(decisions)[-1].startswith("generation 3 stays as it was: not all workers train")
-    assert scene.job().at_work.number == 1
+    assert scene.job().training_generation.number == 1
 
 
 def test_a_failure_during_a_change_fails_both_generations() -> None:

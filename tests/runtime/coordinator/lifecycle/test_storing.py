@@ -18,7 +18,7 @@ from distroml.model.nodes.pools import HostStatus, Pool, PoolHost, PoolSettings
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.assignment import duties
 from distroml.runtime.coordinator.decisions import WriteManifest
-from distroml.runtime.coordinator.scheduling.queue_window import present_part
+from distroml.runtime.coordinator.scheduling.queue_window import relevant_state
 from distroml.runtime.history.newest import Newest
 from tests.builders import submit
 from tests.runtime.coordinator.scenes import Scene, commit, names, only
@@ -134,7 +134,7 @@ def test_a_job_that_continues_an_ended_one_waits_for_its_files(request_: type) -
     scene.log.ok(request_(job_id="job-1", reason="asked"))
     scene.step()
     scene.submitted("job-3", workers=1, script="train.py", continues="job-1")
-    assert "job-1" in present_part(scene.log.state, scene.log.state.index).jobs
+    assert "job-1" in relevant_state(scene.log.state, scene.log.state.index).jobs
     assert scene.step() == []
     scene.log.ok(files())
     assert only(scene.step(), c.FormGeneration).job_id == "job-3"

@@ -14,10 +14,10 @@ from distroml.model import JobStatus
 from distroml.model.commands import AnyCommand, CancelJob, Entry
 from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.queue_window import (
-    PresentPart,
+    RelevantStateCache,
     contenders,
-    present_part,
     queue_window,
+    relevant_state,
 )
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
@@ -81,8 +81,8 @@ def test_jobs_that_ended_are_seen_until_all_nodes_know_of_it() -> None:
     log.state = queue_of([(1, 0)] * 3)
     log.sequence = 100
     log.ok(CancelJob(job_id="job-1", reason="r"))
-    assert present_part(log.state, log.state.index - 1) is log.state
-    assert list(present_part(log.state, log.state.index).jobs) == ["job-0", "job-2"]
+    assert relevant_state(log.state, log.state.index - 1) is log.state
+    assert list(relevant_state(log.state, log.state.index).jobs) == ["job-0", "job-2"]
 
 
 def test_jobs_that_never_fit_hide_nobody() -> None:
@@ -125,14 +125,14 @@ _OTHERS = st.builds(CancelJob, job_id=_JOB_IDS, reason=st.just("r")) | st.just(n
 def test_a_present_part_that_is_kept_equals_one_that_is_found_anew(
     most_jobs: int, steps: list[tuple[AnyCommand, int]]
 ) -> None:
-    log, kept = Log(), PresentPart(window=2)
+    log, kept = Log(), RelevantStateCache(window=2)
     log.ok(node("a", slots=2))
     for command, lag in steps:
         with mock.patch("distroml.consensus.handlers.jobs.MAX_JOBS", most_jobs):
             applied = log(command)
         kept.applied(applied.state, Entry("a", 1, 1, 1, 1.0, command), applied.events)
         for by_all in (log.state.index - lag, log.state.index - 1):
-            part = present_part(log.state, by_all, 2)
+            part = relevant_state(log.state, by_all, 2)
             assert kept.of(log.state, by_all) == part
 
 
@@ -149,7 +149,7 @@ def test_the_contenders_alone_give_the_same_starts_and_hold_up_the_same(
 
 
 def test_a_job_that_is_submitted_behind_the_window_needs_no_look_at_the_others() -> None:
-    log, kept = Log(), PresentPart(window=2)
+    log, kept = Log(), RelevantStateCache(window=2)
     log.state = queue_of([(1, 0)] * 3)
     log.sequence = log.state.index
     before = kept.of(log.state, 0).jobs

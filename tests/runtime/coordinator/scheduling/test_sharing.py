@@ -63,7 +63,7 @@ class Shared(Scene):
             self.preempted += [
                 one.action for one in decisions if isinstance(one.action, PreemptRun)
             ]
-            leaving = [job for job in self.assigned if job.is_to_release]
+            leaving = [job for job in self.assigned if job.should_release_slots]
             if not decisions and not leaving:
                 return {job.job_id: usage_of(job).slots for job in self.assigned}
             for job in leaving[:1]:  # one by one, so that others could take their slots in between

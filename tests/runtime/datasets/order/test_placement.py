@@ -17,7 +17,7 @@ from tests.builders import Log, drain, node
 
 
 def hosts_of(state: ClusterState, files: int) -> list[str]:
-    roster = state.roster.following(state.nodes)
+    roster = state.roster.updated_for(state.nodes)
     return [roster.hosts[post] for post in place_files(files, len(roster.hosts), roster.vacant)]
 
 

@@ -64,7 +64,7 @@ def test_read_ahead_keeps_to_its_bytes_and_to_the_last_step(member, monkeypatch)
     monkeypatch.setattr(feed, "AHEAD_BYTES", 1)
     reader = feed_of(one, batch_size=64)
     reader.take(0, [0], 1)
-    assert len(reader._coming) == 2
+    assert len(reader._prefetched) == 2
 
 
 def test_a_successor_reads_nothing_of_the_steps_before(member):

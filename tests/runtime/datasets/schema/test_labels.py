@@ -114,7 +114,9 @@ def test_after_other_jobs(
     opened: Any,
     capfd: Any,
 ) -> None:
-    data = job_labels.after([{"label": tuple(one)} for one in lineage], opened(own), spec)
+    data = job_labels.align_with_lineage(
+        [{"label": tuple(one)} for one in lineage], opened(own), spec
+    )
     assert numbers(data) == [*map(classes.index, own), -1]
     assert ("init_from" in capfd.readouterr().out) == is_told
 

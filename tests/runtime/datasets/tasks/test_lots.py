@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from distroml.runtime.datasets.tasks.lots import (
     MAX_LOT_BYTES,
     MAX_LOTS,
+    assign_lots,
     cut,
     cut_for_reading,
-    dealt,
 )
 
 SIZES = st.lists(st.integers(0, 10**9), max_size=60)
@@ -29,7 +29,7 @@ def test_every_item_is_in_one_lot(sizes: list[int], lot_bytes: int) -> None:
 def test_every_lot_goes_to_one_rank_and_loads_differ_by_one_lot_at_most(
     sizes: list[int], world_size: int
 ) -> None:
-    shares = [dealt(sizes, rank, world_size) for rank in range(world_size)]
+    shares = [assign_lots(sizes, rank, world_size) for rank in range(world_size)]
     assert sorted(lot for share in shares for lot in share) == list(range(len(sizes)))
     loads = [sum(sizes[lot] + 1 for lot in share) for share in shares]
     assert max(loads) - min(loads) <= max(sizes, default=0) + 1

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from distroml.runtime.script.processes.on_restart import restart_words
+from distroml.runtime.script.processes.on_restart import restart_arguments
 
 
 @pytest.mark.parametrize(
@@ -43,5 +43,5 @@ def test_the_newest_regular_save_is_chosen(tmp_path, pattern, oldest_first, chos
         if not name.endswith("/"):
             (tmp_path / name).write_text("x")
         os.utime(tmp_path / name, (at, at))
-    assert restart_words(f"--resume={pattern}", tmp_path) == [f"--resume={chosen}"]
-    assert restart_words(f"{tmp_path}/{pattern}", tmp_path / "x") == [f"{tmp_path}/{chosen}"]
+    assert restart_arguments(f"--resume={pattern}", tmp_path) == [f"--resume={chosen}"]
+    assert restart_arguments(f"{tmp_path}/{pattern}", tmp_path / "x") == [f"{tmp_path}/{chosen}"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from distroml.runtime.script.processes.descendants import send
-from distroml.runtime.script.processes.on_restart import restart_words
+from distroml.runtime.script.processes.on_restart import restart_arguments
 from distroml.runtime.script.processes.program import Launch, Program
 from tests.standin import Host
 
@@ -207,11 +207,11 @@ def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, readi
     program = scene.standing_by(f"import argparse, sys; print({reading})", late_words=True)
     for step in (90, 100):
         (scene.folder / f"checkpoint-{step}").mkdir()
-    assert restart_words("--resume other-*", scene.folder) == []
-    assert restart_words("/seen/checkpoint-*", scene.folder, seen_as=Path("/seen")) == [
-        f"/seen/{restart_words('checkpoint-*', scene.folder)[0]}"
+    assert restart_arguments("--resume other-*", scene.folder) == []
+    assert restart_arguments("/seen/checkpoint-*", scene.folder, seen_as=Path("/seen")) == [
+        f"/seen/{restart_arguments('checkpoint-*', scene.folder)[0]}"
     ]
-    scene.run(program, restart_words("--from=checkpoint-*", scene.folder))
+    scene.run(program, restart_arguments("--from=checkpoint-*", scene.folder))
     assert "--from=checkpoint-100" in capfd.readouterr().out
 
 

@@ -18,7 +18,7 @@ from torch.distributed import DistError, TCPStore
 
 from distroml.runtime.control.messages import Join
 from distroml.runtime.script.processes import torchrun_env
-from distroml.runtime.script.processes.addresses import LastStart, Place
+from distroml.runtime.script.processes.addresses import LastStart, RankEndpoints
 from distroml.runtime.script.processes.store.server import StoreServer
 from distroml.runtime.script.processes.store.wire import Query, RequestReader, integer, string
 
@@ -150,7 +150,7 @@ def test_a_client_that_is_not_understood_is_disconnected_alone(
 
 def test_without_the_workers_store_rank_0_can_host_one_at_its_own_port() -> None:
     join = Join(generation=2, rank=0, local_rank=0, world_size=1, checkpoint=None)
-    with closing(Place(HOST, keeps_store=False)) as place:
+    with closing(RankEndpoints(HOST, keeps_store=False)) as place:
         offer = place.offer({}, False, LastStart())
         told = torchrun_env.of_generation(join, offer.store, [offer.address])
         assert told["TORCHELASTIC_USE_AGENT_STORE"] == "False"
@@ -159,7 +159,7 @@ def test_without_the_workers_store_rank_0_can_host_one_at_its_own_port() -> None
 
 
 def test_a_chosen_port_that_is_taken_is_replaced(server: StoreServer) -> None:
-    with closing(Place(HOST, keeps_store=True, store_at=(HOST, server.port))) as place:
+    with closing(RankEndpoints(HOST, keeps_store=True, store_at=(HOST, server.port))) as place:
         port = int(place.offer({}, False, LastStart()).store.rpartition(":")[2])
         assert port != server.port
         assert _client(port).add("k", 1) == 1

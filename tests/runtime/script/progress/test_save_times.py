@@ -25,9 +25,13 @@ from distroml.runtime.workspace.workdir.detection.names import suggests_state
 def test_a_file_is_of_the_step_in_which_it_was_saved(path, modified_ns, expected):
     progress = ScriptProgress()
     progress.save_times.start(100)
-    progress.hear([pipe.Trains(200, False), pipe.Stepped(1.0), pipe.SaveBegins(300, None)], 0.0)
-    progress.hear([pipe.SaveEnds(400), pipe.Stepped(2.0), pipe.SaveBegins(500, None)], 0.0)
-    progress.hear([pipe.Saved(555)], 0.0)
+    progress.apply_messages(
+        [pipe.Trains(200, False), pipe.Stepped(1.0), pipe.SaveBegins(300, None)], 0.0
+    )
+    progress.apply_messages(
+        [pipe.SaveEnds(400), pipe.Stepped(2.0), pipe.SaveBegins(500, None)], 0.0
+    )
+    progress.apply_messages([pipe.Saved(555)], 0.0)
     stored = [StoredFile(modified_ns, suggests_state(path))]
     assert progress.save_times.newest(stored, progress.saves) == expected
 
@@ -35,5 +39,5 @@ def test_a_file_is_of_the_step_in_which_it_was_saved(path, modified_ns, expected
 def test_steps_are_counted_on_from_where_a_loop_fell_back():
     progress = ScriptProgress()
     progress.follow(7, 1.0)
-    progress.hear([pipe.FallsBack("why", 9), pipe.Stepped(2.0), pipe.Saved(555)], 2.0)
+    progress.apply_messages([pipe.FallsBack("why", 9), pipe.Stepped(2.0), pipe.Saved(555)], 2.0)
     assert progress.saves == {555: 10}

@@ -42,17 +42,19 @@ def test_survivors_keep_their_local_ranks_and_newcomers_find_their_gpus(nodes, k
 
 def test_a_newcomer_reports_only_what_its_predecessor_has_not():
     before, progress = ScriptProgress(), ScriptProgress()
-    before.hear([Logged(7, "loss", 0.7)], 0.0)
+    before.apply_messages([Logged(7, "loss", 0.7)], 0.0)
     progress.continues(before, survived=False)
-    progress.hear([Logged(7, "loss", 0.7), Logged(7, "accuracy", 0.5), Logged(8, "loss", 0.6)], 0.0)
+    progress.apply_messages(
+        [Logged(7, "loss", 0.7), Logged(7, "accuracy", 0.5), Logged(8, "loss", 0.6)], 0.0
+    )
     found = {one.step: one.values for one in progress.records(0.0)}
     assert found == {7: {"accuracy": 0.5}, 8: {"loss": 0.6}}
 
 
 def test_a_newcomer_that_has_caught_up_may_log_earlier_steps():
     before, progress = ScriptProgress(), ScriptProgress()
-    before.hear([Logged(7, "score", 0.7)], 0.0)
+    before.apply_messages([Logged(7, "score", 0.7)], 0.0)
     progress.continues(before, survived=False)
     on_its_way, repeated, late = (Logged(step, "score", 0.0) for step in (1, 7, 4))
-    progress.hear([on_its_way, CaughtUp(), repeated, late], 0.0)
+    progress.apply_messages([on_its_way, CaughtUp(), repeated, late], 0.0)
     assert [one.step for one in progress.records(0.0)] == [4]

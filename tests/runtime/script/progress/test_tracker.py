@@ -33,9 +33,9 @@ def recorded(progress):
 )
 def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
     progress = ScriptProgress({5: 20, 6: 30}, restarted=True)
-    progress.hear(told, 2.0)
+    progress.apply_messages(told, 2.0)
     assert (progress.resume_step, progress.step) == (resumed, step)
-    progress.hear([Saved(7)], 3.0)
+    progress.apply_messages([Saved(7)], 3.0)
     assert progress.saves[7] == step
 
 
@@ -53,46 +53,48 @@ def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
 )
 def test_a_restart_says_what_came_of_it_and_no_more_than_is_known(told, has_files, said):
     progress = ScriptProgress({5: 20}, restarted=True)
-    progress.hear(told, 2.0)
+    progress.apply_messages(told, 2.0)
     assert restart_outcome(progress, has_files=has_files).startswith(said)
 
 
 def test_processes_of_one_script_make_their_steps_together():
     progress = ScriptProgress()
-    progress.hear([Stepped(1.0, None, pid) for pid in (7, 8, 8, 7, 7, 8)], 1.0)
+    progress.apply_messages([Stepped(1.0, None, pid) for pid in (7, 8, 8, 7, 7, 8)], 1.0)
     assert progress.step == 3
 
 
 def test_printed_values_never_replace_logged_ones():
     progress = ScriptProgress()
-    progress.hear([Stepped(1.0), Logged(None, "loss", 0.123456)], 1.0)
+    progress.apply_messages([Stepped(1.0), Logged(None, "loss", 0.123456)], 1.0)
     progress.read(Source.LINES, [Reading(None, {"loss": 0.12, "lr": 0.1})], 1.0)
     assert recorded(progress) == {1: {"loss": 0.123456, "lr": 0.1}}
 
 
 def test_without_steps_no_value_replaces_another():
     progress = ScriptProgress()
-    progress.hear([Logged(None, "score", 5.0), Logged(None, "score", 6.0)], 1.0)
+    progress.apply_messages([Logged(None, "score", 5.0), Logged(None, "score", 6.0)], 1.0)
     assert recorded(progress) == {0: {"score": 5.0}, 1: {"score": 6.0}}
 
 
 def test_each_metric_keeps_its_order_and_ends_with_its_highest_step():
     progress = ScriptProgress()
     scores = [Logged(step, "score", float(step)) for step in (3, 9, 6)]
-    progress.hear([Logged(9, "loss", 0.1), *scores], 1.0)
+    progress.apply_messages([Logged(9, "loss", 0.1), *scores], 1.0)
     assert [one.step for one in progress.records(0.0) if "score" in one.values] == [3, 9, 6]
     assert progress.latest == {"loss": 0.1, "score": 9.0}
 
 
 def test_a_last_value_without_a_step_is_the_result():
     progress = ScriptProgress()
-    progress.hear([Stepped(1.0), Logged(4096, "loss", 0.5), Logged(None, "loss", 0.4)], 1.0)
+    progress.apply_messages(
+        [Stepped(1.0), Logged(4096, "loss", 0.5), Logged(None, "loss", 0.4)], 1.0
+    )
     assert progress.latest == {"loss": 0.4}
 
 
 def test_a_step_with_many_metrics_takes_several_records():
     progress = ScriptProgress()
-    progress.hear([Logged(1, f"layer_{number}", 0.0) for number in range(150)], 1.0)
+    progress.apply_messages([Logged(1, f"layer_{number}", 0.0) for number in range(150)], 1.0)
     assert [len(one.values) for one in progress.records(0.0)] == [64, 64, 22]
 
 
@@ -103,7 +105,7 @@ def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
         rank._after_step(optimizer)
     (tmp_path / PIPE).write_bytes(b"\xff not ours\n")
     rank.log({"loss": math.nan, "norm": -math.inf}, None)
-    progress.hear(pipe.read(), 0.0)
+    progress.apply_messages(pipe.read(), 0.0)
     pipe.close()
     assert repr(recorded(progress)) == "{3: {'loss': nan, 'norm': -inf}}"
     assert boundaries.pass_one.call_count == 3
@@ -120,11 +122,11 @@ def test_log_checks_its_values_outside_of_a_job_too():
 def test_a_wait_for_data_is_a_metric_of_its_step_and_no_part_of_the_slowest():
     progress = ScriptProgress()
     progress.waited(7.0)
-    progress.hear([Stepped(10.0), Stepped(11.0)], 11.0)
+    progress.apply_messages([Stepped(10.0), Stepped(11.0)], 11.0)
     for _ in range(3):
         progress.waited(100.0)
-        progress.hear([], 300.0)
-    progress.hear([Stepped(313.0)], 313.0)
+        progress.apply_messages([], 300.0)
+    progress.apply_messages([Stepped(313.0)], 313.0)
     assert recorded(progress) == {1: {"data_wait": 7}, 2: {"data_wait": 0}, 3: {"data_wait": 300}}
     assert (progress.timing.slowest_s, progress.timing.data_wait_s) == (2.0, 30.0)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from distroml.consensus.transport.frames import Channel
 from distroml.model import FolderPart, Job, KeptFolder, trees
 from distroml.model.trees import Entry, Tree
-from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.storage.blobs import wire
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from distroml.runtime.storage.blobs.service import Blobs
@@ -59,7 +59,7 @@ class BlobWorld(World):
     def job(self) -> Job:
         return self.state.jobs[JOB]
 
-    def start(self, name: str) -> Copies:
+    def start(self, name: str) -> ReplicaService:
         copies = super().start(name)
         links = self.wires.links[name] = FakeLinks(name, self.wires)
         self.wires.down.discard(name)

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from distroml.consensus.state import ClusterState
 from distroml.model import Node
-from distroml.runtime.storage.peers.repair import ITEMS_PER_ROUND, Check, Rounds
+from distroml.runtime.storage.peers.repair import ITEMS_PER_ROUND, Check, RepairLoop
 
 COUNT = 3 * ITEMS_PER_ROUND
 
 
-class AlwaysDue(Rounds[int]):
+class AlwaysDue(RepairLoop[int]):
     """Only the last item has a copy on the node ``b``."""
 
     def __init__(self) -> None:

@@ -101,5 +101,5 @@ def test_all_ranks_know_the_step_and_one_says_it_once(
     assert ranks[0].link.series("loss")[3] == INF
     assert [one.run.control.losses.at_the_end for one in ranks] == [step, step]
     assert capfd.readouterr().out.count("the loss was first not finite at step 3") == bool(step)
-    ranks[0].run.begin_anew()
+    ranks[0].run.reset_for_new_job()
     assert ranks[0].run.control.losses == LossRecord(), "another job counts for itself"

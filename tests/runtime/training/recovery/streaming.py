@@ -16,8 +16,8 @@ from distroml.runtime.training.recovery.striped_transfer import replicate
 from distroml.runtime.worker import membership
 
 PART_BYTES = 8192
-_advance, _Landing = device_transfer._Messages.advance, state_transfer.Landing
-_on_transfer, _allocate = membership.Membership._on_transfer, state_transfer._where_there_is_room
+_advance, _Landing = device_transfer._Messages.advance, state_transfer.ReceiveBuffers
+_on_transfer, _allocate = membership.Membership._on_transfer, state_transfer._allocate_with_fallback
 
 
 class InParts(BuiltinAdapter):
@@ -25,7 +25,10 @@ class InParts(BuiltinAdapter):
 
     def init_distributed(self, plan: Any) -> None:
         device_transfer.DEVICE_ROUND_BYTES, membership.TRANSFER_REPORT_S = PART_BYTES, 0.0
-        device_transfer._Messages.advance, state_transfer.Landing = _logged_message, _logged_landing
+        device_transfer._Messages.advance, state_transfer.ReceiveBuffers = (
+            _logged_message,
+            _logged_landing,
+        )
 
 
 class CutOff(InParts):
@@ -41,7 +44,7 @@ class Crowded(InParts):
 
     def init_distributed(self, plan: Any) -> None:
         super().init_distributed(plan)
-        state_transfer._where_there_is_room = _without_room
+        state_transfer._allocate_with_fallback = _without_room
 
 
 class Striped(InParts):
@@ -74,7 +77,7 @@ def _logged_message(messages: Any) -> torch.Tensor:
     return message
 
 
-def _logged_landing(arrived: state_transfer.Arrived, *tensors: Any) -> Any:
+def _logged_landing(arrived: state_transfer.ReceivedState, *tensors: Any) -> Any:
     on_host = sum(one.nbytes for one in arrived.blob.tensors.values() if one.is_cpu)
     print(f"on the host: {on_host}", flush=True)
     return _Landing(arrived, *tensors)

@@ -7,7 +7,12 @@ import torch
 
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.recovery.state_transfer import FIRST_BYTES, Arrived, Transfer, pack
+from distroml.runtime.training.recovery.state_transfer import (
+    FIRST_BYTES,
+    ReceivedState,
+    Transfer,
+    pack,
+)
 from distroml.runtime.training.state.train_state import StateBlob
 from tests.runtime.worker.rank_threads import run_ranks
 
@@ -33,7 +38,7 @@ def test_a_state_arrives_whole(behind: list[int], tensors: int) -> None:
     parcel = pack(blob, STEP, records)
     assert (len(parcel.header) > FIRST_BYTES) is (tensors == 3000)
 
-    def take_part(group: RankGroup) -> Arrived | None:
+    def take_part(group: RankGroup) -> ReceivedState | None:
         transfer = Transfer(group, SOURCE, behind)
         if group.rank == SOURCE:
             return transfer.send(parcel)

@@ -142,7 +142,7 @@ class BreaksOff(Plays):
 def test_another_job_goes_on_from_where_one_has_ended() -> None:
     (rank,) = ranks_of(Plays, evaluate_every_n_steps=1, early_stopping=RULE)
     train([rank], 5)
-    rank.run.begin_anew()
+    rank.run.reset_for_new_job()
     (training,) = train([rank], 5)
     assert training.state.step == 5
 

@@ -45,7 +45,7 @@ class Large(Small):
     def init_distributed(self, plan: Any) -> None:
         initial_pieces.SHARED_FROM_BYTES = state_transfer.STRIPED_STATE_BYTES = 1
         state_transfer.STRIPED_TENSOR_BYTES = landing_memory.STRIPED_TENSOR_BYTES = 64
-        allocate = state_transfer._where_there_is_room
+        allocate = state_transfer._allocate_with_fallback
 
         def logged(forms: Any, device: torch.device) -> Any:
             print(
@@ -53,7 +53,7 @@ class Large(Small):
             )
             return allocate(forms, device)
 
-        state_transfer._where_there_is_room = logged
+        state_transfer._allocate_with_fallback = logged
 
 
 class Late(Small):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 import distroml
 from distroml.errors import InvalidSpec
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import Unmet
+from distroml.runtime.workspace.environments.failures import UnmetRequirement
 from distroml.runtime.workspace.environments.interpreters import named_by, probe
 from distroml.runtime.workspace.environments.support import requirements
 from distroml.runtime.workspace.environments.support.providing import provide
@@ -87,7 +87,7 @@ def test_without_an_index_a_script_goes_on_after_one_try_and_an_adapter_fails(
 def test_python_3_10_is_for_plain_scripts_only(node: Node, python: Path) -> None:
     old = replace(probe(str(python), os.environ), version=(3, 10, 4))
     assert provide(old, Builder(plan_of(node.folder), int)) == ""
-    with pytest.raises(Unmet, match=r"Choose 3\.11 or later for adapters"):
+    with pytest.raises(UnmetRequirement, match=r"Choose 3\.11 or later for adapters"):
         provide(old, Builder(plan_of(node.folder, script=None), int))
 
 

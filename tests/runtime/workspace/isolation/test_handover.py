@@ -15,7 +15,7 @@ from distroml.model.commands import CommitFolder
 from distroml.model.reports import ShardFact
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.processes.confinement import Confinement, violation
-from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers
+from distroml.runtime.checkpoint.replicas.for_workers import WorkerReplication
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control.messages import KeepFolder, NeedCheckpoint, Parked, ShardDurable
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
@@ -94,7 +94,7 @@ async def test_a_shard_is_taken_whole_and_older_copies_go(
 
 async def test_a_checkpoint_of_another_job_is_not_given(sandboxes, tmp_path):
     handover = CheckpointHandover(sandboxes, Stores(tmp_path))
-    workers = ForWorkers(None, object(), lambda: LOG.state, handover=handover)
+    workers = WorkerReplication(None, object(), lambda: LOG.state, handover=handover)
     answer = asyncio.get_running_loop().create_future()
     workers.supply(
         NeedCheckpoint(number=1, checkpoint=checkpoint(1)), answer.set_result, JOB.job_id

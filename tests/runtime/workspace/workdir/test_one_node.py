@@ -283,8 +283,10 @@ def test_a_file_that_a_survivor_closes_after_the_death_stays(world: World) -> No
 def test_a_script_that_is_never_quiet_makes_progress(
     world: World, monkeypatch: pytest.MonkeyPatch, stall_s: float, scan_s: float
 ) -> None:
-    probe = changes.Finder.probe
-    monkeypatch.setattr(changes.Finder, "probe", lambda *given: (probe(*given), time.sleep(scan_s)))
+    probe = changes.ChangeFinder.probe
+    monkeypatch.setattr(
+        changes.ChangeFinder, "probe", lambda *given: (probe(*given), time.sleep(scan_s))
+    )
     (rank,) = world.start("a")
     write = f"time.sleep(0.02 + {stall_s} * (n % 10 == 0)), left_open[0].write(str(n))"
     rank.do(

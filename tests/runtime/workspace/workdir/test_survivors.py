@@ -64,7 +64,7 @@ def test_half_a_save_stays_for_the_repeated_step_and_is_no_save_until_then(
     if has_waited:  # for a slot, so long that all files look finished
         monkeypatch.setattr(evidence, "SAVE_TIMEOUT_S", 0.0)
         monkeypatch.setattr(evidence, "QUIET_S", 0.0)
-        monkeypatch.setattr(changes.Finder, "torn", lambda *_: [])
+        monkeypatch.setattr(changes.ChangeFinder, "torn", lambda *_: [])
     survivors = tuple(range(1, len(nodes)))
     first, second, *_ = world.restart(then, survivors=survivors)
     assert checkpoint(2, "rng").items() <= second.files.items()

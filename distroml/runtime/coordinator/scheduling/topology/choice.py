@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from distroml.model.nodes.locations import TIERS, Domain, Location
 from distroml.runtime.coordinator.scheduling.topology.free_slots import FreeSlots, Slots
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest
 
 Share = tuple[Slots, int]
 """A set of nodes and the number of new ranks to place on them."""
@@ -28,7 +28,7 @@ class _Cell(Struct, frozen=True):
 
 
 def shares_of(
-    wish: Wish | None,
+    wish: TopologyRequest | None,
     wanted: int,
     free: FreeSlots,
     ranks: Sequence[Location],
@@ -125,7 +125,7 @@ def _fewest(cells: list[_Cell], wanted: int, near: Set[tuple[str, ...]], depth: 
 
 
 def spread(
-    wish: Wish,
+    wish: TopologyRequest,
     wanted: int,
     free: FreeSlots,
     ranks: Sequence[Location],

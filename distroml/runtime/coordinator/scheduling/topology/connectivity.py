@@ -53,7 +53,7 @@ def largest(hosts: Iterable[Host], groups: Iterable[Set[str]]) -> int:
     return max((sum(slots.get(name, 0) for name in group) for group in groups), default=0)
 
 
-def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]]) -> str:
+def connectivity_reason(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]]) -> str:
     """Explain that ``wanted`` slots are free but not all nodes can connect; otherwise return ""."""
     free = {host.node: max(0, host.free) for host in hosts if not host.closed}
     if len(groups) < 2 or sum(free.values()) < wanted:

@@ -8,12 +8,12 @@ from typing import Final
 
 from distroml.model.nodes.locations import PLURALS, Location, domain_text
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, most_ranks
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, most_ranks
 
 TO_RELAX: Final = "leave out topology.required"
 
 
-def condition(wish: Wish | None) -> str:
+def condition(wish: TopologyRequest | None) -> str:
     """Return the topology suffix for a message like ``needs 8 slots``, such as ``in one rack``."""
     if wish is None:
         return ""
@@ -21,7 +21,7 @@ def condition(wish: Wish | None) -> str:
     return within + (f", at most {wish.half} in each {wish.capped}" if wish.capped else "")
 
 
-def scattered(wish: Wish | None, least: int, hosts: Sequence[Host]) -> str:
+def scattered(wish: TopologyRequest | None, least: int, hosts: Sequence[Host]) -> str:
     """Explain that ``least`` slots are free but in the wrong domains; otherwise return ""."""
     if wish is None or not wish.required:
         return ""
@@ -39,7 +39,7 @@ def never_fits(most: int) -> str:
     )
 
 
-def whereabouts(wish: Wish | None, ranks: Sequence[Location]) -> str:
+def whereabouts(wish: TopologyRequest | None, ranks: Sequence[Location]) -> str:
     """Describe where the ranks actually are, for example as ``in zone west, over 3 racks``."""
     tiers = filter(None, (wish.pack, wish.spread)) if wish else ()
     return ", ".join(_at_tier(tier, ranks) for tier in tiers)

@@ -12,7 +12,7 @@ from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import JobSpec
 
 
-class Wish(Struct, frozen=True, kw_only=True):
+class TopologyRequest(Struct, frozen=True, kw_only=True):
     """A job's preference or requirement to pack or spread its ranks, from ``topology`` in its spec."""
 
     pack: str = ""
@@ -35,11 +35,11 @@ class Wish(Struct, frozen=True, kw_only=True):
         return self.spread if self.required else ""
 
 
-def wish_of(spec: JobSpec) -> Wish | None:
+def topology_request_of(spec: JobSpec) -> TopologyRequest | None:
     topology = spec.topology
     if topology.pack is None and topology.spread is None:
         return None
-    return Wish(
+    return TopologyRequest(
         pack=topology.pack or "",
         spread=topology.spread or "",
         required=topology.required,
@@ -58,13 +58,15 @@ def by_domain(hosts: Iterable[Host], tier: str) -> dict[Domain, list[Host]]:
     return domains
 
 
-def parts(wish: Wish | None, hosts: Iterable[Host]) -> list[list[Host]]:
+def parts(wish: TopologyRequest | None, hosts: Iterable[Host]) -> list[list[Host]]:
     """Split hosts by domain if the job must stay within one; otherwise return them as a single set."""
     return list(by_domain(hosts, wish.within).values()) if wish and wish.within else [list(hosts)]
 
 
 def room(
-    wish: Wish | None, slots: Iterable[tuple[Location, int]], ranks: Iterable[Location] = ()
+    wish: TopologyRequest | None,
+    slots: Iterable[tuple[Location, int]],
+    ranks: Iterable[Location] = (),
 ) -> int:
     """Return how many of ``slots`` a job can add to its ``ranks`` within its per-domain limit.
 
@@ -81,17 +83,21 @@ def room(
     )
 
 
-def free_room(wish: Wish | None, hosts: Iterable[Host], ranks: Iterable[Location] = ()) -> int:
+def free_room(
+    wish: TopologyRequest | None, hosts: Iterable[Host], ranks: Iterable[Location] = ()
+) -> int:
     """Return how many new ranks fit in the open hosts' free slots, within the per-domain limit."""
     return room(wish, ((host.location, host.free) for host in hosts if not host.closed), ranks)
 
 
-def most_ranks(wish: Wish | None, hosts: Iterable[Host]) -> int:
+def most_ranks(wish: TopologyRequest | None, hosts: Iterable[Host]) -> int:
     """Return the size of the largest gang that fits in the free slots under ``wish``."""
     return max((free_room(wish, part) for part in parts(wish, hosts)), default=0)
 
 
-def outside(wish: Wish | None, hosts: Iterable[Host], ranks: Sequence[Location]) -> set[str]:
+def outside(
+    wish: TopologyRequest | None, hosts: Iterable[Host], ranks: Sequence[Location]
+) -> set[str]:
     """Return the nodes outside the domain that a job must stay within.
 
     If labels have changed, the domain with the most ranks counts.

@@ -14,7 +14,7 @@ from distroml.spec import JobSpec
 from distroml.spec.store_urls import is_on_disk
 
 
-class Room(NamedTuple):
+class NodeCapacity(NamedTuple):
     """The worker slots and cache capacity of one node."""
 
     slots: int
@@ -22,7 +22,9 @@ class Room(NamedTuple):
     """The cache limit, or 0 if the node has not reported it."""
 
 
-def refusal(pinned: Sequence[PinnedDataset], spec: JobSpec, rooms: Mapping[str, Room]) -> str:
+def refusal(
+    pinned: Sequence[PinnedDataset], spec: JobSpec, rooms: Mapping[str, NodeCapacity]
+) -> str:
     """Return an error message with remedies if a node's cache is too small for the job, else an empty string.
 
     Args:

@@ -16,7 +16,7 @@ from distroml.model.commands.datasets import OpenDataset, PinPath
 from distroml.model.datasets.dataset import MAX_PINS, DatasetVersion, PathPin, updated_pin
 from distroml.runtime.datasets.cache import wire
 from distroml.runtime.datasets.cache.server import permissions
-from distroml.runtime.datasets.cache.server.limits import Gate
+from distroml.runtime.datasets.cache.server.limits import RequestLimiter
 from distroml.runtime.datasets.cache.server.listener import Body, Replies
 from distroml.runtime.datasets.cache.server.sources import Sources
 from distroml.runtime.datasets.cache.server.waiting import BlockingIndexes
@@ -51,7 +51,7 @@ class RequestHandler:
         self._sources, self._indexes = sources, indexes
         self._state, self._current, self._uids = state, current, uids
         self._lock = threading.Lock()
-        self._gates: WeakValueDictionary[str, Gate] = WeakValueDictionary()
+        self._gates: WeakValueDictionary[str, RequestLimiter] = WeakValueDictionary()
 
     def handle(self, envelope: wire.Envelope, uid: int, body: Body) -> Replies:
         if not self._current():
@@ -139,7 +139,9 @@ class RequestHandler:
     ) -> Replies:
         """Serve a dataset task's request to list, read or write files in its bucket."""
         writes = isinstance(request, wire.Write)
-        store = self._sources.store(permissions.place_of(state, job, request.url, writes=writes))
+        store = self._sources.store(
+            permissions.authorized_location(state, job, request.url, writes=writes)
+        )
         size_bytes = request.length if isinstance(request, wire.Read) else body.size_bytes
         with self._gate(job).admitting(size_bytes), self._sources.counting_errors():
             match request:
@@ -155,9 +157,9 @@ class RequestHandler:
                     store.write(name, body.take())
                     yield Reply(), b""
 
-    def _gate(self, job: Job) -> Gate:
+    def _gate(self, job: Job) -> RequestLimiter:
         with self._lock:
-            return self._gates.setdefault(job.job_id, Gate())
+            return self._gates.setdefault(job.job_id, RequestLimiter())
 
 
 def _pin_state(state: ClusterState, job: Job, key: str) -> wire.PinState | None:

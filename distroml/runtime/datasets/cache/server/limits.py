@@ -15,7 +15,7 @@ LEAST_BYTES = MAX_BYTES // 128
 WAIT_S = 120.0
 
 
-class Gate:
+class RequestLimiter:
     """A semaphore, weighted by bytes, for the requests of one job."""
 
     def __init__(self) -> None:

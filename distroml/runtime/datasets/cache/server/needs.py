@@ -25,7 +25,7 @@ UNKNOWN_WORKING_SET_PARTS = 16
 """The divisor of the cache limit that gives the minimum working set, since jobs may also read unpinned datasets."""
 
 
-class Share(NamedTuple):
+class JobShards(NamedTuple):
     """The datasets and logical shards that one job reads on a node."""
 
     job_id: str
@@ -36,8 +36,8 @@ class Share(NamedTuple):
     """Whether the job reads exactly these shards' chunks. Otherwise only its past reads are known."""
 
 
-def shares_of(state: ClusterState, node: str) -> list[Share]:
-    """Return a ``Share`` for each active job that has ranks on ``node``."""
+def shares_of(state: ClusterState, node: str) -> list[JobShards]:
+    """Return a ``JobShards`` for each active job that has ranks on ``node``."""
     shares = []
     for job in state.active_jobs():
         members = job.generation.members if job.generation else ()
@@ -47,11 +47,11 @@ def shares_of(state: ClusterState, node: str) -> list[Share]:
             owners = job.generation.owners_of(count) if job.datasets else ()
             here = tuple(shard for shard, rank in enumerate(owners) if rank in ranks)
             is_planned = bool(job.datasets) and job.spec.script is None
-            shares.append(Share(job.job_id, job.datasets, here, count, is_planned))
+            shares.append(JobShards(job.job_id, job.datasets, here, count, is_planned))
     return shares
 
 
-def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> Iterator[bytes]:
+def chunks_of(index: Index, pinned: PinnedDataset, share: JobShards) -> Iterator[bytes]:
     """Yield the hashes of all chunks of a dataset that a job reads on this node. The seed affects only their order."""
     from distroml.runtime.datasets.order.lanes import (
         LaneOrder,  # a node without slots may lack numpy
@@ -67,7 +67,7 @@ def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> Iterator[byt
             yield from index.files["shared_hash"][files[batch]].tolist()
 
 
-class Needs:
+class CachePrioritizer:
     """Keeps the cache's eviction priorities in line with the jobs that run on this node.
 
     Args:
@@ -84,7 +84,7 @@ class Needs:
         self._node, self._cache, self._state, self._index = node, cache, state, index
         self._lock = threading.Lock()
         self._seen_index = -1
-        self._shares: list[Share] | None = None
+        self._shares: list[JobShards] | None = None
         self._has_projects = False
 
     def refresh(self, *, anew: bool = False) -> None:
@@ -105,7 +105,7 @@ class Needs:
                 self._shares, self._has_projects = shares, has_projects
                 self._update_cache(shares)
 
-    def _update_cache(self, shares: list[Share]) -> None:
+    def _update_cache(self, shares: list[JobShards]) -> None:
         planned = ByHash[None]()
         unplanned_jobs = set()
         for share in shares:
@@ -124,7 +124,7 @@ class Needs:
         )
         planned.clear()  # freeing it all in one call would block other threads
 
-    def _planned(self, share: Share) -> Iterator[bytes]:
+    def _planned(self, share: JobShards) -> Iterator[bytes]:
         for pin in share.pinned:
             if not is_on_disk(pin.dataset.url):
                 scope = scope_of(self._state(), pin.dataset.url)

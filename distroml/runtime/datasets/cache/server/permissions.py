@@ -67,7 +67,7 @@ def previous_of(state: ClusterState, job: Job) -> DatasetVersion:
     return task.order.previous
 
 
-def place_of(state: ClusterState, job: Job, url: str, *, writes: bool) -> StoreUrl:
+def authorized_location(state: ClusterState, job: Job, url: str, *, writes: bool) -> StoreUrl:
     """Parse a bucket URL, raising ``PermissionDenied`` unless the job may access it with the node's credentials."""
     location, task = parse_data_url(url, "url"), state.dataset_tasks.get(job.job_id)
     if (

@@ -19,7 +19,7 @@ from distroml.runtime.datasets.cache.disk_cache import DiskCache
 from distroml.runtime.datasets.cache.eviction import NOBODY
 from distroml.runtime.datasets.cache.server.handler import RequestHandler
 from distroml.runtime.datasets.cache.server.listener import ChunkServer
-from distroml.runtime.datasets.cache.server.needs import Needs
+from distroml.runtime.datasets.cache.server.needs import CachePrioritizer
 from distroml.runtime.datasets.cache.server.peers.fetching import Peers
 from distroml.runtime.datasets.cache.server.sources import Sources
 from distroml.runtime.datasets.cache.server.waiting import BlockingIndexes, Indexes, NodeLoop
@@ -86,7 +86,7 @@ class ChunkService:
         blocking = BlockingIndexes(indexes, self._loop)
         self.cache = DiskCache(settings.chunks_dir, settings.budget_bytes)
         self.peers = Peers(settings.node, links, self.cache, state)
-        self._needs = Needs(settings.node, self.cache, state, blocking.index)
+        self._needs = CachePrioritizer(settings.node, self.cache, state, blocking.index)
         self.sources = Sources(
             self.cache, self.peers, self._needs, self._loop, settings.stores, state
         )

@@ -13,7 +13,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
 from distroml.runtime.datasets.cache.server.keys import key_of, scope_of
-from distroml.runtime.datasets.cache.server.needs import Needs
+from distroml.runtime.datasets.cache.server.needs import CachePrioritizer
 from distroml.runtime.datasets.cache.server.peers.fetching import Peers
 from distroml.runtime.datasets.cache.server.waiting import NodeLoop
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -35,7 +35,7 @@ class Sources:
         self,
         cache: DiskCache,
         peers: Peers,
-        needs: Needs,
+        needs: CachePrioritizer,
         loop: NodeLoop,
         settings: StoreSettings,
         state: Callable[[], ClusterState],

@@ -34,7 +34,7 @@ _MOST_COLUMNS: Final = 8
 _ELSEWHERE: Final = re.compile(r"/|[A-Za-z]:/|\w+://|\.\./")
 
 
-class Described(NamedTuple):
+class MetadataJoin(NamedTuple):
     """The result of joining metadata tables to a folder's files."""
 
     selection: Selection | None = None
@@ -45,20 +45,20 @@ class Described(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-def described(
+def join_metadata(
     store: DataStore,
     format: Format,
     names: Sequence[str],
     listed: Sequence[Listed],
     parsing: Parsing,
-) -> Described:
+) -> MetadataJoin:
     """Read a folder's metadata tables, and select the files in ``names`` that their rows refer to.
 
     Raises:
         InvalidDataset: the metadata is unreadable or does not match the files.
     """
     if not isinstance(format, Folder):
-        return Described()
+        return MetadataJoin()
     classes, level, loose = folders.classes_in(names, parsing)  # refuses mixed splits first
     candidates = metadata_files.beside(names, listed, parsing)
     files = [file for file in candidates if metadata_files.may_name_files(store, file, parsing)]
@@ -74,7 +74,7 @@ def described(
             f"Not read as metadata, for want of rows with a {FILE_NAME}: {first_of(unread, _MOST_NAMED)}."
         )
     if not tables:
-        return Described(told_of=reported, warnings=warnings)
+        return MetadataJoin(told_of=reported, warnings=warnings)
     join = _Join(format, names, listed, parsing)
     rows = join.metadata(tables)
     if without := sorted(set(names).difference(rows.names)):
@@ -88,7 +88,7 @@ def described(
         classes = []
     settings = folders.with_metadata(classes, level if classes else 0) | format.settings_of(parsing)
     selection = Selection(rows.names, settings)
-    return Described(selection, rows, [*reported, *without], [*join.warnings, *warnings])
+    return MetadataJoin(selection, rows, [*reported, *without], [*join.warnings, *warnings])
 
 
 def _own_fields(format: Folder) -> set[str]:

@@ -34,7 +34,7 @@ class StateLost(Exception):
     """The run must start over, but this process no longer has its initial state."""
 
 
-class Meeting(NamedTuple):
+class RecoveryContext(NamedTuple):
     """The settings that a rank needs for the recovery at the start of a generation."""
 
     total_steps: int
@@ -67,7 +67,12 @@ class SnapshotRecovery(RecoveryExecutor):
     _is_sharded = False
 
     def __init__(
-        self, group: RankGroup, state: State, meeting: Meeting, file: Path | None, generation: int
+        self,
+        group: RankGroup,
+        state: State,
+        meeting: RecoveryContext,
+        file: Path | None,
+        generation: int,
     ) -> None:
         self._group, self._state, self._meeting = group, state, meeting
         self._file, self._generation = file, generation
@@ -116,7 +121,7 @@ class SnapshotRecovery(RecoveryExecutor):
         assert reader is not None
         if self._group.rank == reader:
             assert self._file is not None
-            self._snapshot = read_fitting(self._file, self._state)
+            self._snapshot = read_matching_snapshot(self._file, self._state)
         self._distribute(reader)
         return SAVED
 
@@ -160,7 +165,7 @@ class SnapshotRecovery(RecoveryExecutor):
         return local
 
 
-def read_fitting(path: Path, state: State) -> Snapshot:
+def read_matching_snapshot(path: Path, state: State) -> Snapshot:
     """Read a state file, and check that it matches the registered objects.
 
     Raises:

@@ -38,7 +38,7 @@ class StepProtection:
         every: int | None,
         report: Callable[[int], None],
     ) -> None:
-        self._state, self._keeping, self._report = state, keeping, report
+        self._state, self._store, self._report = state, keeping, report
         self._schedule, self._reported = CopySchedule(every), 1
         self._live: LiveSnapshot | None = None
         self._room_bytes = 0
@@ -67,7 +67,7 @@ class StepProtection:
         Raises:
             CollectiveBroken: a rank is gone.
         """
-        keeping, self._live = self._keeping, None
+        keeping, self._live = self._store, None
         if copies or saves:
             began_s = time.monotonic()
             keeping.commit(group, step, own, saves=saves)
@@ -105,11 +105,11 @@ class StepProtection:
         """Copy the live memory snapshot if it is intact, because the current step will not be committed."""
         live, self._live = self._live, None
         if live is not None and live.is_intact():
-            self._keeping.keep_copy_of(live.snapshot)
+            self._store.keep_copy_of(live.snapshot)
 
     def close(self) -> None:
         self._live = None
-        self._keeping.close()
+        self._store.close()
 
     def _check_room(self) -> None:
         """Switch to copying every step if the device has no room for leftover gradients.

@@ -8,7 +8,11 @@ from pathlib import Path
 
 from distroml.model.layout.recovery_plan import plan_recovery
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.script.elastic.recovery.agreement import Meeting, Resumed, SnapshotRecovery
+from distroml.runtime.script.elastic.recovery.agreement import (
+    RecoveryContext,
+    Resumed,
+    SnapshotRecovery,
+)
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.recovery.status import newest_saved
 from distroml.runtime.script.elastic.snapshots.saving import Saver
@@ -31,7 +35,7 @@ class ReplicatedState:
     def __init__(self, state: State, saver: Saver | None) -> None:
         self._state, self._saver = state, saver
         self._snapshot: Snapshot | None = None
-        self._settled_in = 0
+        self._recovered_generation = 0
 
     @property
     def newest_step(self) -> int:
@@ -44,15 +48,15 @@ class ReplicatedState:
         parts = self._snapshot.parts.values() if self._snapshot else ()
         return sum(tensor.nbytes for part in parts for tensor in part.tensors.values())
 
-    def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
+    def resume(self, group: RankGroup, meeting: RecoveryContext) -> Resumed:
         """Agree with the other ranks on the state to resume from, and restore the script's objects to it."""
         handover, local = meeting.handover_path, self._snapshot
         file = None if local else self._newest_file(handover)
-        recovery = SnapshotRecovery(group, self._state, meeting, file, self._settled_in)
+        recovery = SnapshotRecovery(group, self._state, meeting, file, self._recovered_generation)
         statuses = recovery.gather_statuses(local.step if local else None)
         plan = plan_recovery([status.memory() for status in statuses], None, newest_saved(statuses))
         self._snapshot, resumed = recovery.recover(plan, local)
-        self._settled_in = group.generation
+        self._recovered_generation = group.generation
         self._state.restore(self._snapshot, group.rank)
         if handover is not None:
             handover.unlink(missing_ok=True)
@@ -94,9 +98,9 @@ class ReplicatedState:
         """
         if not group.broken:
             self.save(group)
-            self._tell_of_unsaved_steps(group, step, "the state (copy_every)")
+            self._warn_of_unsaved_steps(group, step, "the state (copy_every)")
 
-    def _tell_of_unsaved_steps(self, group: RankGroup, step: int, copied: str) -> None:
+    def _warn_of_unsaved_steps(self, group: RankGroup, step: int, copied: str) -> None:
         if group.rank == 0 and self._saver and self._snapshot and self._snapshot.step < step:
             say(
                 f"distroml: {self._saver.path.name} has step {self._snapshot.step}, not {step}: that was the last copy of {copied}"

@@ -18,10 +18,10 @@ from distroml.model.layout.versions import Holding, Move, moves_to
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.elastic.peers import all_leave
 from distroml.runtime.script.elastic.recovery.agreement import (
-    Meeting,
+    RecoveryContext,
     Resumed,
     SnapshotRecovery,
-    read_fitting,
+    read_matching_snapshot,
 )
 from distroml.runtime.script.elastic.recovery.pieces import PieceState
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
@@ -45,7 +45,7 @@ class _PieceRecovery(SnapshotRecovery):
         self,
         group: RankGroup,
         state: State,
-        meeting: Meeting,
+        meeting: RecoveryContext,
         file: Path | None,
         generation: int,
         pieces: PieceState,
@@ -89,7 +89,7 @@ class ShardedState(ReplicatedState):
 
     # --- between generations -----------------------------------------------------------------------------------
 
-    def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
+    def resume(self, group: RankGroup, meeting: RecoveryContext) -> Resumed:
         """Recover this rank's pieces together with the other ranks, and restore the script's objects.
 
         Raises:
@@ -98,14 +98,14 @@ class ShardedState(ReplicatedState):
         handover_paths = _handover_paths(meeting.handover_path) if meeting.handover_path else ()
         if handover_paths and not self._versions():
             self._snapshot, self._spare = (
-                read_fitting(path, self._state) if path.exists() else None
+                read_matching_snapshot(path, self._state) if path.exists() else None
                 for path in handover_paths
             )
         snapshot, resumed = self._recover(group, meeting)
         self._has_old_ranks = resumed.has_old_ranks
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
-        self._spare, self._settled_in = None, group.generation
+        self._spare, self._recovered_generation = None, group.generation
         for path in handover_paths:
             path.unlink(missing_ok=True)
         return resumed
@@ -124,10 +124,12 @@ class ShardedState(ReplicatedState):
             *max((snapshot.began for snapshot in versions.values()), default=(0, 0)),
         )
 
-    def _recover(self, group: RankGroup, meeting: Meeting) -> tuple[Snapshot, Resumed]:
+    def _recover(self, group: RankGroup, meeting: RecoveryContext) -> tuple[Snapshot, Resumed]:
         """Plan and execute the recovery, and wait until every rank has its pieces."""
         pieces, file = self._pieces, self._newest_file()
-        recovery = _PieceRecovery(group, self._state, meeting, file, self._settled_in, pieces)
+        recovery = _PieceRecovery(
+            group, self._state, meeting, file, self._recovered_generation, pieces
+        )
         statuses = recovery.gather_statuses()
         pieces.join(group, meeting.nodes)
         holdings = gather_values(group, self._holding(), Holding)
@@ -214,7 +216,7 @@ class ShardedState(ReplicatedState):
                 "leave the loop together"
             )
         else:
-            self._tell_of_unsaved_steps(group, step, self._pieces.copied)
+            self._warn_of_unsaved_steps(group, step, self._pieces.copied)
 
     def _save_if_all_leave(self, group: RankGroup) -> bool:
         """Save the state if all ranks are leaving the loop together, and return whether it was saved."""

@@ -48,7 +48,7 @@ class Handle(NamedTuple):
         pending = self.gzip.compress.copy().flush(zlib.Z_SYNC_FLUSH)
         return Deflation(pending, self.gzip.crc, self.gzip.size)
 
-    def go_on(self, offset: int | None, deflation: Deflation | None) -> None:
+    def resume_at(self, offset: int | None, deflation: Deflation | None) -> None:
         """Restore the file offset and compressor state of the lost process's handle."""
         self.file.seek(0, os.SEEK_END)  # or a buffered file trusts the position that it last knew
         if offset is not None:

@@ -130,7 +130,7 @@ class Logs:
             with suppress(FileNotFoundError):  # scripts write a header if there is no file yet
                 os.remove(path)
         if handle is not None:
-            handle.go_on(end.offset, end.deflation)
+            handle.resume_at(end.offset, end.deflation)
         self.were_rewound |= decision.truncates
         return decision.warning
 

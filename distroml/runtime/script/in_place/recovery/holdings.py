@@ -8,7 +8,7 @@ import msgspec
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
-from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, Resume, Standing
+from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, RankSummary, Resume
 from distroml.runtime.script.in_place.recovery.transfer import send_value
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot, Tensors
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -48,12 +48,12 @@ class Holdings:
         notes = decode_notes(entry.notes[rank]) if entry else []
         return next((note for note in notes if note.top == top), None)
 
-    def standing(self, *, is_new: bool, obstacle: str) -> Standing:
+    def standing(self, *, is_new: bool, obstacle: str) -> RankSummary:
         """Return a summary of these holdings, from which the ranks plan a recovery."""
         sections = self.journal.sections
         trained = self.journal.last_trained
         usable = tuple(top for top in self.snapshots if self.tensors(top) is not None)
-        return Standing(
+        return RankSummary(
             is_new=is_new,
             step_boundary=self.top,
             kept_from=self.journal.kept_from,

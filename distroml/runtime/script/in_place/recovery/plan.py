@@ -18,7 +18,7 @@ Upgrading a running node can start newcomers among survivors of an older version
 """
 
 
-class Standing(Struct, frozen=True, kw_only=True):
+class RankSummary(Struct, frozen=True, kw_only=True):
     """A rank's summary of its recovery data, exchanged after a rendezvous."""
 
     is_new: bool
@@ -66,7 +66,7 @@ class Resume(NamedTuple):
     """The other ranks that hold the snapshot and can share the transfer."""
 
 
-def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
+def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
     """Decide whether to recover in place or to restart. Return None if all ranks are new and start normally."""
     if obstacle := max(standing.obstacle for standing in standings):
         return Restart(obstacle)
@@ -100,7 +100,7 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     return Resume(top, source, newcomers, _deliveries(standings, top), helpers)
 
 
-def _deliveries(standings: Sequence[Standing], top: int) -> list[Delivery]:
+def _deliveries(standings: Sequence[RankSummary], top: int) -> list[Delivery]:
     counts = [dict(standing.results) for standing in standings]
     first = min([top, *(standing.step_boundary for standing in standings if not standing.is_new)])
     by_route: dict[tuple[int, tuple[int, ...]], list[Section]] = {}

@@ -75,11 +75,11 @@ class BlobExchange(RpcChannel[Request, RequestHandler]):
     def _take(self, peer: str, body: bytes) -> None:
         match message := wire.decode(body):
             case VerifyCopy():
-                self._take_question(peer, NO_REPLY, message)
+                self._on_request(peer, NO_REPLY, message)
             case Have() | Read() | Keep():
-                self._take_question(peer, message.number, message)
+                self._on_request(peer, message.number, message)
             case _:
-                self._take_answer(peer, message.number, message)
+                self._on_response(peer, message.number, message)
 
     async def _answer(self, request: Request, handler: RequestHandler) -> Struct | None:
         match request:

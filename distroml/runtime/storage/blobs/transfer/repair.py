@@ -16,12 +16,12 @@ from distroml.runtime.storage.blobs import roots
 from distroml.runtime.storage.blobs.roots import Root
 from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange, RequestHandler
 from distroml.runtime.storage.peers import placement
-from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Check, Rounds
+from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Check, RepairLoop
 
 _log = logging.getLogger(__name__)
 
 
-class TreeRepair(Rounds[Root]):
+class TreeRepair(RepairLoop[Root]):
     """Checks and repairs the replicas of trees. A replica counts only if it has all of the tree's blobs.
 
     Args:

@@ -95,7 +95,7 @@ class RankGroup(Group):
         self._waiters = Waiters(self.threads)
         self._waits_s: list[float] = []
         """The monotonic start time of each wait in progress, in any thread."""
-        self._companions: list[Callable[[], None]] = []
+        self._abort_callbacks: list[Callable[[], None]] = []
         """The abort callbacks registered with ``accompany``."""
         self._before: frozenset[str] | None = None
         self._sockets: frozenset[str] | None = None
@@ -161,7 +161,7 @@ class RankGroup(Group):
         """Register a callback to run in its own thread when the group is aborted. If it already was, call it now."""
         with self._lock:
             if self.broken is None:
-                self._companions.append(abort)
+                self._abort_callbacks.append(abort)
                 return
         abort()
 
@@ -175,7 +175,7 @@ class RankGroup(Group):
             self._waiters.close()
             self._built.set()
             pending, self._pending = self._pending, set()
-            companions, self._companions = self._companions, []
+            companions, self._abort_callbacks = self._abort_callbacks, []
             if self._before is not None:
                 shut_down(self._sockets, but_for=self._before)
         for operation in pending:

@@ -256,7 +256,7 @@ class DeviceGroup(Group):
         if not sends and not receives:
             return _Request(None)
         if not route.in_turn:
-            return self._through_the_host(sends, receives, route)
+            return self._post_via_host(sends, receives, route)
         for values, rank in sends:
             self._group.count_sent(rank, values.nbytes)
         self._put_messages("a message", sends, receives)
@@ -288,7 +288,7 @@ class DeviceGroup(Group):
     def _finish(self) -> None:
         self.wait_for(self._mark())
 
-    def _through_the_host(self, sends: Messages, receives: Messages, route: Route) -> Request:
+    def _post_via_host(self, sends: Messages, receives: Messages, route: Route) -> Request:
         """Exchange messages through host memory, since NCCL has no tags and an unmatched message blocks all later ones."""
         staged = [(torch.empty_like(values, device="cpu"), rank) for values, rank in receives]
         request = self._group.post([(values.cpu(), rank) for values, rank in sends], staged, route)

@@ -191,7 +191,7 @@ def is_within(path: Path, paths: Container[Path]) -> bool:
     return any(path[:end] in paths or (*path[:end], len) in paths for end in range(len(path) + 1))
 
 
-def put_back(path: Path, place: Place) -> None:
+def restore_variable(path: Path, place: Place) -> None:
     """Rebind a variable to its recorded object. In-place changes, such as to an iterator, are not undone."""
     key = path[-1][1] if isinstance(path[-1], tuple) else path[-1]
     if isinstance(key, str | int) and place.read() is not place.value:

@@ -14,7 +14,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed, put_back
+from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed, restore_variable
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.user_generators import GENERATORS
 
@@ -53,14 +53,16 @@ class Traces:
         spent = [path for path in paths if self._is_spent(before[path], after[path])]
         for path in spent:
             self._warn(before[path])
-            put_back(path, before[path])  # the next trace could not use a value of this graph
+            restore_variable(
+                path, before[path]
+            )  # the next trace could not use a value of this graph
         if paths and not spent:
             # A cache or a note, such as ``self.training = train``, stays as it is now. A counter does not.
             with _same_draws(self._seed):
                 (again or trace)()
             for path in changed(after, self._kept.places(owners)):
                 self._warn(after[path])
-                put_back(path, after[path])
+                restore_variable(path, after[path])
         return result
 
     def _is_spent(self, before: Place, after: Place) -> bool:

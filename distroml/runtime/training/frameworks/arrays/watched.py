@@ -27,7 +27,7 @@ from distroml.runtime.training.frameworks.arrays.kept import (
     Places,
     changed,
     is_within,
-    put_back,
+    restore_variable,
 )
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.seeding import seed_build
@@ -128,7 +128,7 @@ class Watch:
 
     def _undo_reads(self, before: Places) -> None:
         for path in self._advancing & before.keys():
-            put_back(path, before[path])
+            restore_variable(path, before[path])
 
     def _seeded(self, read: Callable[[], Any]) -> Any:
         seed_build(self._seed, "data")

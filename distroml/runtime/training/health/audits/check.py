@@ -58,7 +58,7 @@ MAX_CALLS = 8
 FINITE = "finite"
 
 
-class Standing(NamedTuple):
+class TrialObstacles(NamedTuple):
     """The conditions that rule out trials on other ranks. Each applies if any rank reports it."""
 
     have_ended: bool = False
@@ -129,7 +129,7 @@ class Audits(RecordingCheck):
         self._audit: Audit | None = None
         self._is_given_up = False
         """Whether the present step cannot be withdrawn."""
-        self._standing: Standing | None = None
+        self._standing: TrialObstacles | None = None
         self._marked: set[Suspect] = set()
         self._unexplained = 0
         self._totals: StepTotals | None = None
@@ -284,7 +284,7 @@ class Audits(RecordingCheck):
             backup.restore_variables = self._effects.keep_attributes(context)
         if audit.doubted is not None:
             doubted, audit.doubted = audit.doubted, None
-            if self._comes_of_the_code(audit, shards, *doubted):
+            if self._is_caused_by_code(audit, shards, *doubted):
                 self._end(findings.DEPENDS_ON_RANK)
         if audit.is_due and self._may_swap and (turns := self._places_elsewhere):
             trials = sum(step_pass.is_trial for step_pass in audit.passes[1])
@@ -299,7 +299,7 @@ class Audits(RecordingCheck):
         turns = [places_in(self.context, turn) for turn in (1, 2)]
         return [places for places in turns if places != sorted(places)]
 
-    def _comes_of_the_code(
+    def _is_caused_by_code(
         self, audit: Audit, shards: Sequence[LocalBatch], error: Error, sound: Hashable
     ) -> bool:
         """Return whether a rank's repeated error is caused by the user's code.
@@ -419,7 +419,7 @@ class Audits(RecordingCheck):
             return
         ranks = {self._culprit(passes, verdict, error) for error in verdict.errors} - {None}
         units = {self._unit_of(rank) for rank in range(context.group.world_size)}
-        standing = self._standing or Standing()
+        standing = self._standing or TrialObstacles()
         is_blamed = may_blame({self._unit_of(rank) for rank in ranks if rank is not None}, units)
         named = sorted(rank for rank in ranks if rank is not None and is_blamed)
         fault = Fault(
@@ -455,7 +455,7 @@ class Audits(RecordingCheck):
 
     def _end(self, why: str) -> None:
         """End audits for this run. Afterwards only non-finite steps are repeated, and only locally."""
-        standing = self._standing or Standing()
+        standing = self._standing or TrialObstacles()
         if self._every and not standing.have_ended:
             self._say(f"audits end for this run in step {self._step}: {why}. No host is blamed")
             self._acquit(why)
@@ -475,11 +475,11 @@ class Audits(RecordingCheck):
 
     # --- what the ranks know -----------------------------------------------------------------------------------
 
-    def _agree(self) -> Standing:
-        """Combine the ``Standing`` of all ranks, since a failure may have left them with different knowledge."""
+    def _agree(self) -> TrialObstacles:
+        """Combine the ``TrialObstacles`` of all ranks, since a failure may have left them with different knowledge."""
         if self._standing is None or (self._spec.entrypoint and not self._standing.have_ended):
-            standings = gather_short(self.context.group, self._own_standing(), Standing)
-            self._standing = Standing(*map(any, zip(*standings, strict=True)))
+            standings = gather_short(self.context.group, self._own_standing(), TrialObstacles)
+            self._standing = TrialObstacles(*map(any, zip(*standings, strict=True)))
             if self._may_swap and self._shards_stay():
                 self._standing = self._standing._replace(is_bound=True)
         return self._standing
@@ -487,10 +487,10 @@ class Audits(RecordingCheck):
     def _shards_stay(self) -> bool:
         reason = permission.why_shards_stay(self.context, is_asked_for=self._is_asked_for)
         if reason:
-            permission.tell_shards_stay(self.context, reason)
+            permission.log_pinned_shards(self.context, reason)
         return bool(reason)
 
-    def _own_standing(self) -> Standing:
+    def _own_standing(self) -> TrialObstacles:
         context = self.context
         control, is_own = context.run.control, has_own_step(self._adapter)
         has_drifted = control.may_have_drifted or not context.step_context.rounds_alike
@@ -500,8 +500,8 @@ class Audits(RecordingCheck):
             or is_own
             or not arithmetic_flags.aligns_replicas()
         )
-        is_bound = (has_drifted and may_differ) or permission.keeps_shards_at_home(context)
-        return Standing(control.audits_ended, context.dist.has_exchanged, is_bound)
+        is_bound = (has_drifted and may_differ) or permission.pins_shards(context)
+        return TrialObstacles(control.audits_ended, context.dist.has_exchanged, is_bound)
 
     @property
     def _may_swap(self) -> bool:

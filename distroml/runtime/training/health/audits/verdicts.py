@@ -76,7 +76,7 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
             out.
     """
     by_shard = list(zip(*passes, strict=True))
-    sound = tuple(map(sound_value, by_shard))
+    sound = tuple(map(correct_value, by_shard))
     errors = tuple(
         error
         for shard, results in enumerate(by_shard)
@@ -102,7 +102,7 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
     return Verdict(outcome, sound, errors)
 
 
-def sound_value(results: Sequence[Result]) -> Hashable | None:
+def correct_value(results: Sequence[Result]) -> Hashable | None:
     """Return a shard's correct value, or None if it is undecided.
 
     The correct value has occurred at least twice, and comes from more units than any other.

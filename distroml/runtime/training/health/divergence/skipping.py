@@ -17,7 +17,7 @@ SKIPPED_METRIC = "skipped_steps"
 """The only metric of a skipped step: the number of steps skipped so far."""
 
 
-class Passed(NamedTuple):
+class SkippedBatch(NamedTuple):
     """The position of a skipped batch in the data."""
 
     epoch: int
@@ -41,7 +41,7 @@ class Skips:
     """
 
     def __init__(self, run: Run, given: Ranges, logged: Ranges, say: Callable[[str], None]) -> None:
-        self._course, self._began_step, self._say = run.control, run.state.step, say
+        self._control, self._began_step, self._say = run.control, run.state.step, say
         control, step = run.control, run.state.step
         control.skips = step_ranges.merged(control.skips, step_ranges.after(logged, step))
         self._all = step_ranges.merged(control.skips, step_ranges.after(given, step))
@@ -62,20 +62,20 @@ class Skips:
 
     def complete(self, step: int) -> dict[str, float]:
         """Record in the run that ``step`` was skipped, and return its metrics."""
-        self._course.skips = step_ranges.merged(self._course.skips, [step])
+        self._control.skips = step_ranges.merged(self._control.skips, [step])
         whole = step_ranges.range_of(self._all, step)
         if whole and step in (whole[0], self._began_step + 1):
             self._say(f"skips {steps_text((whole,))}")
         return {SKIPPED_METRIC: float(self.count_until(step))}
 
 
-def pass_over(source: BatchSource, step: int, ranks: Ranks) -> Passed:
+def pass_over(source: BatchSource, step: int, ranks: Ranks) -> SkippedBatch:
     """Use up the batch that follows ``step`` steps. Samples that have an index are not read, since they may be unreadable."""
     if source.has_ids and source.batches_per_epoch:
         cursor = source.cursor(step)
-        return Passed(cursor.epoch, cursor.batch == source.batches_per_epoch - 1)
+        return SkippedBatch(cursor.epoch, cursor.batch == source.batches_per_epoch - 1)
     part = source.at(step, ranks)[0]
-    return Passed(part.epoch, part.ends_epoch)
+    return SkippedBatch(part.epoch, part.ends_epoch)
 
 
 def exchange_requests(group: RankGroup, flags: int, ready: int | None) -> Requests:

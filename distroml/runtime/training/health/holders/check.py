@@ -22,7 +22,7 @@ from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.failures import guarded
 from distroml.runtime.training.health.fingerprint import on_host, queued
-from distroml.runtime.training.health.holders.evidence import Evidence, Moment, outvoted
+from distroml.runtime.training.health.holders.evidence import ComparisonPoint, Evidence, outvoted
 from distroml.runtime.training.health.holders.exchange import (
     BALANCE_MODULUS,
     Compared,
@@ -32,7 +32,7 @@ from distroml.runtime.training.health.holders.exchange import (
 from distroml.runtime.training.health.holders.inquiry import Inquiry, Jump, what_differs
 from distroml.runtime.training.health.holders.pace import (
     TIMED_STEPS,
-    Pace,
+    CheckIntervals,
     Timing,
     next_compared,
     pace_of,
@@ -80,7 +80,7 @@ class HoldersCompare(Check):
         self._holders = Holders(context.group, context.strategy.rank_context.layout, roundings)
         self._inquiry, self._verdicts, self._tracer = Inquiry(context), Verdicts(context), Tracer()
         self._asked = context.strategy.spec.health.compare_every_n_steps
-        self._pace = Pace(self._asked or TIMED_STEPS)
+        self._pace = CheckIntervals(self._asked or TIMED_STEPS)
         self._began_step = self._agreed_step = self._compared_step = self._step
         self._timed: tuple[int, int] | None = None
         """The step and time from which steps are timed."""
@@ -125,7 +125,9 @@ class HoldersCompare(Check):
             ranks = " and ".join(map(str, disputed[0][:2]))
             what = f"a piece of the state that ranks {ranks} have brought along"
             self._judge(
-                Evidence(step=self._step, moment=Moment.LATER, scope=Scope.STATE, what=what)
+                Evidence(
+                    step=self._step, moment=ComparisonPoint.LATER, scope=Scope.STATE, what=what
+                )
             )
         if self._has_aligned:
             self.after_alignment()
@@ -162,14 +164,14 @@ class HoldersCompare(Check):
         if step < self._idle_until and not self._is_unbalanced:
             return
         if self.wants_meeting(step):
-            self._compare(Moment.AFTER_STEP)
+            self._compare(ComparisonPoint.AFTER_STEP)
 
     def before_handing_on(self) -> None:
-        self._compare(Moment.HANDING_ON)
+        self._compare(ComparisonPoint.HANDING_ON)
 
     def compare_now(self) -> None:
         """Compare the state immediately, as for ``Requests.compare_holders``."""
-        self._compare(Moment.LATER)
+        self._compare(ComparisonPoint.LATER)
 
     def fingerprints(self) -> Mapping[str, int]:
         """Return the fingerprints of the model, optimizer and strategy tensors that were verified at this step.
@@ -192,7 +194,7 @@ class HoldersCompare(Check):
 
     # --- between steps -----------------------------------------------------------------------------------------
 
-    def _compare(self, moment: Moment) -> None:
+    def _compare(self, moment: ComparisonPoint) -> None:
         self._agreed, self._watched, self._is_guarding = {}, [], False
         if not self._is_on or not (self._holders or self._verdicts.replay):
             self._note_agreement(moment, [], {})
@@ -261,7 +263,7 @@ class HoldersCompare(Check):
         in_all = steps.issuperset(range(self._began_step + 1, self._step + 1))
         return in_all and len(steps) >= LEAST_OWN_STEPS
 
-    def _note_agreement(self, moment: Moment, held: Sequence[Held], named: Named) -> None:
+    def _note_agreement(self, moment: ComparisonPoint, held: Sequence[Held], named: Named) -> None:
         self._conclude_replay(moment)
         self._agreed_step = self._compared_step = self._step
         self._inquiry.copied = frozenset()
@@ -274,11 +276,11 @@ class HoldersCompare(Check):
             self._watched, self._is_guarding = self._weights_and_slots(held), True
             self._guarded_step = self._step
 
-    def _conclude_replay(self, moment: Moment) -> None:
+    def _conclude_replay(self, moment: ComparisonPoint) -> None:
         """Finish the replay if it has passed the point at which the difference was found."""
         if (replay := self._verdicts.replay) is not None:
             is_there = (self._step, moment) == (replay.step, replay.moment)
-            if self._step > replay.step or (is_there and moment is not Moment.LATER):
+            if self._step > replay.step or (is_there and moment is not ComparisonPoint.LATER):
                 self._verdicts.conclude()
 
     def _choose_pace(self, timings: Sequence[Timing]) -> None:
@@ -288,7 +290,9 @@ class HoldersCompare(Check):
             self._pace = pace_of(timings, self._asked, lost_steps=int(runs_ahead))
             self._timed = self._step, time.perf_counter_ns()
 
-    def _evidence(self, compared: Compared, held: Sequence[Held], moment: Moment) -> Evidence:
+    def _evidence(
+        self, compared: Compared, held: Sequence[Held], moment: ComparisonPoint
+    ) -> Evidence:
         tensors = {(entry.piece, entry.name): entry.tensor for entry in held}
         return self._inquiry.evidence(compared, tensors, moment, self._pace.trace_every)
 
@@ -362,7 +366,7 @@ class HoldersCompare(Check):
             if self._repair(compared, held, changed):
                 self._guarded_step = step - 1
                 raise StepRepeated
-            self._judge(self._evidence(compared, held, Moment.LATER))
+            self._judge(self._evidence(compared, held, ComparisonPoint.LATER))
             self._is_guarding = False
             return False
         if replay and replay.onset and replay.onset.step == step:
@@ -385,7 +389,7 @@ class HoldersCompare(Check):
         culprits = self._inquiry.repair(compared.state, tensors, changed, faulty)
         if culprits is None:
             return False
-        self.context.strategy.outdate()
+        self.context.strategy.mark_stale()
         suspects = self._inquiry.suspects(culprits or outvoted(compared.trace, frozenset()))
         self._verdicts.on_repair(self._step, what_differs(compared), suspects)
         return True
@@ -393,7 +397,7 @@ class HoldersCompare(Check):
     # --- alignments --------------------------------------------------------------------------------------------
 
     def before_alignment(self) -> None:
-        self._compare(Moment.BEFORE_ALIGNMENT)
+        self._compare(ComparisonPoint.BEFORE_ALIGNMENT)
 
     def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None:
         is_trained = own.name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX))
@@ -408,5 +412,5 @@ class HoldersCompare(Check):
         is_on = self._verdicts.record.compares(Scope.ALIGNMENT)
         if is_on and (evidence := self._inquiry.evidence_of(jumps)):
             self._judge(evidence)
-        self._conclude_replay(Moment.IN_ALIGNMENT)
+        self._conclude_replay(ComparisonPoint.IN_ALIGNMENT)
         self._follow_weights()

@@ -23,7 +23,7 @@ MARGIN = 3.0
 """The factor by which wrong values must be farther from the replay than the other side and the controls."""
 
 
-class Moment(IntEnum):
+class ComparisonPoint(IntEnum):
     """The point between two steps at which holders compare their state."""
 
     AFTER_STEP = 0
@@ -82,7 +82,7 @@ class Evidence(Struct, frozen=True, array_like=True, kw_only=True):
 
     step: int
     """The number of steps completed when the difference was found."""
-    moment: Moment
+    moment: ComparisonPoint
     scope: Scope
     what: str
     """A human-readable description of what differed."""
@@ -128,7 +128,7 @@ def outvoted(differences: Iterable[Difference], copied: Set[tuple[int, int]]) ->
     return sorted(ranks)
 
 
-def sound_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> list[int] | None:
+def correct_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> list[int] | None:
     """Return the ranks whose copy is correct, or None if unknown. No update may have used a corrupt copy.
 
     Args:
@@ -142,7 +142,7 @@ def sound_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> l
     return healthy[0] if len(healthy) == 1 else majority(difference)
 
 
-def comes_again(first: Evidence, again: Evidence, *, is_deterministic: bool) -> bool:
+def is_reproduced(first: Evidence, again: Evidence, *, is_deterministic: bool) -> bool:
     """Return whether the replay reproduced the difference. A hardware fault would hit other steps or bits."""
     if first.scope is not again.scope:
         return False

@@ -20,14 +20,14 @@ from distroml.runtime.training.health.holders.evidence import (
     MAX_NAMED,
     MAX_SIDES,
     Clue,
+    ComparisonPoint,
     Difference,
     Evidence,
-    Moment,
     Onset,
     Sample,
     Side,
+    correct_side,
     outvoted,
-    sound_side,
     witnesses,
     wrong_by_replay,
 )
@@ -70,7 +70,7 @@ class Inquiry:
     # --- evidence ----------------------------------------------------------------------------------------------
 
     def evidence(
-        self, compared: Compared, tensors: Tensors, moment: Moment, trace_every: int
+        self, compared: Compared, tensors: Tensors, moment: ComparisonPoint, trace_every: int
     ) -> Evidence:
         step, onset = self._context.run.state.step, None
         if compared.trace:
@@ -181,7 +181,7 @@ class Inquiry:
         roughly = {f"{value:.2g}": 0 for side in first.clue.sides for value in side.values[:count]}
         return Evidence(
             step=self._context.run.state.step,
-            moment=Moment.IN_ALIGNMENT,
+            moment=ComparisonPoint.IN_ALIGNMENT,
             scope=Scope.ALIGNMENT,
             what=f"{_quoted(name)}, by more than rounding explains",
             signature=summary({name: first.clue.indices[0], **roughly}),
@@ -244,7 +244,7 @@ class Inquiry:
         nodes = self._context.strategy.rank_context.layout.nodes
         faulty = {rank for rank, node in enumerate(nodes) if node in faulty_nodes}
         sound = [
-            sound_side(
+            correct_side(
                 difference, {rank for rank, some in enumerate(gathered) if at in some}, faulty
             )
             for at, difference in enumerate(differences)

@@ -27,7 +27,7 @@ class Timing(NamedTuple):
     """The time of the previous comparison's exchange, including the wait for other ranks."""
 
 
-class Pace(NamedTuple):
+class CheckIntervals(NamedTuple):
     """The intervals between comparisons and between trace entries, in steps."""
 
     compare_every: int = TIMED_STEPS
@@ -47,7 +47,7 @@ def next_compared(step: int, every: int, saves_every: int | None) -> int:
     return saved + 1 if saved < due + every else due
 
 
-def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0) -> Pace:
+def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0) -> CheckIntervals:
     """Choose the comparison and trace intervals from the ranks' timings.
 
     Args:
@@ -63,4 +63,4 @@ def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0
     )
     left_ns = SHARE * step_ns - trace_ns / trace_every
     every = asked or max(1, math.ceil((cost_ns + lost_steps * step_ns) / left_ns))
-    return Pace(every, max(min(trace_every, every), math.ceil(every / MAX_TRACED_STEPS)))
+    return CheckIntervals(every, max(min(trace_every, every), math.ceil(every / MAX_TRACED_STEPS)))

@@ -14,8 +14,8 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.health.holders.evidence import (
     Evidence,
-    comes_again,
     follows_the_rank,
+    is_reproduced,
 )
 from distroml.runtime.training.health.holders.record import HolderRecord, Scope
 from distroml.runtime.training.recovery.transfer import gather_values
@@ -93,7 +93,7 @@ class Verdicts:
             CollectiveBroken: the run rolls back.
         """
         is_deterministic = self._context.strategy.spec.resources.deterministic_kernels
-        if self.replay and comes_again(self.replay, evidence, is_deterministic=is_deterministic):
+        if self.replay and is_reproduced(self.replay, evidence, is_deterministic=is_deterministic):
             self._leave_to_the_code(evidence, "the replay has made the same difference")
         elif follows_the_rank(self.record, evidence.outvoted):
             self._leave_to_the_code(

@@ -15,7 +15,7 @@ from torch import Tensor
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import CPU, has_room
-from distroml.runtime.training.health.repeats.kept import Kept
+from distroml.runtime.training.health.repeats.kept import ValueBackup
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.strategy import Strategy
@@ -96,7 +96,7 @@ class StepBackup:
         """A callback that undoes the changes that only a comparison of all variables finds."""
         self._restore_weights: Restore | None = None
         self._device = context.dist.device
-        self._kept = Kept(self._device)
+        self._kept = ValueBackup(self._device)
         if strategy.adapter.spec.entrypoint is None:
             return
         self._kept.add([shard.batch for shard in shards])

@@ -18,7 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.rank_view import RankView
 from distroml.runtime.training.health.repeats.files import ReadFiles
-from distroml.runtime.training.health.repeats.kept import Kept
+from distroml.runtime.training.health.repeats.kept import ValueBackup
 from distroml.runtime.training.health.repeats.marks import Marks, marks_of, sample_of
 from distroml.runtime.training.health.repeats.variables import (
     dataset_variables,
@@ -168,7 +168,7 @@ class SideEffects:
     @contextmanager
     def undone(self, context: RankView) -> Iterator[None]:
         """Run the enclosed trial, then restore any variables that it changed as far as possible, and set ``seen``."""
-        before, kept = self.renew(context), Kept(context.dist.device)
+        before, kept = self.renew(context), ValueBackup(context.dist.device)
         with self._observing():
             kept.add_found(before)
         try:
@@ -182,7 +182,7 @@ class SideEffects:
 
     def keep_attributes(self, context: RankView) -> Callable[[], None]:
         """Return a function that restores the data attributes of the adapter and model, for a requested audit."""
-        kept = Kept(context.dist.device)
+        kept = ValueBackup(context.dist.device)
         with self._observing():
             kept.add_found(self.renew(context), also=self._attributes)
 

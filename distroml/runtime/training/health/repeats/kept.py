@@ -42,7 +42,7 @@ def _is_part_of_value(variable: Variable) -> bool:
 _LIMITS = Limits(MAX_VALUES, MAX_VALUES, contents.MAX_MEMBERS, enters=_is_part_of_value)
 
 
-class Kept:
+class ValueBackup:
     """Copies of values, from which they can be restored any number of times.
 
     Args:

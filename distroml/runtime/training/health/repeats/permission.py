@@ -38,7 +38,7 @@ def all_can_roll_back(context: CheckContext) -> bool:
     return all(gather_short(context.group, can_roll_back, bool))
 
 
-def keeps_shards_at_home(context: CheckContext) -> bool:
+def pins_shards(context: CheckContext) -> bool:
     """Return whether this rank must compute its own shards, because of local state or an irreversible trial."""
     adapter = context.strategy.adapter
     may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
@@ -103,7 +103,7 @@ def why_shards_stay(context: CheckContext, *, is_asked_for: bool) -> str:
 
 def why_bound(context: CheckContext, *, is_asked_for: bool) -> str:
     """Return why shards must not be timed on other ranks before the next step, nor ranks be moved; else an empty string."""
-    is_tied = context.dist.has_exchanged or keeps_shards_at_home(context)
+    is_tied = context.dist.has_exchanged or pins_shards(context)
     if any(gather_values(context.group, is_tied, bool)):
         return TIED
     effects = effects_of(context)
@@ -161,7 +161,7 @@ def first_reason(context: CheckContext, own: str) -> str:
     return next(filter(None, gather_short(context.group, own[:MAX_REASON_CHARS], str)), "")
 
 
-def tell_shards_stay(context: CheckContext, reason: str) -> None:
+def log_pinned_shards(context: CheckContext, reason: str) -> None:
     """Log once that there will be no trials on other ranks."""
     _tell(
         context,

@@ -17,7 +17,12 @@ from distroml.runtime.training.health.failures import guarded
 from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow import verdicts
 from distroml.runtime.training.health.slow.examination import Examination, Trial
-from distroml.runtime.training.health.slow.suspicion import LATE_S, Seat, Watch, shares_processors
+from distroml.runtime.training.health.slow.suspicion import (
+    LATE_S,
+    RankWorkload,
+    Watch,
+    shares_processors,
+)
 from distroml.runtime.training.health.slow.verdicts import Finding, Pair, Reason
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.dist import Dist
@@ -229,7 +234,7 @@ class SlowRanks(Check):
             context.report(anomaly)
 
 
-def _seats_of(context: CheckContext) -> list[Seat]:
+def _seats_of(context: CheckContext) -> list[RankWorkload]:
     """Return each rank's node, shard count and role.
 
     In a mesh the role is the rank's position in its team. A rank with several positions has a unique role.
@@ -238,6 +243,8 @@ def _seats_of(context: CheckContext) -> list[Seat]:
     positions = {shard: at for team in context.strategy.teams for at, shard in enumerate(team)}
     held = map(shards.of_rank, range(shards.world_size))
     return [
-        Seat(node, 1, own if own[1:] else positions[own[0]]) if positions else Seat(node, len(own))
+        RankWorkload(node, 1, own if own[1:] else positions[own[0]])
+        if positions
+        else RankWorkload(node, len(own))
         for node, own in zip(nodes, held, strict=True)
     ]

@@ -22,7 +22,7 @@ MAX_PAUSE_STEPS: Final = 4096
 """The longest pause between examinations, which also applies after a finding."""
 
 
-class Seat(NamedTuple):
+class RankWorkload(NamedTuple):
     """A rank's node and workload, which determine how its timings are compared."""
 
     node: str
@@ -36,7 +36,7 @@ def shares_processors(paces: Sequence[Pace]) -> bool:
     return len({pace.processors for pace in paces}) == 1
 
 
-def late_ranks(paces: Sequence[Pace], seats: Sequence[Seat]) -> frozenset[int]:
+def late_ranks(paces: Sequence[Pace], seats: Sequence[RankWorkload]) -> frozenset[int]:
     """Return the ranks that kept others waiting in one step, given each rank's timings."""
     if max(pace.own_s for pace in paces) < LATE_S:
         return frozenset()
@@ -51,7 +51,7 @@ def late_ranks(paces: Sequence[Pace], seats: Sequence[Seat]) -> frozenset[int]:
     )
 
 
-def _usual_s(paces: Sequence[Pace], seats: Sequence[Seat]) -> float:
+def _usual_s(paces: Sequence[Pace], seats: Sequence[RankWorkload]) -> float:
     """Return the expected step time of a healthy rank with the most shards and the slowest role."""
     most = max(seat.shards for seat in seats)
     roles: dict[Hashable, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
@@ -64,7 +64,7 @@ def _usual_s(paces: Sequence[Pace], seats: Sequence[Seat]) -> float:
 class Watch:
     """Tracks late ranks over a sliding window of steps, and when each may be examined next."""
 
-    def __init__(self, seats: Sequence[Seat]) -> None:
+    def __init__(self, seats: Sequence[RankWorkload]) -> None:
         self._seats = seats
         self._window: deque[tuple[Sequence[Pace], Set[int]]] = deque(maxlen=WINDOW_STEPS)
         self._steps = 0

@@ -11,7 +11,7 @@ import msgspec
 from distroml.common.text.quantities import first_of
 from distroml.model.jobs.health import Anomaly, Remedy, Suspect
 from distroml.model.jobs.incidents import FailureKind
-from distroml.runtime.training.health.slow.suspicion import Seat
+from distroml.runtime.training.health.slow.suspicion import RankWorkload
 from distroml.runtime.training.step.notes import Pace
 
 LONGER_RATIO: Final = 1.3
@@ -90,7 +90,7 @@ def is_longer(seconds: float, than_s: float) -> bool:
 
 
 def partners(
-    suspects: Sequence[int], punctual: Sequence[int], seats: Sequence[Seat]
+    suspects: Sequence[int], punctual: Sequence[int], seats: Sequence[RankWorkload]
 ) -> dict[int, int]:
     """Pair each suspect with a distinct punctual rank of the same role, on another node if there is one."""
     free, partner_of = list(punctual), {}

@@ -13,7 +13,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.state.changes import rules, source
 from distroml.runtime.training.state.changes.reading import Findings, sources, updated
 from distroml.runtime.training.state.changes.rules import Rule
-from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Use
+from distroml.runtime.training.state.changes.terms import BatchDependence, BatchReduction, Key, Use
 from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 MAX_CACHE_BYTES = 64 * 1024
@@ -123,7 +123,9 @@ def is_number(value: object) -> bool:
     return type(value) in (int, float, bool)
 
 
-def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool) -> Place:
+def with_inferred_rule(
+    place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool
+) -> Place:
     """Return a copy of ``place`` with the merge rule inferred from ``changes``.
 
     Args:
@@ -155,7 +157,7 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
         # Running means may be used at once, as BatchNorm's samples are.
         is_excused = rule.goes_on or rule is Rule.ONCE or (rule is Rule.MEAN and place.is_buffer)
         place = place if is_excused else replace(place, problem=READ_TOO_EARLY)
-    if any(term.needs and term.over is Over.SUM for term in late):
+    if any(term.needs and term.over is BatchReduction.SUM for term in late):
         place = replace(place, problem=ADDED_TOO_LATE)
     if place.is_buffer:
         return _as_buffer(place)
@@ -174,7 +176,7 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
     return replace(place, rule=rule, is_checked=place.is_used, problem=problem)
 
 
-def declared(place: Place, rule: Rule) -> Place:
+def with_declared_rule(place: Place, rule: Rule) -> Place:
     """Return a copy of ``place`` with the rule declared in the adapter's ``state_rules``.
 
     Raises:
@@ -246,26 +248,28 @@ def _lives_in_one_step(place: Place, changes: Sequence[Change]) -> bool:
     if not 0 < len(others) < len(changes) or any(key in found.late for found, key, _ in others):
         return False
     kinds = [(_rule_of(place, change), change.found.early[change.key].over) for change in others]
-    return any(kind[0] is Rule.UNKNOWN or kind == (Rule.MEAN, Over.EACH) for kind in kinds)
+    return any(
+        kind[0] is Rule.UNKNOWN or kind == (Rule.MEAN, BatchReduction.EACH) for kind in kinds
+    )
 
 
 def _keeps_samples(change: Change) -> bool:
     found, key, _ = change
     is_read_first = key in found.used or key in found.guarded.get(key, ())
-    return is_read_first and found.early[key].needs is Needs.VALUES
+    return is_read_first and found.early[key].needs is BatchDependence.VALUES
 
 
 def _resets(change: Change) -> bool:
     found, key, _ = change
     new = (found.early | found.late)[key]
-    is_drawn = new.over is Over.OTHER and key not in {*found.late, *found.used}
-    is_new = (new.needs is not Needs.VALUES or is_drawn) and key not in sources(new.uses)
+    is_drawn = new.over is BatchReduction.OTHER and key not in {*found.late, *found.used}
+    is_new = (new.needs is not BatchDependence.VALUES or is_drawn) and key not in sources(new.uses)
     return is_new and key not in found.conditional | found.after_return
 
 
 def _resets_or_adds(change: Change) -> bool:
     found, key, _ = change
     new = found.early[key]
-    if new.needs is Needs.NOTHING:
+    if new.needs is BatchDependence.NOTHING:
         return not new.uses and key not in found.conditional
     return new.uses.get(key) is Use.ADDED

@@ -15,8 +15,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.changes.contents import keeps_own_sums, mark_of
-from distroml.runtime.training.state.changes.merging.certainty import settled
-from distroml.runtime.training.state.changes.place import Form, Place, declared, form_of
+from distroml.runtime.training.state.changes.merging.certainty import withdraw_uncertain_rules
+from distroml.runtime.training.state.changes.place import Form, Place, form_of, with_declared_rule
 from distroml.runtime.training.state.changes.rules import DECLARED, Rule
 from distroml.runtime.training.state.changes.survey import Survey
 from distroml.runtime.training.state.changes.terms import Key
@@ -92,7 +92,7 @@ class Places:
         self.late_buffers: dict[str, Place] = {}
         """The persistent buffers, by path, that may differ between workers from ``dist.backward`` until the next step merges them."""
         if arithmetic_flags.merges_only_certain_state():
-            self.all = settled(self.all, survey.findings, adapter.spec)
+            self.all = withdraw_uncertain_rules(self.all, survey.findings, adapter.spec)
             self.reset_late_buffers()
             shared = (
                 place for place in self.all.values() if place.is_shared and not place.is_buffer
@@ -173,7 +173,7 @@ class Places:
                 f"state_rules names '{pattern}', which is not a buffer or attribute of a new model or adapter. Write names such "
                 "as 'blocks.*.router.load' or 'self.tokens'."
             )
-        self.all |= {key: declared(place, Rule(word)) for key, place in meant.items()}
+        self.all |= {key: with_declared_rule(place, Rule(word)) for key, place in meant.items()}
 
 
 def _named(pattern: str, places: Iterable[Place]) -> dict[Key, Place]:

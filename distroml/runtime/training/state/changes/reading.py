@@ -23,9 +23,9 @@ from distroml.runtime.training.state.changes.source import UNKNOWN
 from distroml.runtime.training.state.changes.terms import (
     ANY_OWNER,
     DATA,
+    BatchDependence,
+    BatchReduction,
     Key,
-    Needs,
-    Over,
     Reach,
     Term,
     Use,
@@ -38,7 +38,7 @@ MAX_CALLS = 200
 DIST = Term(thing=object())
 """The argument ``dist``."""
 _OF_DIST = {
-    "rank": DATA, "shard": DATA, "local_rank": DATA, "samples": terms.COUNT, "world_size": Term(Needs.SHAPE, Over.OTHER),
+    "rank": DATA, "shard": DATA, "local_rank": DATA, "samples": terms.COUNT, "world_size": Term(BatchDependence.SHAPE, BatchReduction.OTHER),
 }  # fmt: skip
 _OPERATORS: dict[type, str] = {
     ast.Add: "add", ast.Sub: "sub", ast.Mult: "mul", ast.Div: "div", ast.BitOr: "bitwise_or", ast.BitAnd: "bitwise_and",
@@ -252,13 +252,15 @@ class _Reader:
         old = self._term(target)
         if isinstance(target, ast.Subscript) and operation == "add":
             whole, index = self._term(target.value), self._term(target.slice)
-            if index.needs is Needs.VALUES and (operand.needs or self._is_for_each_sample):
+            if index.needs is BatchDependence.VALUES and (
+                operand.needs or self._is_for_each_sample
+            ):
                 new = terms.call("index_add", [whole, index, operand], {})
                 self._change(target.value, whole, new)
                 return
         if old.place and operation == "add" and self._is_for_each_sample and not operand.needs:
             operand = Term(
-                Needs.SHAPE, Over.OTHER
+                BatchDependence.SHAPE, BatchReduction.OTHER
             )  # the loop may be over samples, or over anything else
         new = terms.call(operation, [old, operand], {})
         new = replace(new, reach=self._reach, memory=old.memory)
@@ -297,8 +299,8 @@ class _Reader:
     def _loop(self, target: ast.expr, over: ast.expr, body: Callable[[], object]) -> None:
         whole, before = self._term(over), self._is_for_each_sample
         self._assign(target, _element(whole, None))
-        is_data = whole.needs is Needs.VALUES and whole.over is Over.EACH
-        self._is_for_each_sample |= is_data or whole.over is Over.SUM
+        is_data = whole.needs is BatchDependence.VALUES and whole.over is BatchReduction.EACH
+        self._is_for_each_sample |= is_data or whole.over is BatchReduction.SUM
         body()
         self._is_for_each_sample = before
 
@@ -315,7 +317,7 @@ class _Reader:
                 self._store(self._key(self._term(inner), name), term)
             case ast.Subscript(inner, index):
                 old, at = self._term(inner), self._term(index)
-                if term.is_per_sample and at.needs is not Needs.VALUES:
+                if term.is_per_sample and at.needs is not BatchDependence.VALUES:
                     self.found.positions |= attributes(at.uses)
                     self.found.positions |= {old.place} if at.needs and old.place else set()
                 is_all = ast.unparse(index) in (":", "...")
@@ -342,13 +344,13 @@ class _Reader:
         if not self._conditions:
             self.found.conditional.discard(key)
         if any(
-            condition.needs is Needs.VALUES and condition.over is not Over.EACH
+            condition.needs is BatchDependence.VALUES and condition.over is not BatchReduction.EACH
             for condition in self._conditions
         ):
             over = (
-                term.over if term.needs else Over.OTHER
+                term.over if term.needs else BatchReduction.OTHER
             )  # the branch depends on a batch statistic
-            term = replace(term, needs=Needs.VALUES, over=over)
+            term = replace(term, needs=BatchDependence.VALUES, over=over)
         self.stored[key] = replace(term.copy, place=key, reach=self._reach)
 
     def _note_guarded(self, key: Key | None) -> None:
@@ -430,7 +432,11 @@ class _Reader:
                 return Term(thing=_Inner(node, self._stack[-1], self._names))
         inner_nodes = (child for child in ast.iter_child_nodes(node) if isinstance(child, ast.expr))
         parts = [self._term(child) for child in inner_nodes]
-        if isinstance(node, ast.Slice) and node.lower and parts[0].needs is not Needs.VALUES:
+        if (
+            isinstance(node, ast.Slice)
+            and node.lower
+            and parts[0].needs is not BatchDependence.VALUES
+        ):
             self.found.positions |= attributes(parts[0].uses)
         contents = parts if isinstance(node, ast.Dict) else []
         memory = frozenset(token for part in contents for token in part.memory)
@@ -438,7 +444,7 @@ class _Reader:
 
     def _note_factor(self, factor: ast.expr, other: Term) -> None:
         """Record a multiplication by the number of workers, which estimates a sum over all of them."""
-        is_count = other.over is Over.SUM or not other.needs
+        is_count = other.over is BatchReduction.SUM or not other.needs
         if is_count and _NUMBER_OF_RANKS.search(getattr(factor, "attr", getattr(factor, "id", ""))):
             self._reach |= Reach.TIMES_RANKS
             self.found.reduced |= {key for key, use in other.uses.items() if use in terms.LINEAR}
@@ -476,7 +482,7 @@ class _Reader:
 
     def _operate(self, name: str, arguments: list[Term], named: dict[str, Term]) -> Term:
         if name.startswith(_RANDOM) and not self.is_late and "generator" not in named:
-            return replace(DATA, over=Over.OTHER)  # each shard draws its own
+            return replace(DATA, over=BatchReduction.OTHER)  # each shard draws its own
         return terms.call(name, arguments, named)
 
     def _call(self, node: ast.Call) -> Term:
@@ -522,7 +528,7 @@ class _Reader:
             self.found.late_objects += [called] * self.is_late
             return terms.call(type(called).__name__.lower(), [terms.opaque(everything)], {})
         if getattr(called, "__module__", None) in _UNREPEATABLE:
-            return replace(DATA, over=Over.OTHER)
+            return replace(DATA, over=BatchReduction.OTHER)
         nodes = list(node.args)
         if owner is not None and not isinstance(owner.thing, ModuleType):
             assert isinstance(node.func, ast.Attribute)
@@ -552,7 +558,7 @@ class _Reader:
         is_collective = bool(_COLLECTIVE.search(name))
         is_builtin = any(hasattr(kind, name) for kind in (Tensor, list, dict))
         is_unknown = (called is UNKNOWN or called is None) and not is_builtin
-        gets_sum = any(argument.over is Over.SUM for argument in arguments)
+        gets_sum = any(argument.over is BatchReduction.SUM for argument in arguments)
         gets_dist = any(argument.thing is DIST.thing for argument in arguments)
         if is_collective or is_unread or gets_dist or (is_unknown and gets_sum):
             self._note_collective(name, arguments, Reach.MAYBE_ALL_RANKS)
@@ -562,15 +568,19 @@ class _Reader:
         for argument in arguments:
             if argument.needs or argument.reach or (argument.place and _COLLECTIVE.search(name)):
                 self._reach |= reach
-            if "gather" not in name and (argument.over is not Over.EACH or "reduce" in name):
+            if "gather" not in name and (
+                argument.over is not BatchReduction.EACH or "reduce" in name
+            ):
                 self._exchanged |= argument.memory
             if _COLLECTIVE.search(name):
                 values = [
-                    item for item in argument.items or [argument] if item.needs is not Needs.VALUES
+                    item
+                    for item in argument.items or [argument]
+                    if item.needs is not BatchDependence.VALUES
                 ]
                 self.found.reduced |= attributes(terms.opaque(values).uses)
                 sums = (key for key, use in argument.uses.items() if use is Use.ADDED)
-                self.found.reduced |= set(sums) if argument.over is Over.SUM else set()
+                self.found.reduced |= set(sums) if argument.over is BatchReduction.SUM else set()
 
     def _builtin(
         self, name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
@@ -590,7 +600,11 @@ class _Reader:
             ]:
                 self._store(
                     argument.place,
-                    Term(Needs.VALUES, Over.MEAN, dict.fromkeys(argument.uses, Use.SCALED)),
+                    Term(
+                        BatchDependence.VALUES,
+                        BatchReduction.MEAN,
+                        dict.fromkeys(argument.uses, Use.SCALED),
+                    ),
                 )
         is_named = len(arguments) > 1 and isinstance(arguments[1].thing, str)
         if is_named and name in ("getattr", "hasattr"):
@@ -713,4 +727,4 @@ def _element(whole: Term, index: Term | None) -> Term:
     if index is None or not index.needs:
         return replace(whole, thing=thing, items=())
     uses = {**terms.opaque([index]).uses, **whole.uses}
-    return Term(max(whole.needs, index.needs), Over.EACH, uses, whole.place)
+    return Term(max(whole.needs, index.needs), BatchReduction.EACH, uses, whole.place)

@@ -8,7 +8,13 @@ from enum import StrEnum
 import torch
 from torch import Tensor
 
-from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Term, Use
+from distroml.runtime.training.state.changes.terms import (
+    BatchDependence,
+    BatchReduction,
+    Key,
+    Term,
+    Use,
+)
 
 
 class Rule(StrEnum):
@@ -66,10 +72,10 @@ class Rule(StrEnum):
 DECLARED = (Rule.ONCE, Rule.SUM, Rule.MEAN, Rule.MAX, Rule.MIN, Rule.LOCAL)
 """The rules that an adapter may declare in ``state_rules``."""
 _OF_OVERWRITTEN = {
-    Over.MEAN: Rule.MEAN,
-    Over.SUM: Rule.TOTAL,
-    Over.MAX: Rule.MAX,
-    Over.MIN: Rule.MIN,
+    BatchReduction.MEAN: Rule.MEAN,
+    BatchReduction.SUM: Rule.TOTAL,
+    BatchReduction.MAX: Rule.MAX,
+    BatchReduction.MIN: Rule.MIN,
 }
 
 
@@ -86,16 +92,24 @@ def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
         return _OF_OVERWRITTEN.get(over, Rule.UNKNOWN)
     if use is Use.INDEXED:
         return Rule.ELEMENTS
-    if use is Use.ADDED and (over is Over.SUM or (over is Over.EACH and is_whole)):
+    if use is Use.ADDED and (
+        over is BatchReduction.SUM or (over is BatchReduction.EACH and is_whole)
+    ):
         return Rule.SUM
-    is_average = over is Over.MEAN or (over is Over.EACH and use is Use.SCALED)
+    is_average = over is BatchReduction.MEAN or (over is BatchReduction.EACH and use is Use.SCALED)
     if use in (Use.ADDED, Use.SCALED) and is_average:
         return Rule.ONCE if is_whole else Rule.MEAN
     if use in (Use.MAX, Use.MIN):
-        fits = over.name in (use.name, Over.EACH.name, Over.OTHER.name if is_whole else "")
-        if fits or (new.needs is Needs.SHAPE and over is Over.MEAN):
+        fits = over.name in (
+            use.name,
+            BatchReduction.EACH.name,
+            BatchReduction.OTHER.name if is_whole else "",
+        )
+        if fits or (new.needs is BatchDependence.SHAPE and over is BatchReduction.MEAN):
             return Rule[use.name]
-    grows = over is Over.SUM or (new.needs is Needs.SHAPE and over is Over.OTHER)
+    grows = over is BatchReduction.SUM or (
+        new.needs is BatchDependence.SHAPE and over is BatchReduction.OTHER
+    )
     return Rule.UNFIT if grows else Rule.UNKNOWN
 
 
@@ -103,10 +117,16 @@ def is_cache(key: Key, new: Term, *, is_conditional: bool, is_tensor: bool) -> b
     """Return whether a value that depends on the batch could be recomputed by any worker, like a table of positions."""
     use = new.uses.get(key)
     if use is None:
-        return new.needs is Needs.SHAPE or (is_conditional and new.over is Over.EACH)
+        return new.needs is BatchDependence.SHAPE or (
+            is_conditional and new.over is BatchReduction.EACH
+        )
     if use is Use.INDEXED:
-        return not is_tensor or new.needs is Needs.SHAPE
-    return new.needs is Needs.SHAPE and use is not Use.ADDED and new.over in (Over.EACH, Over.MEAN)
+        return not is_tensor or new.needs is BatchDependence.SHAPE
+    return (
+        new.needs is BatchDependence.SHAPE
+        and use is not Use.ADDED
+        and new.over in (BatchReduction.EACH, BatchReduction.MEAN)
+    )
 
 
 def joined(rules: set[Rule]) -> Rule:

@@ -60,7 +60,7 @@ class Shared:
         return self.places is not None and self.path in self.places.differing
 
     @property
-    def is_apart(self) -> bool:
+    def is_excluded(self) -> bool:
         """Whether the value is excluded from merging, because it is per-worker or has changed shape."""
         return self.is_own or self.is_reshaped
 
@@ -82,7 +82,7 @@ class Shared:
         return self.present().detach().reshape(-1)
 
     def put(self, values: Tensor) -> None:
-        if self.is_apart:
+        if self.is_excluded:
             return
         if form_of(self.first) != self.form:  # it was resized in place
             self.first.data = self.first.new_empty(self.form.shape, dtype=self.form.dtype)
@@ -93,14 +93,14 @@ class Shared:
         """Bind the attribute to a copy of ``values``, leaving the original tensor unchanged."""
         self.place.table[self.place.name] = values.clone()
 
-    def of_parts(self, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor:
+    def merge_micro_batches(self, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor:
         """Merge the updates of ``start`` from the micro-batches of one shard."""
-        if len(rows) == 1 or self.is_apart:
+        if len(rows) == 1 or self.is_excluded:
             return rows[-1]
         values = self._by_rule(start, rows, shares)
         return self._fallback(start, rows, shares) if values is None else values
 
-    def of_shards(
+    def merge_shards(
         self, start: Tensor, rows: Tensor, shares: Tensor, *, has_exchanged: bool = False
     ) -> Tensor:
         """Merge the shards' updates of ``start``. An attribute that no rule covers becomes per-worker.
@@ -177,7 +177,7 @@ class _Number(Shared):
 
     def put(self, values: Tensor) -> None:
         old, new = self.place.value, float(values)
-        if self.is_apart or float(self.present()) == new:  # an integer may have more bits
+        if self.is_excluded or float(self.present()) == new:  # an integer may have more bits
             return
         if isinstance(old, Tensor):
             value: Any = torch.full_like(old, new)

@@ -14,7 +14,12 @@ from torch.optim import Optimizer
 
 from distroml.runtime.training.state.changes import source
 from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
-from distroml.runtime.training.state.changes.place import Change, Place, is_number, judged
+from distroml.runtime.training.state.changes.place import (
+    Change,
+    Place,
+    is_number,
+    with_inferred_rule,
+)
 from distroml.runtime.training.state.changes.reading import DIST, Findings, read, sources
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.changes.terms import ANY_OWNER, DATA, Key, Term
@@ -127,7 +132,9 @@ class Survey:
             is_used = (kind, key[1]) in kinds or (source.is_torch(kind) and not is_log)
             place = replace(place, is_used=is_used, guards=self._guards(by))
             known = [Change(*change, self._is_constant(*change, changes)) for change in by]
-            places[key] = judged(place, known, exchanges=exchanges, steers=key[1] in steering)
+            places[key] = with_inferred_rule(
+                place, known, exchanges=exchanges, steers=key[1] in steering
+            )
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
             on_purpose = {

@@ -14,7 +14,7 @@ Key = tuple[int, str]
 ANY_OWNER = 0
 
 
-class Needs(IntEnum):
+class BatchDependence(IntEnum):
     """How much of a batch an expression depends on."""
 
     NOTHING = 0
@@ -22,7 +22,7 @@ class Needs(IntEnum):
     VALUES = 2
 
 
-class Over(Enum):
+class BatchReduction(Enum):
     """The reduction that an expression applies over the samples of a batch."""
 
     EACH = auto()
@@ -63,8 +63,8 @@ class Reach(Flag):
 class Term:
     """The abstract value of an expression: how it depends on the batch, on attributes and on other ranks."""
 
-    needs: Needs = Needs.NOTHING
-    over: Over = Over.EACH
+    needs: BatchDependence = BatchDependence.NOTHING
+    over: BatchReduction = BatchReduction.EACH
     uses: Mapping[Key, Use] = field(default_factory=dict)
     place: Key | None = None
     """The attribute that changes if this is changed in place."""
@@ -80,7 +80,7 @@ class Term:
     @property
     def is_per_sample(self) -> bool:
         """Whether it depends on the samples' values, and is not known to be reduced over them."""
-        return self.needs is Needs.VALUES and self.over is Over.EACH
+        return self.needs is BatchDependence.VALUES and self.over is BatchReduction.EACH
 
     @property
     def copy(self) -> Term:
@@ -88,9 +88,9 @@ class Term:
         return Term(self.needs, self.over, self.uses, is_transposed=self.is_transposed)
 
 
-DATA = Term(Needs.VALUES)
-COUNT = Term(Needs.SHAPE, Over.SUM)
-WIDTH = Term(Needs.SHAPE, Over.MEAN)
+DATA = Term(BatchDependence.VALUES)
+COUNT = Term(BatchDependence.SHAPE, BatchReduction.SUM)
+WIDTH = Term(BatchDependence.SHAPE, BatchReduction.MEAN)
 LINEAR = (Use.SAME, Use.ADDED, Use.SCALED)
 
 
@@ -109,11 +109,11 @@ _SHAPED = _names(
     "arange zeros ones empty full eye linspace zeros_like ones_like empty_like full_like new_zeros new_ones new_full new_empty"
 )
 _REDUCTIONS = {
-    Over.MEAN: _names("mean nanmean var std var_mean std_mean cov"),
-    Over.SUM: _names("sum nansum count_nonzero bincount histc"),
-    Over.MAX: _names("max amax any"),
-    Over.MIN: _names("min amin all"),
-    Over.OTHER: _names("norm median quantile prod logsumexp unique"),
+    BatchReduction.MEAN: _names("mean nanmean var std var_mean std_mean cov"),
+    BatchReduction.SUM: _names("sum nansum count_nonzero bincount histc"),
+    BatchReduction.MAX: _names("max amax any"),
+    BatchReduction.MIN: _names("min amin all"),
+    BatchReduction.OTHER: _names("norm median quantile prod logsumexp unique"),
 }
 _MAXIMA = _names("max maximum fmax clamp_min logical_or bitwise_or")
 _MINIMA = _names("min minimum fmin clamp_max logical_and bitwise_and")
@@ -127,8 +127,8 @@ def opaque(terms: Iterable[Term]) -> Term:
     terms = list(terms)
     over = _common(terms)
     return Term(
-        max((term.needs for term in terms), default=Needs.NOTHING),
-        over if over in (Over.EACH, Over.MEAN) else Over.OTHER,
+        max((term.needs for term in terms), default=BatchDependence.NOTHING),
+        over if over in (BatchReduction.EACH, BatchReduction.MEAN) else BatchReduction.OTHER,
         {key: Use.OTHER for term in terms for key in term.uses},
     )
 
@@ -155,14 +155,22 @@ def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
             )
             uses[key] = Use.SCALED if use in LINEAR and is_factor else Use.OTHER
     overs = [term.over for term in (left, right) if term.needs]
-    if Over.EACH in overs or not overs:
-        over = Over.EACH
-    elif divides and right.needs and right.over is not Over.MEAN:
-        over = Over.MEAN if overs == [Over.SUM, Over.SUM] else Over.OTHER
-    elif len(overs) == 1 or set(overs) == {Over.MEAN}:
+    if BatchReduction.EACH in overs or not overs:
+        over = BatchReduction.EACH
+    elif divides and right.needs and right.over is not BatchReduction.MEAN:
+        over = (
+            BatchReduction.MEAN
+            if overs == [BatchReduction.SUM, BatchReduction.SUM]
+            else BatchReduction.OTHER
+        )
+    elif len(overs) == 1 or set(overs) == {BatchReduction.MEAN}:
         over = overs[0]
     else:
-        over = Over.SUM if set(overs) == {Over.MEAN, Over.SUM} else Over.OTHER
+        over = (
+            BatchReduction.SUM
+            if set(overs) == {BatchReduction.MEAN, BatchReduction.SUM}
+            else BatchReduction.OTHER
+        )
     return Term(max(left.needs, right.needs), over, uses)
 
 
@@ -180,11 +188,11 @@ def indexed(old: Term, index: Term, new: Term) -> Term:
     """Return the term for ``old`` after ``old[index] = new``."""
     if not index.needs:  # what is known of the new elements holds, and the others stay
         over = _common([old, new])
-        rest = dict.fromkeys(old.uses, Use.OTHER) if over is Over.SUM else {}
+        rest = dict.fromkeys(old.uses, Use.OTHER) if over is BatchReduction.SUM else {}
         return Term(max(old.needs, new.needs), over, {**rest, **new.uses})
     kept = {key: Use.INDEXED for key, use in old.uses.items() if use in (Use.SAME, Use.INDEXED)}
     mixed = opaque([old, index, new])
-    return Term(mixed.needs, Over.EACH, {**mixed.uses, **kept})
+    return Term(mixed.needs, BatchReduction.EACH, {**mixed.uses, **kept})
 
 
 def either(term: Term, other: Term) -> Term:
@@ -220,9 +228,13 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
     if name == "range":
         if rest and isinstance(first.thing, int) and first.thing > 0 and len(rest) == 1:
             return Term(thing=range(1, 2))  # as dimensions: not the samples'
-        return COUNT if first.over is Over.SUM else Term(min(first.needs, Needs.SHAPE))
+        return (
+            COUNT
+            if first.over is BatchReduction.SUM
+            else Term(min(first.needs, BatchDependence.SHAPE))
+        )
     if name in _SHAPED:
-        return Term(min(opaque(everything).needs, Needs.SHAPE))
+        return Term(min(opaque(everything).needs, BatchDependence.SHAPE))
     if name in ("len", "numel", "nelement"):
         return COUNT if first.needs else Term()
     if name in ("shape", "size") and first.needs:
@@ -232,7 +244,9 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
         return Term()
     if name.endswith(("loss", "entropy")):
         is_sum = named.get("reduction", DATA).thing == "sum"
-        return replace(opaque(everything), over=Over.SUM if is_sum else Over.MEAN)
+        return replace(
+            opaque(everything), over=BatchReduction.SUM if is_sum else BatchReduction.MEAN
+        )
     return (
         _arithmetic(name, first, rest, named)
         or _reduction(name, arguments, named)
@@ -262,11 +276,11 @@ def _arithmetic(
     if name in _MAXIMA | _MINIMA:
         return extreme(Use.MAX if name in _MAXIMA else Use.MIN, [first, *rest])
     if name in _SCATTERED_SUMS:
-        return added(first, replace(opaque(rest), over=Over.SUM))
+        return added(first, replace(opaque(rest), over=BatchReduction.SUM))
     if name in _SCATTERS:
         return indexed(first, opaque(rest), opaque(rest))
     if name in ("matmul", "mm") and first.is_transposed and first.needs and rest[0].needs:
-        return replace(opaque([first, rest[0]]), over=Over.SUM)
+        return replace(opaque([first, rest[0]]), over=BatchReduction.SUM)
     return None
 
 
@@ -276,9 +290,11 @@ def _reduction(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) 
         return None
     first, result = arguments[0], opaque([*arguments, *named.values()])
     dimension = named.get("dim", arguments[1] if len(arguments) > 1 else DATA).thing
-    if first.over is not Over.EACH:  # the samples are gone already
-        is_linear = {first.over, over} <= {Over.MEAN, Over.SUM}
-        return replace(result, over=first.over if is_linear or first.over is over else Over.OTHER)
+    if first.over is not BatchReduction.EACH:  # the samples are gone already
+        is_linear = {first.over, over} <= {BatchReduction.MEAN, BatchReduction.SUM}
+        return replace(
+            result, over=first.over if is_linear or first.over is over else BatchReduction.OTHER
+        )
     return replace(result, over=over) if _has_batch(dimension) or name == "histc" else result
 
 
@@ -293,8 +309,8 @@ def _text(term: Term) -> str:
     return term.thing if isinstance(term.thing, str) else ""
 
 
-def _common(terms: Iterable[Term]) -> Over:
+def _common(terms: Iterable[Term]) -> BatchReduction:
     overs = {term.over for term in terms if term.needs}
-    if Over.EACH in overs or not overs:
-        return Over.EACH
-    return overs.pop() if len(overs) == 1 else Over.OTHER
+    if BatchReduction.EACH in overs or not overs:
+        return BatchReduction.EACH
+    return overs.pop() if len(overs) == 1 else BatchReduction.OTHER

@@ -18,7 +18,7 @@ from distroml.runtime.training.state.initialization.origins import (
     Origins,
     Part,
     descendants,
-    is_followed,
+    is_trackable,
 )
 from distroml.runtime.training.state.modules.as_built import tensors_of
 from distroml.runtime.training.state.values.variables.search import Limits, View, spelled, variables
@@ -93,7 +93,7 @@ def relations_of(model: nn.Module, origins: Origins, adapter: object) -> Relatio
 
 def weights_of(model: nn.Module) -> list[Tensor]:
     """Return the model's parameters and buffers whose origins can be tracked."""
-    return [tensor for _, tensor in tensors_of(model) if is_followed(tensor)]
+    return [tensor for _, tensor in tensors_of(model) if is_trackable(tensor)]
 
 
 def derived_from(
@@ -113,9 +113,9 @@ def derived_from(
         return {at for at, origin in origins.alive().items() if origin in chosen} - own
 
     def among(things: Iterable[Any], wanted: set[UntypedStorage]) -> list[Tensor]:
-        return [item for item in things if is_followed(item) and item.untyped_storage() in wanted]
+        return [item for item in things if is_trackable(item) and item.untyped_storage() in wanted]
 
-    tensors = among((value for _, value in kept_by({"": [model, *owners]})), storages())
+    tensors = among((value for _, value in reachable_from({"": [model, *owners]})), storages())
     if len({tensor.untyped_storage() for tensor in tensors}) < len(storages()):
         gc.collect()  # garbage would differ from worker to worker
         rest = storages() - {tensor.untyped_storage() for tensor in tensors}
@@ -125,7 +125,9 @@ def derived_from(
     )
 
 
-def kept_by(owners: Mapping[str, Any], *, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
+def reachable_from(
+    owners: Mapping[str, Any], *, without: Iterable[Any] = ()
+) -> Iterator[tuple[str, Any]]:
     """Yield the objects that ``owners`` keep in attributes and collections, each once with the shortest path to it.
 
     Checkpoints have tensors under these paths, so they must never change.

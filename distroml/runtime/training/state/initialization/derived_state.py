@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.adapter_state import Carried
-from distroml.runtime.training.state.initialization.derived import derived_from, kept_by
+from distroml.runtime.training.state.initialization.derived import derived_from, reachable_from
 from distroml.runtime.training.state.initialization.initial_weights import FirstWeights
-from distroml.runtime.training.state.initialization.origins import descendants, is_followed
+from distroml.runtime.training.state.initialization.origins import descendants, is_trackable
 from distroml.runtime.training.state.initialization.protocols import ModelBuilder
 from distroml.runtime.training.state.modules.as_built import fingerprint, tensors_of
 from distroml.runtime.training.state.modules.module_names import plain_names
@@ -100,7 +100,7 @@ class DerivedState:
             (optimizer.state, optimizer.param_groups)
             for optimizer in optimizers_of(self._state).values()
         ]
-        saved = {id(value) for _, value in kept_by({"": optimizer_states})}
+        saved = {id(value) for _, value in reachable_from({"": optimizer_states})}
         # Skip activations left over from a forward pass.
         return [
             tensor
@@ -115,15 +115,15 @@ class DerivedState:
             return [], {}
         state, left, owners = self._state, {id(tensor): tensor for tensor in tensors}, []
         for name, component in self._carried.beside(state).items():
-            parts = kept_by({"": component}, without=[self._adapter, *state.model.modules()])
+            parts = reachable_from({"": component}, without=[self._adapter, *state.model.modules()])
             saved = tensors_of(component) if isinstance(component, nn.Module) else parts
-            storages = {value.untyped_storage() for _, value in saved if is_followed(value)}
+            storages = {value.untyped_storage() for _, value in saved if is_trackable(value)}
             ids = {key for key, tensor in left.items() if tensor.untyped_storage() in storages}
             if ids:
                 owners.append(name)
                 left = {key: tensor for key, tensor in left.items() if key not in ids}
         roots = {"model": state.model, "optimizer": state.optimizer, "scheduler": state.scheduler}
-        paths = (*kept_by(roots), *self._first.names(state.model.modules()))
+        paths = (*reachable_from(roots), *self._first.names(state.model.modules()))
         names = {id(value): path for path, value in paths if id(value) in left}
         numbered = enumerate(left.items())
         return owners, {names.get(key, f"tensor {at}"): tensor for at, (key, tensor) in numbered}
@@ -163,7 +163,9 @@ class DerivedState:
         """Wrap a later ``set_up`` and discard what it derives again, since the weights are now trained or sharded."""
         own, model = vars(self._adapter), self._state.model
         things = {name: own[name] for name in self._from_set_up if name in own}
-        parts = [value for _, value in kept_by(things, without=[self._adapter, *model.modules()])]
+        parts = [
+            value for _, value in reachable_from(things, without=[self._adapter, *model.modules()])
+        ]
         tensors = [
             (part, once(part.detach()).clone()) for part in parts if isinstance(part, Tensor)
         ]

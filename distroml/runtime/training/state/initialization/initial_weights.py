@@ -21,7 +21,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.derived import (
     Relations,
-    kept_by,
+    reachable_from,
     relations_of,
     weights_of,
 )
@@ -36,7 +36,7 @@ from distroml.runtime.training.state.initialization.origins import (
     Origin,
     Origins,
     descendants,
-    is_followed,
+    is_trackable,
 )
 from distroml.runtime.training.state.initialization.protocols import DerivedStateHooks, ModelBuilder
 from distroml.runtime.training.state.initialization.weights_file import (
@@ -49,7 +49,7 @@ from distroml.runtime.training.state.modules.meta_parameters import fill, hollow
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
-CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
+MODEL_SHARDING_STRATEGIES = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
 OURS = "_distroml_"
 """The name prefix of the attributes that the runtime adds to an adapter."""
@@ -124,7 +124,7 @@ class FirstWeights:
             self._relations = relations_of(model, origins, adapter)
             self._initializer = Initializer(adapter, model, self._relations.constants)
             self._refuse_tied_copies(built)
-        is_whole = adapter.spec.distributed.kind not in CUT_THE_MODEL
+        is_whole = adapter.spec.distributed.kind not in MODEL_SHARDING_STRATEGIES
         has_used_meta = any(storage.device.type == "meta" for storage in origins.alive())
         self._leave_meta(is_whole)
         if arithmetic_flags.tracks_derived_state():
@@ -175,7 +175,7 @@ class FirstWeights:
         is_scripted = any(isinstance(module, ScriptModule) for module in self.model.modules())
         if self._copies or is_scripted or descendants(results | self.origins.as_numbers, self.used):
             self.ensure_loaded()
-        self._follow(set())
+        self._refresh_copies(set())
         # Keep creation order: meta tensors get new origins here, and their numbers identify them in checkpoints.
         self.used |= {
             self.origins.of(tensor) for tensor in relations.copies if tensor in self._copies
@@ -200,7 +200,7 @@ class FirstWeights:
                 yield
         finally:
             origins.before_use = None
-            on_demand.take_back()
+            on_demand.release()
             self._count = self._count if for_good else count
 
     def is_copy(self, tensor: Tensor) -> bool:
@@ -225,7 +225,7 @@ class FirstWeights:
         """Yield the objects reachable from the adapter's attributes, with paths such as ``self.ema.weight``."""
         own = vars(self._adapter).items()
         roots = {f"self.{name}": value for name, value in own if not name.startswith(OURS)}
-        return kept_by(roots, without=[self._adapter, *without])
+        return reachable_from(roots, without=[self._adapter, *without])
 
     # --- the weights of init_from ------------------------------------------------------------------------------
 
@@ -290,7 +290,7 @@ class FirstWeights:
         start, relations = self._adapter.spec.init_from, self._relations
         assert start is not None
         if start.file is not None or start.weights_only:
-            self._tell_of_twins()
+            self._log_identical_models()
         changed: set[Tensor] = set()
         if self._zeroed or relations.copies or relations.computed:
             self._open()
@@ -306,10 +306,10 @@ class FirstWeights:
             for tensor, name in self._given_as.items():
                 if not is_hollow(tensor):
                     _put(tensor, weights[name])
-        self._follow(changed)
+        self._refresh_copies(changed)
         return self._count or 0
 
-    def _follow(self, changed: set[Tensor]) -> None:
+    def _refresh_copies(self, changed: set[Tensor]) -> None:
         """Refresh the copies that have no values yet or whose source is in ``changed``."""
         for tensor, (source, is_earlier) in self._relations.copies.items():
             is_due = tensor.is_meta or source in changed
@@ -358,7 +358,7 @@ class FirstWeights:
                     name = plain(f"{path}.{leaf}".lstrip("."))
                     say(f"'{name}' stays as build_model computed it, before init_from was read.")
 
-    def _tell_of_twins(self) -> None:
+    def _log_identical_models(self) -> None:
         """Log the adapter's models that equal the main model but are not known copies, and so keep their weights."""
         own = list(self.model.parameters())
         for name, other in vars(self._adapter).items():
@@ -374,7 +374,7 @@ class FirstWeights:
                 )
 
     def _is_twin(self, other: Tensor, own: Tensor) -> bool:
-        if other is own or self.is_copy(other) or not (is_followed(other) and is_followed(own)):
+        if other is own or self.is_copy(other) or not (is_trackable(other) and is_trackable(own)):
             return False
         return other.device == own.device and torch.equal(other, own)
 

@@ -79,7 +79,7 @@ class Initializer:
         for _, tensor in tensors_of(model):
             if tensor not in self._on_meta:
                 self._on_meta[tensor] = _blank(tensor, "meta")
-        stand_ins = _StandIns(model, self._on_meta)
+        stand_ins = _MetaPlaceholders(model, self._on_meta)
         for path, module in model.named_modules():
             own = {tensor: leaf for leaf, tensor in _own(module).items() if tensor in left}
             if not own:
@@ -172,7 +172,7 @@ def _blank(like: Tensor, device: str) -> Tensor:
     return blank
 
 
-class _StandIns:
+class _MetaPlaceholders:
     """Meta placeholders for a model's tensors, so that a parent's initializer affects only the current module."""
 
     def __init__(self, model: nn.Module, on_meta: Mapping[Tensor, Tensor]) -> None:

@@ -46,7 +46,7 @@ class OnDemand:
                 with torch.random.fork_rng(devices=[]):
                     self._on_read()
                     if isinstance(weight, nn.Parameter) and is_hollow(weight):
-                        self.take_back(but=set(tensors))
+                        self.release(but=set(tensors))
                         fill(weight, self._value_of(weight).to(weight.device, copy=True))
                         self._lent[weight] = self._state_of(weight)
                 self._used.add(self._origins.of(weight))
@@ -56,7 +56,7 @@ class OnDemand:
                 parameter: at for parameter, at in self._lent.items() if parameter not in kept
             }
 
-    def take_back(self, but: Iterable[Tensor] = ()) -> None:
+    def release(self, but: Iterable[Tensor] = ()) -> None:
         """Free the materialized parameters, other than ``but``, that are unmodified and have no views."""
         for weight in self._lent.keys() - but:
             if self._state_of(weight) == self._lent[weight]:

@@ -71,7 +71,7 @@ class Origins(TorchFunctionMode):
         self._count = 0
 
     def of(self, tensor: Tensor) -> Origin:
-        """Return the origin of a tensor's current value. The tensor must satisfy ``is_followed``."""
+        """Return the origin of a tensor's current value. The tensor must satisfy ``is_trackable``."""
         storage = tensor.untyped_storage()
         if storage not in self._now:
             self._now[storage] = self._new()
@@ -172,7 +172,7 @@ def descendants(origins: Collection[Origin], roots: Collection[Origin]) -> set[O
     return reached.intersection(origins)
 
 
-def is_followed(value: object) -> bool:
+def is_trackable(value: object) -> bool:
     """Return whether a value can be tracked: a dense tensor with storage and without custom dispatch."""
     if not issubclass(type(value), Tensor):
         return False
@@ -203,7 +203,7 @@ def _uses_values(func: Any) -> bool:
 def _followed(*values: Any) -> list[Tensor]:
     """Return the trackable tensors among a PyTorch function's arguments or results."""
     flat = (item for value in values for item in _items(value))
-    return [item for item in flat if is_followed(item)]
+    return [item for item in flat if is_trackable(item)]
 
 
 def _items(value: Any) -> Collection[Any]:

@@ -16,7 +16,7 @@ from distroml.runtime.training.state.train_state import TrainState, optimizers_o
 from distroml.runtime.training.step.optimizer_watch import OptimizerWatch, parameters_of
 
 
-class KeptGradients:
+class AccumulatedGradients:
     """Tracks the gradients of a model that no optimizer has used yet, for one generation.
 
     Args:

@@ -54,7 +54,7 @@ _READ_AS = {
 }
 
 
-class Weights:
+class LossWeightings:
     """The weightings of one rank during a generation, one for each call of ``dist.backward`` in a step. Calls count from 0."""
 
     def __init__(self, group: RankGroup, shards: LogicalShards) -> None:

@@ -107,7 +107,7 @@ class DecoupledChecks(Check):
 
     def observers_of(self, shard: int) -> list[StepObserver]:
         """Return the observers for the next step of a logical shard."""
-        backups = self._caught_up().backups
+        backups = self._updated_solo_context().backups
         backups.clear()
         return [backups, self._audits[shard]] if shard in self._audits else []
 
@@ -120,7 +120,7 @@ class DecoupledChecks(Check):
         """Return the timing of the step that has just finished, for slow-rank detection."""
         return self._slow.pace(read_s, compute_s) if self._slow else Pace()
 
-    def _caught_up(self) -> _SoloContext:
+    def _updated_solo_context(self) -> _SoloContext:
         """Return the solo context, updated to the run's current state."""
         run, own = self.context.run, self._alone.run
         own.state, own.control.schedules_itself = run.state, run.control.schedules_itself
@@ -154,7 +154,7 @@ class DecoupledChecks(Check):
         self, world: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
     ) -> list[ShardResult]:
         """Run ``trials.trial`` on each shard separately, without a gradient exchange, and gather the results."""
-        solo, alone, own_results = self._solo, self._caught_up(), []
+        solo, alone, own_results = self._solo, self._updated_solo_context(), []
         swapped = swapped_batches(world, shards, places)
         for place, batch in zip(world.dist.shards.mine, swapped, strict=True):
             own = [replace(batch, batch_samples=max(1, batch.samples))]

@@ -61,7 +61,7 @@ class Counts:
         ):
             rows = torch.frombuffer(bytearray().join(ends), dtype=start.dtype).view(len(ends), -1)
             if _lacks_rule(shared):
-                self._merged.append(shared.of_shards(start, rows, torch.empty(0)))
+                self._merged.append(shared.merge_shards(start, rows, torch.empty(0)))
                 continue
             if len(rows) > 1 and not rules.is_unchanged(rows, start):
                 notices.log_rule(shared.place)

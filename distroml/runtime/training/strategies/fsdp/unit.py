@@ -188,7 +188,7 @@ class ModuleUnit(Unit):
                 self._gather()
             outputs = self._inner(*args, **kwargs)
             self._casts.find()
-            outputs = self._lasting(outputs)
+            outputs = self._clone_weight_outputs(outputs)
             if not in_backward():
                 with DisableTorchDispatch():
                     self._check_unchanged()
@@ -204,7 +204,7 @@ class ModuleUnit(Unit):
                 self.calls.append(call)
         return outputs
 
-    def _lasting(self, outputs: Any) -> Any:
+    def _clone_weight_outputs(self, outputs: Any) -> Any:
         """Return ``outputs`` with any weights, or views of them, cloned so that they survive freeing the unit."""
         if any(map(self._is_weight, tree_leaves(outputs))):
             return tree_map_only(self._is_weight, Tensor.clone, outputs)

@@ -172,7 +172,7 @@ class Passes:
     def _run(self, wants_outputs: bool) -> list[Report]:
         if self._local.transport.uses_sockets and arithmetic_flags.overlaps_mesh_exchanges():
             self._mail.receive_ahead(self._local.neighbours)
-        awaited = self._deal(wants_outputs)
+        awaited = self._send_micro_batches(wants_outputs)
         if self._recorder is not None:
             self._recorder.begin()
         try:
@@ -227,7 +227,7 @@ class Passes:
     def _team_of(self, shard: int) -> Team:
         return next(team for team in self._local.teams if shard in team.readers)
 
-    def _deal(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
+    def _send_micro_batches(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
         """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
         awaited = []
         for shard, local in zip(self._dist.shards.mine, self._shards, strict=True):

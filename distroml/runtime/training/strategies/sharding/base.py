@@ -128,7 +128,7 @@ class ShardedStrategy(Strategy, ABC):
             with self._whole.offered(attempt):
                 yield
         except Exception as error:
-            if self._may_come_of_garbage(error):
+            if self._may_stem_from_abort(error):
                 attempt.undo.rollback()
                 self.rank_context.group.check()
             raise
@@ -144,7 +144,7 @@ class ShardedStrategy(Strategy, ABC):
         """Wait for the step's queued GPU exchanges. A step needs only this one wait."""
         self.transport.wait()
 
-    def _may_come_of_garbage(self, error: Exception) -> bool:
+    def _may_stem_from_abort(self, error: Exception) -> bool:
         """Return whether ``error`` may stem from an aborted exchange's garbage, such as NaN that the user's code
         rejects.
         """
@@ -261,7 +261,7 @@ class ShardedStrategy(Strategy, ABC):
         if self.keeps_whole_model:
             self._weights.gather()
 
-    def outdate(self) -> None:
+    def mark_stale(self) -> None:
         self.pieces.changed.update(self.pieces.cut)
 
     def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
@@ -342,7 +342,12 @@ class ShardedStrategy(Strategy, ABC):
         if self.has_whole_gradients:
             return super().clip(parameters, norm)
         return self.sums.clip(
-            [self.pieces.names[parameter] for parameter in parameters if _waits(parameter)], norm
+            [
+                self.pieces.names[parameter]
+                for parameter in parameters
+                if _has_pending_gradient(parameter)
+            ],
+            norm,
         )
 
     def before_update(self) -> None:
@@ -364,7 +369,9 @@ class ShardedStrategy(Strategy, ABC):
         self._whole.settle()
         if self._may_update and self._waiting:
             optimized = _optimized(self._state)
-            self._waiting &= {self.pieces.names[weight] for weight in optimized if _waits(weight)}
+            self._waiting &= {
+                self.pieces.names[weight] for weight in optimized if _has_pending_gradient(weight)
+            }
         self._may_update = False
         for parameter in self.pieces.parameters.values():
             if isinstance(parameter.grad, ShardedGradient):
@@ -403,6 +410,6 @@ def _optimized(state: TrainState) -> list[nn.Parameter]:
     ]
 
 
-def _waits(parameter: Tensor) -> bool:
+def _has_pending_gradient(parameter: Tensor) -> bool:
     """Return whether ``parameter`` has a sharded gradient that has not been cleared."""
     return isinstance(parameter.grad, ShardedGradient) and not parameter.grad.is_zeroed

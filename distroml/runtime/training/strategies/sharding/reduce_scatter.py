@@ -181,7 +181,7 @@ class ReduceScatter:
         )
         try:
             if loss is not None:
-                if self._usual is None and not _may_come_again(loss):
+                if self._usual is None and not _may_accumulate_twice(loss):
                     self._usual = Counter()
                 loss.backward()
                 self._usual = self._usual or current.arrived
@@ -238,10 +238,10 @@ class ReduceScatter:
         if self._sums.transport.on_gpu:
             self._reduce(bucket)
         else:
-            self._wait_for_lane()
+            self._wait_for_thread()
             self._thread.submit(partial(self._reduce, bucket))
 
-    def _wait_for_lane(self) -> None:
+    def _wait_for_thread(self) -> None:
         began_s = time.monotonic()
         with paused():
             self._thread.drain()
@@ -253,7 +253,7 @@ class ReduceScatter:
         """Send the remaining buckets of a pass that is not the step's last."""
         for bucket in self._buckets[current.sent :]:
             self._start(bucket)
-        self._wait_for_lane()
+        self._wait_for_thread()
         current.sent = 0
         self._passes_sent += 1
 
@@ -261,7 +261,7 @@ class ReduceScatter:
         """Send what is left, and return the notes of all shards if it carries them."""
         while self._fast and self._passes_sent < self._fast.passes - 1:
             self._send_rest(current)  # other ranks may have more micro-batches
-        self._wait_for_lane()
+        self._wait_for_thread()
         self._flush(self._buckets[current.sent :])
         began_s = time.monotonic()
         names = list(self._bucket_of)
@@ -354,6 +354,6 @@ class ReduceScatter:
         )
 
 
-def _may_come_again(loss: Tensor) -> bool:
+def _may_accumulate_twice(loss: Tensor) -> bool:
     """Return whether a gradient may arrive twice, because a Python autograd function may run its own backward pass."""
     return any(isinstance(node, BackwardCFunction) for node in nodes_behind(loss))

@@ -48,7 +48,7 @@ class Block(NamedTuple):
         return whole if self.rows is None else whole[self.rows]
 
 
-class Place(NamedTuple):
+class BufferOffset(NamedTuple):
     """The position of a term in the buffer that is sent to, or received from, ``rank``."""
 
     rank: int
@@ -59,9 +59,9 @@ class Place(NamedTuple):
 class Round:
     """One rank's sends and receives in one exchange of bounded size."""
 
-    sends: list[tuple[Block, int, Place]] = field(default_factory=list)
+    sends: list[tuple[Block, int, BufferOffset]] = field(default_factory=list)
     """The blocks to send, each with its term index and buffer position."""
-    receives: list[tuple[Block, list[Place | None]]] = field(default_factory=list)
+    receives: list[tuple[Block, list[BufferOffset | None]]] = field(default_factory=list)
     """The blocks to receive, each with the buffer positions of its terms, or None for this rank's own terms."""
     sent_bytes: Counter[int] = field(default_factory=Counter)
     """The bytes sent to each rank."""
@@ -160,10 +160,12 @@ class _Planner:
             targets = [target for target in block.delivery.targets if target != rank]
             if self._shared and targets:
                 offset_bytes = self._written_bytes(rank) + earlier * size_bytes
-                current.sends.append((block, term, Place(ALL_RANKS, offset_bytes)))
+                current.sends.append((block, term, BufferOffset(ALL_RANKS, offset_bytes)))
             for target in targets:
                 if not self._shared:
-                    current.sends.append((block, term, Place(target, current.sent_bytes[target])))
+                    current.sends.append(
+                        (block, term, BufferOffset(target, current.sent_bytes[target]))
+                    )
                 current.sent_bytes[target] += size_bytes
 
     def _receive(self, block: Block, size_bytes: int) -> None:
@@ -172,10 +174,10 @@ class _Planner:
             source: self._written_bytes(source) if self._shared else current.received_bytes[source]
             for source in sources
         }
-        places: list[Place | None] = [None] * len(sources)
+        places: list[BufferOffset | None] = [None] * len(sources)
         for term, source in enumerate(sources):
             if source != self._rank:
-                places[term] = Place(source, offsets_bytes[source])
+                places[term] = BufferOffset(source, offsets_bytes[source])
                 offsets_bytes[source] += size_bytes
                 current.received_bytes[source] += size_bytes
         current.receives.append((block, places))

@@ -29,7 +29,7 @@ from distroml.runtime.training.strategies.sharding.relays import PARTIAL_SUM, RE
 from distroml.runtime.training.strategies.sharding.rounds import (
     ALL_RANKS,
     Block,
-    Place,
+    BufferOffset,
     Round,
     rounds_of,
 )
@@ -118,8 +118,8 @@ class _Views:
             [_within(incoming, place, block) if place else None for place in places]
             for block, places in round_.receives
         ]
-        self.sent: dict[Place, Tensor] = {}
-        self.received: dict[Place, Tensor] = {}
+        self.sent: dict[BufferOffset, Tensor] = {}
+        self.received: dict[BufferOffset, Tensor] = {}
         """The receive buffers split into network messages, as ``sent`` is for the send buffers."""
 
 
@@ -310,10 +310,10 @@ class Transport:
             sends = [(block, at) for block, _, at in round_.sends]
             receives = [(block, at) for block, places in round_.receives for at in places if at]
             new_views.sent = _messages(
-                to_each, [entry for entry in sends if self._goes_alone(entry[0])]
+                to_each, [entry for entry in sends if self._has_own_message(entry[0])]
             )
             new_views.received = _messages(
-                from_each, [entry for entry in receives if self._goes_alone(entry[0])]
+                from_each, [entry for entry in receives if self._has_own_message(entry[0])]
             )
             self._views[round_] = {0: new_views}
         views = self._views[round_][0]
@@ -321,7 +321,7 @@ class Transport:
             self._send(round_, views, read)
         return views
 
-    def _goes_alone(self, block: Block) -> bool:
+    def _has_own_message(self, block: Block) -> bool:
         return not self.on_gpu and block.size_bytes >= OWN_MESSAGE_BYTES
 
     def _send(self, round_: Round, views: _Views, read: Read) -> None:
@@ -333,7 +333,7 @@ class Transport:
         for (block, term, place), view in zip(round_.sends, views.outgoing, strict=True):
             own = self._own_term(block, term, read)
             is_ready = own.is_contiguous() and (own.dtype, own.device) == (view.dtype, view.device)
-            if is_ready and self._goes_alone(block):
+            if is_ready and self._has_own_message(block):
                 sent[place] = own.resolve_conj()
             else:
                 view.copy_(own)
@@ -354,19 +354,19 @@ class Transport:
 
 
 def _messages(
-    memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, Place]]
-) -> dict[Place, Tensor]:
+    memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, BufferOffset]]
+) -> dict[BufferOffset, Tensor]:
     """Split each rank's buffer into messages at the edges of the ``placed`` blocks, identically on both sides."""
     cuts = {rank: {0, len(buffer)} for rank, buffer in memory.items()}
     for block, (rank, offset_bytes) in placed:
         cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
     return {
-        Place(rank, begin): memory[rank][begin:end]
+        BufferOffset(rank, begin): memory[rank][begin:end]
         for rank, offsets in cuts.items()
         for begin, end in pairwise(sorted(offsets))
     }
 
 
-def _within(memory: Mapping[int, Tensor], place: Place, block: Block) -> Tensor:
+def _within(memory: Mapping[int, Tensor], place: BufferOffset, block: Block) -> Tensor:
     flat = memory[place.rank][place.offset_bytes : place.offset_bytes + block.size_bytes]
     return flat.view(block.delivery.dtype).view(block.shape)

@@ -89,7 +89,7 @@ class WholeWeights:
         try:
             yield
         except _Lost as lost:
-            self._give_back()
+            self._restore_parameter_memory()
             if self._undo is None:
                 raise DistroMLError(
                     f"train_step used the weights after dist.backward for the first time, and that failed: {lost}"
@@ -99,7 +99,7 @@ class WholeWeights:
             attempt.undo.rollback(weights=True)
             raise CollectiveBroken(str(lost)) from None
         finally:
-            self._give_back()
+            self._restore_parameter_memory()
             self._undo = None
         with suppress(CollectiveBroken):  # this rank's step is complete
             while self.is_offered and self._exchange(DONE):
@@ -146,15 +146,15 @@ class WholeWeights:
                 if self._is_for_all:
                     part.values.data.copy_(now)
                 elif not now.allclose(part.values, 0, 0, equal_nan=True):
-                    self._give_back()
+                    self._restore_parameter_memory()
                     raise DistroMLError(
                         f"train_step changed the parameter '{name}' on some workers only."
                     )
         if self._is_for_all:
             pieces.changed.update(self._lent)
-        self._give_back()
+        self._restore_parameter_memory()
 
-    def _give_back(self) -> None:
+    def _restore_parameter_memory(self) -> None:
         for name, memory in self._lent.items():
             self._strategy.pieces.parameters[name].data = memory
         self._lent = {}

@@ -25,7 +25,7 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state import WORKER_PREFIX
 from distroml.runtime.worker.startup.settings import notices, record, replacement, unrecorded
 from distroml.runtime.worker.startup.settings.record import ATTRIBUTE, Options, Settings
-from distroml.runtime.worker.startup.settings.replacement import OPTIMIZER, SCHEDULER, Unused
+from distroml.runtime.worker.startup.settings.replacement import OPTIMIZER, SCHEDULER, InitialState
 from distroml.runtime.worker.startup.settings.rescheduling import (
     FirstState,
     Schedule,
@@ -39,15 +39,15 @@ _WRITES_OPTIONS: Final = r"param_groups(?!\[\w+\]\[.\w+.\][,)}:\n])"
 
 
 @dataclass(frozen=True)
-class Beginning:
+class InitialSetup:
     """A copy of a job's initial settings, optimizers and schedulers.
 
     The process may have to load the other job's checkpoint again after it has trained.
     """
 
     settings: Settings
-    optimizers: Unused
-    schedulers: Unused
+    optimizers: InitialState
+    schedulers: InitialState
     defaults: dict[str, list[str]]
     """The names of each optimizer's options."""
     first_states: dict[str, FirstState]
@@ -55,14 +55,14 @@ class Beginning:
     """Whether the optimizer is one of JAX or Keras."""
 
     @classmethod
-    def of(cls, settings: Settings, strategy: Strategy, fresh: TrainState) -> Beginning:
+    def of(cls, settings: Settings, strategy: Strategy, fresh: TrainState) -> InitialSetup:
         optimizers = record.all_optimizers(strategy.adapter, fresh)
         schedulers = record.all_schedulers(strategy.adapter, fresh)
         blob = strategy.serialize_state(fresh)
         return cls(
             settings,
-            Unused.of(OPTIMIZER, optimizers, blob),
-            Unused.of(SCHEDULER, schedulers, blob),
+            InitialState.of(OPTIMIZER, optimizers, blob),
+            InitialState.of(SCHEDULER, schedulers, blob),
             {name: _option_names(optimizer) for name, optimizer in optimizers.items()},
             {name: FirstState(scheduler) for name, scheduler in schedulers.items()},
             isinstance(fresh.optimizer, ArrayOptimizer),
@@ -80,7 +80,7 @@ class Continuation:
         InvalidSpec: the job has another optimizer, which cannot begin in the middle of a run.
     """
 
-    def __init__(self, own: Beginning, saved: StateBlob, say: Callable[[str], None]) -> None:
+    def __init__(self, own: InitialSetup, saved: StateBlob, say: Callable[[str], None]) -> None:
         self._own, self._say = own, say
         self._before, self._now = record.settings_in(saved.values), own.settings
         self._saved_schedulers = own.schedulers.saved_in(saved)
@@ -251,7 +251,7 @@ class Continuation:
         else:
             before = unrecorded.scheduler_as_built(scheduler, restored.schedulers[name], now)
         is_users = name.startswith(ATTRIBUTE) or run.control.schedules_itself
-        if is_users or lr_scheduling.is_left_to(adapter, run.state.scheduler):
+        if is_users or lr_scheduling.is_stepped_by(adapter, run.state.scheduler):
             position = _position_in(self._saved_schedulers.get(name), scheduler)
         else:
             skipped = step_ranges.until(run.control.skips, run.state.step)

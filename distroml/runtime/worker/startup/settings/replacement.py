@@ -26,7 +26,7 @@ _ADDING_SLOTS: Final = ("amsgrad", "centered")
 
 
 @dataclass(frozen=True)
-class Unused:
+class InitialState:
     """A job's optimizers, or its schedulers, in their saved form before the first step."""
 
     what: str
@@ -36,7 +36,7 @@ class Unused:
     blob: StateBlob
 
     @classmethod
-    def of(cls, what: str, names: Iterable[str], fresh: StateBlob) -> Unused:
+    def of(cls, what: str, names: Iterable[str], fresh: StateBlob) -> InitialState:
         """Extract the optimizers or schedulers from a new state. Constant tensors are stored as one element."""
         attributes = [name.removeprefix(ATTRIBUTE) for name in names if name.startswith(ATTRIBUTE)]
         unused = cls(what, tuple(attributes), StateBlob({}, fresh.values))

@@ -14,7 +14,7 @@ from string import Template
 from typing import Final
 
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import Unmet, diagnose_conda
+from distroml.runtime.workspace.environments.failures import UnmetRequirement, diagnose_conda
 from distroml.runtime.workspace.environments.installing import Installer
 from distroml.runtime.workspace.environments.layering import python_of
 from distroml.runtime.workspace.environments.recipe import Recipe
@@ -45,14 +45,14 @@ def obtain(recipe: Recipe, version: str | None, builder: Builder) -> Path:
         version: the Python version that the job requests, if any.
 
     Raises:
-        Unmet: the environment cannot be built.
+        UnmetRequirement: the environment cannot be built.
     """
     if version and os.sep in version:
-        raise Unmet(
+        raise UnmetRequirement(
             "brings its own interpreter, so python cannot be a path. Leave one of the two out"
         )
     if version and recipe.conda.names("python"):
-        raise Unmet("lists python, and so does the job. Leave one of the two out")
+        raise UnmetRequirement("lists python, and so does the job. Leave one of the two out")
     folder = builder.folder_for(recipe.file, recipe.digests(), version, text=recipe.text)
     builder.build(folder, str(recipe.file), partial(_make, recipe, version))
     return folder / PREFIX
@@ -62,7 +62,7 @@ def create(installer: Installer, channels: Sequence[str], packages: Sequence[str
     """Install conda packages into ``PREFIX`` of the installer's folder."""
     tool = find_tool(installer.variables)
     if tool is None:
-        raise Unmet(
+        raise UnmetRequirement(
             "needs micromamba, mamba or conda, which are missing on the node. Put one on the node's PATH, or name it in "
             "MAMBA_EXE or CONDA_EXE"
         )
@@ -80,7 +80,7 @@ def activation(prefix: Path, recipe: Recipe, variables: Mapping[str, str]) -> di
     """Return what ``conda activate`` changes in ``variables``. Packages such as CUDA and MKL bring scripts for that.
 
     Raises:
-        Unmet: such a script fails or hangs.
+        UnmetRequirement: such a script fails or hangs.
     """
     changed = {
         "CONDA_PREFIX": str(prefix),
@@ -102,7 +102,7 @@ def activation(prefix: Path, recipe: Recipe, variables: Mapping[str, str]) -> di
         )
         after = json.loads(output)
     except (subprocess.SubprocessError, ValueError):
-        raise Unmet(
+        raise UnmetRequirement(
             f"cannot be activated: a script in {prefix}/etc/conda/activate.d exits or hangs. Choose another version of its package"
         ) from None
     names = sorted(after.keys() - _OF_THE_SHELL)

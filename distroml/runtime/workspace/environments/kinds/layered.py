@@ -29,7 +29,7 @@ def obtain(recipe: Recipe, builder: Builder) -> Path:
 
     Raises:
         CannotLayer: the recipe needs a standalone environment.
-        Unmet: the environment cannot be built.
+        UnmetRequirement: the environment cannot be built.
     """
     if not recipe.requires_python.contains(platform.python_version().rstrip("+"), True):
         raise CannotLayer(f"needs Python {recipe.requires_python}")

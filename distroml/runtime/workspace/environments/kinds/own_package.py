@@ -20,7 +20,7 @@ def obtain(recipe: Recipe, below: Path, builder: Builder, *, is_layered: bool) -
         is_layered: ``below`` lies over the node's packages. It is then returned itself if the package cannot be built.
 
     Raises:
-        Unmet: the package cannot be built.
+        UnmetRequirement: the package cannot be built.
     """
     whole = recipe.with_project()
     folder = builder.folder_for(below, whole.digests(), section="projects")

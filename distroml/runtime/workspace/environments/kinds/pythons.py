@@ -15,7 +15,7 @@ from typing import Final
 from packaging.specifiers import SpecifierSet
 
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import Unmet, other_python
+from distroml.runtime.workspace.environments.failures import UnmetRequirement, other_python
 from distroml.runtime.workspace.environments.installing import Installer
 from distroml.runtime.workspace.environments.interpreters import Interpreter, probe
 from distroml.runtime.workspace.environments.kinds import conda
@@ -32,7 +32,7 @@ def named(python: str, builder: Builder) -> Interpreter:
     """Return the interpreter with this path, or one with this version.
 
     Raises:
-        Unmet: the node has none, and cannot install one.
+        UnmetRequirement: the node has none, and cannot install one.
     """
     if os.sep in python:
         return probe(os.path.expanduser(python), builder.variables)
@@ -43,12 +43,12 @@ def for_recipe(recipe: Recipe, builder: Builder) -> Interpreter:
     """Return the interpreter that ``.python-version`` asks for, or else one that ``requires-python`` allows.
 
     Raises:
-        Unmet: the node has none, and cannot install one.
+        UnmetRequirement: the node has none, and cannot install one.
     """
     if recipe.pinned_python:
         pin = _PIN.fullmatch(recipe.pinned_python)
         if pin is None:
-            raise Unmet(
+            raise UnmetRequirement(
                 f"has a .python-version that says {recipe.pinned_python!r}. Write a version such as 3.12 there, or give --python"
             )
         return named(pin[1], builder)
@@ -80,7 +80,9 @@ def under_plain_name(found: Interpreter, builder: Builder) -> Path:
 
 def _obtain(versions: Sequence[str], allowed: SpecifierSet, builder: Builder) -> Interpreter:
     for path in _candidates(versions, builder.variables):
-        with suppress(Unmet):  # such as a shim of pyenv for a version that is not selected
+        with suppress(
+            UnmetRequirement
+        ):  # such as a shim of pyenv for a version that is not selected
             interpreter = probe(path, builder.variables)
             if allowed.contains(interpreter.release):
                 return interpreter
@@ -119,8 +121,8 @@ def _install(version: str, installer: Installer) -> None:
             where = ("--no-bin", "--install-dir", installer.folder)
             installer.call(installer.uv, "python", "install", *where, version)
         else:
-            raise Unmet("needs uv, micromamba, mamba or conda")
-    except Unmet as error:
+            raise UnmetRequirement("needs uv, micromamba, mamba or conda")
+    except UnmetRequirement as error:
         cause = str(error).partition(". ")[0]
         raise type(error)(
             f"needs Python {version}, which the node lacks and could not install (it {cause}). {advice}"

@@ -7,7 +7,11 @@ from functools import partial
 from pathlib import Path
 
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import Unmet, missing_uv, other_python
+from distroml.runtime.workspace.environments.failures import (
+    UnmetRequirement,
+    missing_uv,
+    other_python,
+)
 from distroml.runtime.workspace.environments.installing import Installer
 from distroml.runtime.workspace.environments.interpreters import Interpreter
 from distroml.runtime.workspace.environments.layering import python_of
@@ -19,7 +23,7 @@ def obtain(recipe: Recipe, base: Interpreter, builder: Builder) -> Path:
     """Return the folder of the recipe's standalone environment, building it if necessary.
 
     Raises:
-        Unmet: the environment cannot be built.
+        UnmetRequirement: the environment cannot be built.
     """
     if not recipe.requires_python.contains(base.release):
         raise other_python(f"{recipe.requires_python}, not {base.release}")
@@ -39,7 +43,9 @@ def _make(recipe: Recipe, base: Interpreter, installer: Installer) -> None:
     if recipe.is_uv_project:
         _sync(recipe, installer)
     elif recipe.kind is Kind.PYLOCK and installer.uv is None and not CAN_READ_LOCKS:
-        raise Unmet("needs uv, or packaging 26.1 or later. Install one of them on the node")
+        raise UnmetRequirement(
+            "needs uv, or packaging 26.1 or later. Install one of them on the node"
+        )
     elif recipe.kind is Kind.PYLOCK and CAN_READ_LOCKS:
         lines = requirements_of(installer.sources / recipe.file, {}, base)
         installer.install(

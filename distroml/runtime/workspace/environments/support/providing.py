@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 import distroml
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.workspace.environments.building import Builder
-from distroml.runtime.workspace.environments.failures import TransientError, Unmet
+from distroml.runtime.workspace.environments.failures import TransientError, UnmetRequirement
 from distroml.runtime.workspace.environments.installing import Installer
 from distroml.runtime.workspace.environments.interpreters import Interpreter
 from distroml.runtime.workspace.environments.support import requirements, sitecustomize
@@ -37,21 +37,25 @@ def provide(python: Interpreter, builder: Builder) -> str:
     A script may not need it, so for scripts a failure is only logged, and the result is empty.
 
     Raises:
-        Unmet: DistroML cannot be provided, and the job is an adapter.
+        UnmetRequirement: DistroML cannot be provided, and the job is an adapter.
     """
     try:
         return _provide(python, builder)
-    except (Unmet, OSError, ValueError) as error:  # ValueError: a package has malformed metadata
+    except (
+        UnmetRequirement,
+        OSError,
+        ValueError,
+    ) as error:  # ValueError: a package has malformed metadata
         if builder.plan.spec.script is None:
             raise
-        why = error if isinstance(error, Unmet) else f"did not get DistroML: {error}"
+        why = error if isinstance(error, UnmetRequirement) else f"did not get DistroML: {error}"
         say(f"environment: {python.path} {why}. A plain script runs all the same")
         return ""
 
 
 def _provide(python: Interpreter, builder: Builder) -> str:
     if python.version < OLDEST_PYTHON:
-        raise Unmet(
+        raise UnmetRequirement(
             f"is Python {python.release}. Choose 3.11 or later for adapters, in_place and 'import distroml'"
         )
     modules: dict[str, str] = {}
@@ -114,9 +118,9 @@ def _install(ranges: list[str], pins: list[str], python: Interpreter, installer:
             installer.install(runner, *options, "-c", installer.write_list("pins.txt", pins))
         except TransientError:
             raise
-        except Unmet:
+        except UnmetRequirement:
             installer.install(runner, *options)
-    except Unmet as error:
+    except UnmetRequirement as error:
         names = ", ".join(Requirement(requirement).name for requirement in ranges)
         raise type(error)(f"{error}. Or add {names} to the job's packages, for DistroML") from None
 

@@ -19,7 +19,7 @@ from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version
 from distroml.runtime.workspace.workdir.backup.notices import Notices
 from distroml.runtime.workspace.workdir.backup.versions import Versions
 from distroml.runtime.workspace.workdir.detection.changes import Changes
-from distroml.runtime.workspace.workdir.detection.leases import Held, file_time_ns
+from distroml.runtime.workspace.workdir.detection.leases import LeasedFile, file_time_ns
 from distroml.runtime.workspace.workdir.detection.scanning import Scanner, Stamp
 from distroml.runtime.workspace.workdir.merge import Entries
 
@@ -85,7 +85,9 @@ class Capturer:
         ):
             files = changes.files
             recent = sorted(files, key=lambda path: files[path].changed_ns)[-MAX_HELD:]
-            held = {path: stack.enter_context(Held(self._scanner.root / path)) for path in recent}
+            held = {
+                path: stack.enter_context(LeasedFile(self._scanner.root / path)) for path in recent
+            }
             if not all(self._freeze(path, held[path], changes, catch_s) for path in recent):
                 return None
             _await_next_tick(changes.changed_ns)
@@ -100,7 +102,7 @@ class Capturer:
                 return self._settle(changes)
         return None
 
-    def _freeze(self, path: str, file: Held, changes: Changes, catch_s: float) -> bool:
+    def _freeze(self, path: str, file: LeasedFile, changes: Changes, catch_s: float) -> bool:
         listed = changes.listing.files[path]
         if path in changes.ongoing:
             if path not in self._ledger.standing:
@@ -127,10 +129,10 @@ class Capturer:
         )
 
     def _copy(
-        self, path: str, held: dict[str, Held], changes: Changes, *, twice: bool = False
+        self, path: str, held: dict[str, LeasedFile], changes: Changes, *, twice: bool = False
     ) -> bool:
         stamp, is_in_place = changes.listing.files[path], path in self._ledger.in_place
-        with held.pop(path, None) or Held(self._scanner.root / path) as file:
+        with held.pop(path, None) or LeasedFile(self._scanner.root / path) as file:
             if is_in_place:
                 if stamp.size_bytes >= SYNCED_BYTES:
                     os.fdatasync(file.descriptor)

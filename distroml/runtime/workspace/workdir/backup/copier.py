@@ -15,8 +15,8 @@ from distroml.runtime.workspace.workdir.backup.recording import Recorder
 from distroml.runtime.workspace.workdir.backup.versions import Versions
 from distroml.runtime.workspace.workdir.detection import evidence, names, saves
 from distroml.runtime.workspace.workdir.detection.boundaries import Boundaries, Ranks
-from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder, age_s
-from distroml.runtime.workspace.workdir.detection.evidence import Left
+from distroml.runtime.workspace.workdir.detection.changes import ChangeFinder, Changes, age_s
+from distroml.runtime.workspace.workdir.detection.evidence import ExitAssessment
 from distroml.runtime.workspace.workdir.detection.pauses import MIN_PAUSE_S, Pauses
 from distroml.runtime.workspace.workdir.detection.saves import (
     QUIET_S,
@@ -42,7 +42,7 @@ One save is not enough, because it may be just the script's settings.
 """
 
 
-class Copier:
+class Snapshotter:
     """Decides when to snapshot a working directory, and records the snapshots in a ledger.
 
     The caller is responsible for writing the ledger to disk.
@@ -63,7 +63,7 @@ class Copier:
     ) -> None:
         self._ledger, self._writers, self._boundaries = ledger, writers, boundaries
         self._notices = notices
-        self.finder = Finder(ledger, scanner, versions, pinned, notices)
+        self.finder = ChangeFinder(ledger, scanner, versions, pinned, notices)
         self.capturer = Capturer(ledger, scanner, versions, notices)
         self.recorder = Recorder(ledger)
         self._pauses = Pauses()
@@ -107,11 +107,11 @@ class Copier:
             self._boundaries.release(ranks)
             self._boundaries.ask(self._boundaries.read(), self._stride(changes, now_s))
 
-    def assess(self) -> Left:
+    def assess(self) -> ExitAssessment:
         """Determine whether the scripts, which have stopped, were in the middle of a save."""
         return evidence.assess(self._ledger, self.finder, self._boundaries.read(), self._writers)
 
-    def keep_left(self, left: Left, *, is_final: bool = True) -> bool:
+    def snapshot_after_exit(self, left: ExitAssessment, *, is_final: bool = True) -> bool:
         """Snapshot the files that the stopped scripts left behind; return whether that succeeded.
 
         Args:

@@ -17,7 +17,7 @@ from blake3 import blake3
 
 from distroml.model.trees import Entry
 from distroml.runtime.storage.blobs.local.directory import CHUNK_BYTES, BlobDirectory
-from distroml.runtime.workspace.workdir.detection.leases import Held
+from distroml.runtime.workspace.workdir.detection.leases import LeasedFile
 from distroml.runtime.workspace.workdir.detection.scanning import Stamp
 
 RESERVE_BYTES = 64 * 1024**2
@@ -33,7 +33,7 @@ class Versions:
         self.expects_saves = True
         """False once the scripts have succeeded, so that no space is kept free for another save."""
 
-    def add(self, path: str, file: Held, stamp: Stamp) -> Entry:
+    def add(self, path: str, file: LeasedFile, stamp: Stamp) -> Entry:
         """Copy a file, up to the size in ``stamp``."""
         if file.link:
             file.link.encode()  # raises for what no tree can hold

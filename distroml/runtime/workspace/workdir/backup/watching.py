@@ -13,14 +13,14 @@ from collections.abc import Callable
 
 from distroml.common.backoff import Backoff
 from distroml.errors import DistroMLError
-from distroml.runtime.workspace.workdir.backup.copier import Copier
+from distroml.runtime.workspace.workdir.backup.copier import Snapshotter
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load, store
 from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
 from distroml.runtime.workspace.workdir.backup.stored import note_stored
 from distroml.runtime.workspace.workdir.detection.inotify import FileWatcher
 from distroml.runtime.workspace.workdir.detection.writers import OwnWriter
 from distroml.runtime.workspace.workdir.layout import locked
-from distroml.runtime.workspace.workdir.site import Site
+from distroml.runtime.workspace.workdir.site import WorkdirContext
 
 BUSY_POLL_S, IDLE_POLL_S = 0.05, 0.5
 REST_PARTS, MAX_REST_S = 15, 10.0
@@ -42,7 +42,7 @@ class _Stopped(Exception):
 class Watch:
     """The scanning and committing threads with which one worker backs up the directory in one generation."""
 
-    def __init__(self, site: Site, generation: int, writer: OwnWriter) -> None:
+    def __init__(self, site: WorkdirContext, generation: int, writer: OwnWriter) -> None:
         self._site, self._generation, self.writer = site, generation, writer
         self._stopped, self._news, self._call = (threading.Event() for _ in range(3))
         self._offered = threading.Condition()
@@ -111,7 +111,7 @@ class Watch:
                         store(site.run, ledger)
         self._rest(IDLE_POLL_S)
 
-    def _scan_until_wanted(self, copier: Copier, ledger: Ledger, watcher: FileWatcher) -> None:
+    def _scan_until_wanted(self, copier: Snapshotter, ledger: Ledger, watcher: FileWatcher) -> None:
         is_first = True
         while True:
             self._news.wait(
@@ -131,7 +131,7 @@ class Watch:
             self._release_savers(copier, ledger)
             self._call.wait(min(MAX_REST_S, REST_PARTS * (time.thread_time() - began_s)))
 
-    def _look(self, copier: Copier, ledger: Ledger) -> None:
+    def _look(self, copier: Snapshotter, ledger: Ledger) -> None:
         publisher = self._site.publisher
         damaged, publisher.damaged = publisher.damaged, set()
         for path, entry in ledger.entries.items() if damaged else ():
@@ -143,7 +143,7 @@ class Watch:
             ledger.versions = needed
             ledger.revision += 1
 
-    def _release_savers(self, copier: Copier, ledger: Ledger) -> None:
+    def _release_savers(self, copier: Snapshotter, ledger: Ledger) -> None:
         """Release the ranks that wait for their save to be committed, once it is or commits keep failing.
 
         Ranks that recover in place must wait, because no survivor would write the save again if their node were lost.
@@ -171,7 +171,7 @@ class Watch:
             ledger.committed = self._committed.ledger.revision
             self._site.aside.drop_committed(ledger, self._site.publisher.committed)
 
-    def _offer(self, copier: Copier, ledger: Ledger) -> None:
+    def _offer(self, copier: Snapshotter, ledger: Ledger) -> None:
         site, offer = self._site, offer_of(ledger)
         with self._offered:
             self._newest, under_way = offer, self._under_way or offer

@@ -16,7 +16,7 @@ from distroml.runtime.workspace.workdir.backup.notices import Notices
 from distroml.runtime.workspace.workdir.backup.versions import Versions
 from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
 from distroml.runtime.workspace.workdir.detection.formats import is_complete, is_lines
-from distroml.runtime.workspace.workdir.detection.leases import Held, Holder
+from distroml.runtime.workspace.workdir.detection.leases import Holder, LeasedFile
 from distroml.runtime.workspace.workdir.detection.saves import (
     QUIET_S,
     SAVE_TIMEOUT_S,
@@ -114,7 +114,7 @@ class Changes:
         ]
 
 
-class Finder:
+class ChangeFinder:
     """Finds the changes in a working directory, and tracks its open files in the ledger.
 
     Args:
@@ -194,14 +194,14 @@ class Finder:
                 continue
             with (
                 contextlib.suppress(FileNotFoundError, NotADirectoryError),
-                Held(self._scanner.root / path) as file,
+                LeasedFile(self._scanner.root / path) as file,
             ):
                 is_closed = file.freeze()
                 holders = [] if is_closed else file.holders()
                 # A small file is closed sooner than its writer is found.
                 if is_closed or (not holders and file.freeze()):
                     closed[path] = file.stamp
-                elif self._begins_to_stand(path, file, holders, changes, ranks):
+                elif self._becomes_long_lived(path, file, holders, changes, ranks):
                     changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
                 else:
                     changes.open.add(path)
@@ -227,13 +227,13 @@ class Finder:
         """Return whether a file has no writer and is truncated, or was last open in a process that may have died."""
         complete, pids = self.is_complete(path), self._ledger.openers.get(path)
         may_be_cut = path in self._ledger.opened and not (pids and all(map(runs, pids)))
-        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+        with contextlib.suppress(OSError), LeasedFile(self._scanner.root / path) as file:
             return file.freeze() and (complete is False or may_be_cut)
         return False
 
     def is_complete(self, path: str) -> bool | None:
         """Return whether a file is complete according to its format, or None if that cannot be determined."""
-        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+        with contextlib.suppress(OSError), LeasedFile(self._scanner.root / path) as file:
             return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
         return None
 
@@ -264,12 +264,12 @@ class Finder:
 
     def _is_closed(self, path: str) -> bool:
         """Return whether a permanently open file has been closed or replaced."""
-        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+        with contextlib.suppress(OSError), LeasedFile(self._scanner.root / path) as file:
             return not self._stands(path, file.stamp) or file.freeze()
         return True
 
-    def _begins_to_stand(
-        self, path: str, file: Held, holders: list[Holder], changes: Changes, ranks: Ranks
+    def _becomes_long_lived(
+        self, path: str, file: LeasedFile, holders: list[Holder], changes: Changes, ranks: Ranks
     ) -> bool:
         """Return whether an open file now counts as permanently open rather than as part of a save."""
         ledger = self._ledger
@@ -294,7 +294,7 @@ class Finder:
         return True
 
     def _has_passed_a_boundary(
-        self, path: str, file: Held, holders: list[Holder], ranks: Ranks
+        self, path: str, file: LeasedFile, holders: list[Holder], ranks: Ranks
     ) -> bool:
         """Return whether a file stayed open across a boundary, in a training process or since before training."""
         opened_ns, idle_pids = (
@@ -314,7 +314,7 @@ class Finder:
         return not is_cut or self._open_for_s(path) >= SAVE_TIMEOUT_S
 
     def _has_outlasted_a_save(
-        self, path: str, file: Held, holders: list[Holder], changes: Changes
+        self, path: str, file: LeasedFile, holders: list[Holder], changes: Changes
     ) -> bool:
         """Return whether a file has been open so long, and is so unlike a save, that snapshots cannot wait for it."""
         ledger, opened_ns = self._ledger, self._ledger.opened[path]
@@ -344,7 +344,7 @@ class Finder:
         with (
             contextlib.suppress(OSError),
             self._versions.holder_of(entry).path(entry.blob).open("rb") as old,
-            Held(self._scanner.root / path) as new,
+            LeasedFile(self._scanner.root / path) as new,
         ):
             for at in (0, entry.size_bytes - length):
                 if (part := os.pread(old.fileno(), length, at)) != os.pread(

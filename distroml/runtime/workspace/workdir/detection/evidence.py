@@ -9,13 +9,13 @@ from distroml.model import Basis
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.detection import saves
 from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
-from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder
+from distroml.runtime.workspace.workdir.detection.changes import ChangeFinder, Changes
 from distroml.runtime.workspace.workdir.detection.names import checkpoint_of
 from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
-from distroml.runtime.workspace.workdir.detection.writers import Scripts, Writers
+from distroml.runtime.workspace.workdir.detection.writers import ScriptsOutcome, Writers
 
 
-class Left(NamedTuple):
+class ExitAssessment(NamedTuple):
     """An assessment of the files that stopped scripts left in the working directory."""
 
     changes: Changes
@@ -25,41 +25,43 @@ class Left(NamedTuple):
     torn: Collection[str] = ()
 
 
-def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Left:
+def assess(ledger: Ledger, finder: ChangeFinder, ranks: Ranks, writers: Writers) -> ExitAssessment:
     """Determine whether the stopped scripts left a complete save, and on what evidence."""
     changes, scripts = finder.find(), writers.ending()
-    if scripts is Scripts.DONE:
-        return Left(changes, Basis.END)
+    if scripts is ScriptsOutcome.DONE:
+        return ExitAssessment(changes, Basis.END)
     if not changes.has_save:
-        return Left(changes, ledger.versions[-1].moment.basis)
+        return ExitAssessment(changes, ledger.versions[-1].moment.basis)
     if ranks.checkpointing:
         doubt = f"{min(ranks.checkpointing)}/ was being saved"
-        return Left(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
-    if scripts is not Scripts.STOPPED and (doubt := unfinished(ledger, changes, ranks)):
-        return Left(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
+        return ExitAssessment(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
+    if scripts is not ScriptsOutcome.STOPPED and (doubt := unfinished(ledger, changes, ranks)):
+        return ExitAssessment(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
     if basis := _known_complete(ledger, changes, ranks):
-        return Left(changes, basis)
+        return ExitAssessment(changes, basis)
     # A step says nothing of what other threads and processes write.
     is_elsewhere = (
         changes.is_being_saved(ranks) or unfilled_directory(ledger, changes) or ledger.opened
     )
     since_ns = ledger.accepted_ns if is_elsewhere else max(ranks.passed_ns, ledger.accepted_ns)
     save, torn = changes.save_since(since_ns), finder.torn(changes, since_ns)
-    if scripts is Scripts.STOPPED:
+    if scripts is ScriptsOutcome.STOPPED:
         torn = [path for path in torn if finder.is_complete(path) is False]
         first_ns = min((file.modified_ns for file in save if file.modified_ns), default=0)
         # A save in response to a stop may be unlike all before.
         if not torn and writers.chose_to_write(first_ns):
-            return Left(changes, Basis.END)
+            return ExitAssessment(changes, Basis.END)
     is_repeated = saves.is_repeated(save, ledger.saves)
     doubt = f"{min(torn)} was being written" if torn else _doubt(ledger, changes, ranks, since_ns)
-    is_first = scripts is Scripts.KILLED and not is_repeated and changes.quiet_s < QUIET_S
+    is_first = scripts is ScriptsOutcome.KILLED and not is_repeated and changes.quiet_s < QUIET_S
     if not doubt and is_first and (directory := saves.numbered_directory(save)):
         doubt = f"{directory}/ was being filled"
-    return Left(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
+    return ExitAssessment(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
 
 
-def exports(ledger: Ledger, finder: Finder, left: Left, *, was_killed: bool) -> list[str]:
+def exports(
+    ledger: Ledger, finder: ChangeFinder, left: ExitAssessment, *, was_killed: bool
+) -> list[str]:
     """Return the files of a failed script that count as results, although they are no save to resume from.
 
     These are the changed files outside numbered checkpoints that are not truncated. In a directory with a truncated

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from distroml.runtime.workspace.workdir.detection.leases import Held
+from distroml.runtime.workspace.workdir.detection.leases import LeasedFile
 from distroml.runtime.workspace.workdir.detection.scanning import Scanner, Stamps
 from distroml.runtime.workspace.workdir.detection.writers import Writers
 
@@ -97,7 +97,7 @@ class FileWatcher:
                 elif self._is_ongoing(path) or not self._scanner.keeps(path):
                     continue
                 elif mask & (_CLOSE_WRITE | _MOVED_TO):
-                    with Held(self._scanner.root / path) as file:
+                    with LeasedFile(self._scanner.root / path) as file:
                         if file.freeze():
                             (self._closed if mask & _MOVED_TO else closed)[path] = file.stamp
             self._news.set()

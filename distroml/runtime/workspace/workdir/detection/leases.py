@@ -38,7 +38,7 @@ def file_time_ns() -> int:
     return time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
 
 
-class Held:
+class LeasedFile:
     """A context manager that holds a file or symlink open for reading and can lock out writers.
 
     Raises:
@@ -52,7 +52,7 @@ class Held:
         self.descriptor = os.open(path, how | os.O_NOFOLLOW)
         self.stamp = self._stamp()
 
-    def __enter__(self) -> Held:
+    def __enter__(self) -> LeasedFile:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -39,7 +39,7 @@ class Status(IntEnum):
     DONE = 5
 
 
-class Scripts(Enum):
+class ScriptsOutcome(Enum):
     """The combined outcome of all scripts on a node."""
 
     KILLED = auto()
@@ -105,14 +105,14 @@ class Writers:
     def have_reached(self, status: Status) -> bool:
         return self._all(lambda record: record.status >= status)
 
-    def ending(self) -> Scripts:
+    def ending(self) -> ScriptsOutcome:
         """Return the combined outcome of the scripts."""
         if self.have_reached(Status.DONE):
-            return Scripts.DONE
+            return ScriptsOutcome.DONE
         statuses = {record.status for record in self.records()}
         if Status.STOPPED in statuses and self.have_reached(Status.TERMINATED):
-            return Scripts.STOPPED
-        return Scripts.FAILED if Status.FAILED in statuses else Scripts.KILLED
+            return ScriptsOutcome.STOPPED
+        return ScriptsOutcome.FAILED if Status.FAILED in statuses else ScriptsOutcome.KILLED
 
     def chose_to_write(self, modified_ns: int) -> bool:
         """Return whether all scripts were asked to stop before ``modified_ns`` and then exited cleanly.

@@ -17,7 +17,7 @@ from distroml.runtime.coordinator.scheduling.placement import Placement, Request
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
 from distroml.runtime.coordinator.scheduling.topology.holders import Affinity
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.topology import Topology
 from tests.runtime.coordinator.scheduling.test_scheduler import request
@@ -53,7 +53,7 @@ def asking(workers: int, shape: dict[str, Any] | None = None, **wish: Any) -> Re
     fields = dict(shape or {})
     if (size := fields.pop("mesh", None)) and workers % size == 0:
         fields["affinity"] = Affinity((size,), workers, 1)
-    return request("job", workers, wish=Wish(half=(workers + 1) // 2, **wish), **fields)
+    return request("job", workers, wish=TopologyRequest(half=(workers + 1) // 2, **wish), **fields)
 
 
 def locations(members: tuple[Member, ...], hosts: list[Host]) -> list[Location]:

@@ -12,7 +12,7 @@ from distroml.model.nodes.locations import TIERS, Location
 from distroml.runtime.coordinator.scheduling.placement import Request, place, without
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
+from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest
 
 SEEDS = range(60)
 
@@ -35,7 +35,9 @@ def some_hosts(chance: random.Random) -> list[Host]:
 
 def some_job(chance: random.Random, index: int, hosts: list[Host]) -> Request:
     workers, (pack, spread) = chance.randint(1, 12), chance.sample([*TIERS, "", ""], 2)
-    wish = Wish(pack=pack, spread=spread, required=chance.random() < 0.3, half=(workers + 1) // 2)
+    wish = TopologyRequest(
+        pack=pack, spread=spread, required=chance.random() < 0.3, half=(workers + 1) // 2
+    )
     stayed = chance.sample(hosts, min(workers, chance.choice([0, 0, 3])))
     return Request(
         job_id=f"job-{index}",
@@ -70,5 +72,5 @@ def test_a_pass_places_each_job_as_it_would_alone_in_what_the_others_have_left(s
 def test_the_order_of_the_hosts_decides_nothing(seed: int) -> None:
     chance = random.Random(seed)
     hosts = some_hosts(chance)
-    job = replace(some_job(chance, 0, hosts), wish=Wish(pack="rack", half=6))
+    job = replace(some_job(chance, 0, hosts), wish=TopologyRequest(pack="rack", half=6))
     assert place(job, hosts) == place(job, chance.sample(hosts, len(hosts)))

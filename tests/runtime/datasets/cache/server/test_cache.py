@@ -15,7 +15,7 @@ import pytest
 from distroml.errors import ConfigError
 from distroml.runtime.datasets.cache import by_hash, disk_cache
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
-from distroml.runtime.datasets.cache.eviction import NOBODY, Ledger
+from distroml.runtime.datasets.cache.eviction import NOBODY, EvictionPolicy
 from distroml.runtime.datasets.index import hash_of
 from distroml.runtime.datasets.reading.opening import own_supply
 from tests.runtime.datasets.cache.server.world import Data, fresh_url, ranges
@@ -35,7 +35,7 @@ def filled(cache, chunks=CHUNKS):
 
 @pytest.mark.parametrize("shuffles", [False, True])
 def test_a_cache_a_little_smaller_than_the_data_hits_nearly_always(shuffles):
-    ledger, order, rng = Ledger(), [bytes([one]) for one in range(110)], random.Random(1)
+    ledger, order, rng = EvictionPolicy(), [bytes([one]) for one in range(110)], random.Random(1)
     ledger.reconsider(lambda *_: True, 5)
     for epoch in range(5):
         hits = 0
@@ -49,7 +49,7 @@ def test_a_cache_a_little_smaller_than_the_data_hits_nearly_always(shuffles):
 
 
 def test_chunks_go_in_the_order_unneeded_needed_working_set():
-    ledger = Ledger()
+    ledger = EvictionPolicy()
     ledger.used(b"ahead", 1, NOBODY)
     ledger.used(b"old", 1, "ended")
     ledger.reconsider(lambda digest, user: digest == b"ahead" or user == "job", 2)
@@ -63,7 +63,7 @@ def test_chunks_go_in_the_order_unneeded_needed_working_set():
 
 def test_a_row_of_many_pages_keeps_its_order(monkeypatch):
     monkeypatch.setattr(by_hash, "PAGE_ENTRIES", 8)
-    row, model, rng = by_hash.Row(), OrderedDict(), random.Random(1)
+    row, model, rng = by_hash.OrderedHashMap(), OrderedDict(), random.Random(1)
     for turn in range(2000):
         entries = [(bytes([one]), str(turn)) for one in rng.sample(range(100), 3)]
         for digest, _ in entries:
@@ -81,7 +81,7 @@ def test_a_row_of_many_pages_keeps_its_order(monkeypatch):
 
 def test_a_ledger_has_no_large_container():
     """Python grows and frees one in a single call, while the node's event loop stands still."""
-    ledger = Ledger()
+    ledger = EvictionPolicy()
     for number in range(10_000):
         ledger.used(hash_of(b"%d" % number), 1, NOBODY)
     ledger.reconsider(lambda digest, _: digest[0] < 128, 0)

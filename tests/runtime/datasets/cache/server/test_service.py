@@ -18,7 +18,7 @@ from distroml.model.datasets.task_jobs import Order
 from distroml.model.projects import Project
 from distroml.runtime.datasets.cache import wire
 from distroml.runtime.datasets.cache.server import handler
-from distroml.runtime.datasets.cache.server.budget import Room, refusal
+from distroml.runtime.datasets.cache.server.budget import NodeCapacity, refusal
 from distroml.runtime.datasets.cache.server.service import Confined
 from distroml.runtime.datasets.order.sizing import lanes_for
 from distroml.runtime.datasets.reading.opening import of_job
@@ -248,7 +248,11 @@ def test_a_cache_below_the_working_set_is_refused_with_the_numbers(tmp_path):
 
     def why(version, cache_bytes, slots=2):
         pinned = [PinnedDataset(dataset=version, lanes=lanes_for(extent))]
-        rooms = {"a": Room(slots, cache_bytes), "b": Room(2, 2**40), "voter": Room(0, 1)}
+        rooms = {
+            "a": NodeCapacity(slots, cache_bytes),
+            "b": NodeCapacity(2, 2**40),
+            "voter": NodeCapacity(0, 1),
+        }
         return refusal(pinned, JobSpec(resources=Resources(workers=4)), rooms)
 
     needed = (32 * 16 * 3 // 2 + 1) * mib

@@ -9,20 +9,20 @@ import pytest
 from distroml.runtime.script.in_place.recovery.plan import (
     TOO_EARLY,
     Delivery,
+    RankSummary,
     Restart,
     Resume,
-    Standing,
     plan,
 )
 
-NEW = Standing(is_new=True)
+NEW = RankSummary(is_new=True)
 
 
-def survivor(**changes: Any) -> Standing:
+def survivor(**changes: Any) -> RankSummary:
     """By default it has completed the exchange of gradients after top 5."""
     results = ((("world", 0), 3), (("world", 4), 2), (("world", 5), 1))
     usual = {"step_boundary": 5, "kept_from": 4, "snapshots": (4, 5), "noted": (4, 5), "trained": 5}
-    return Standing(is_new=False, **{**usual, "results": results, **changes})
+    return RankSummary(is_new=False, **{**usual, "results": results, **changes})
 
 
 def test_new_ranks_start_from_the_top() -> None:
@@ -61,7 +61,9 @@ def test_a_survivor_that_is_a_collective_behind_gets_its_result() -> None:
         ([NEW, survivor(kept_from=5, snapshots=(5,), trained=0)], "no kept exchange"),
     ],
 )
-def test_ranks_restart_where_something_is_missing(standings: list[Standing], reason: str) -> None:
+def test_ranks_restart_where_something_is_missing(
+    standings: list[RankSummary], reason: str
+) -> None:
     decided = plan(standings)
     assert isinstance(decided, Restart)
     assert decided.reason.startswith(reason)

@@ -16,16 +16,16 @@ from distroml.model.layout.pieces import COMMON, Layout
 from distroml.runtime.training.health.holders import elements, evidence
 from distroml.runtime.training.health.holders.evidence import (
     Clue,
+    ComparisonPoint,
     Difference,
     Evidence,
-    Moment,
     Onset,
     Sample,
     Side,
-    comes_again,
+    correct_side,
     follows_the_rank,
+    is_reproduced,
     outvoted,
-    sound_side,
     wrong_by_replay,
 )
 from distroml.runtime.training.health.holders.exchange import BALANCE_MODULUS, Holders
@@ -40,7 +40,9 @@ from distroml.runtime.training.health.holders.record import MAX_CULPRITS, Holder
 from tests.runtime.training.strategies.harness import job
 
 A, B = Suspect(rank=0, node="a"), Suspect(rank=1, node="b")
-FOUND = Evidence(step=9, moment=Moment.AFTER_STEP, scope=Scope.STATE, what="'w'", signature=5)
+FOUND = Evidence(
+    step=9, moment=ComparisonPoint.AFTER_STEP, scope=Scope.STATE, what="'w'", signature=5
+)
 
 
 def split(*sides):
@@ -68,11 +70,11 @@ def test_a_majority_is_more_than_half_of_the_witnesses(sides, newcomers, wrong):
 
 
 def test_a_copy_is_repaired_only_from_one_that_is_known_to_be_sound():
-    assert sound_side(split([0], [1]), set(), set()) is None
-    assert sound_side(split([0], [1]), {0}, {1}) == [1]
-    assert sound_side(split([0], [1]), {0, 1}, {1}) is None
-    assert sound_side(split([0], [1, 2]), set(), {1, 2}) == [0]
-    assert sound_side(split([0], [1]), set(), {0, 1}) is None
+    assert correct_side(split([0], [1]), set(), set()) is None
+    assert correct_side(split([0], [1]), {0}, {1}) == [1]
+    assert correct_side(split([0], [1]), {0, 1}, {1}) is None
+    assert correct_side(split([0], [1, 2]), set(), {1, 2}) == [0]
+    assert correct_side(split([0], [1]), set(), {0, 1}) is None
 
 
 @pytest.mark.parametrize(
@@ -102,12 +104,12 @@ def test_the_trace_decides_exactly_unless_the_replay_is_in_doubt():
 def test_only_the_same_difference_is_the_codes_own():
     first = replace(FOUND, onset=onset(7, 11, 12))
     other_bits = replace(first, signature=6, onset=onset(7, 11, 13))
-    assert comes_again(first, first, is_deterministic=True)
-    assert not comes_again(first, other_bits, is_deterministic=True)
-    assert comes_again(first, other_bits, is_deterministic=False)
+    assert is_reproduced(first, first, is_deterministic=True)
+    assert not is_reproduced(first, other_bits, is_deterministic=True)
+    assert is_reproduced(first, other_bits, is_deterministic=False)
     broad, later = replace(first, is_broad=True), replace(other_bits, onset=onset(8, 1, 2))
-    assert comes_again(broad, replace(other_bits, is_broad=True), is_deterministic=True)
-    assert not comes_again(broad, replace(later, is_broad=True), is_deterministic=True)
+    assert is_reproduced(broad, replace(other_bits, is_broad=True), is_deterministic=True)
+    assert not is_reproduced(broad, replace(later, is_broad=True), is_deterministic=True)
 
 
 def test_a_difference_that_moves_with_its_rank_is_no_hosts():

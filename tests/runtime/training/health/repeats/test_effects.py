@@ -16,7 +16,7 @@ from torch import nn
 
 from distroml.runtime.training.health.repeats import effects, marks
 from distroml.runtime.training.health.repeats.effects import SideEffects
-from distroml.runtime.training.health.repeats.kept import Kept
+from distroml.runtime.training.health.repeats.kept import ValueBackup
 from tests.runtime.training.health.repeats.stateful import counter
 
 CPU = torch.device("cpu")
@@ -172,7 +172,7 @@ def test_an_audit_that_was_asked_for_restores_data_unless_something_was_set_up(s
 
 def test_a_batch_is_restored_in_place():
     batch = SimpleNamespace(fields={"inputs": (torch.ones(2),)}, ids=list(range(5000)))
-    kept = Kept(CPU)
+    kept = ValueBackup(CPU)
     kept.add([batch])
     batch.fields.pop("inputs")[0].mul_(2)
     batch.mask = batch.ids.pop()

@@ -9,17 +9,19 @@ from distroml.runtime.training.health.slow.suspicion import (
     LATE_S,
     LATE_STEPS,
     MAX_PAUSE_STEPS,
-    Seat,
+    RankWorkload,
     Watch,
     late_ranks,
 )
 from distroml.runtime.training.step.notes import Pace
 
 SEATS = st.lists(
-    st.builds(Seat, st.sampled_from("abcd"), st.integers(1, 3), st.none()), min_size=2, max_size=9
+    st.builds(RankWorkload, st.sampled_from("abcd"), st.integers(1, 3), st.none()),
+    min_size=2,
+    max_size=9,
 )
 SHARD_S = st.floats(0.02, 100)
-FOUR = [Seat(node) for node in "abcd"]
+FOUR = [RankWorkload(node) for node in "abcd"]
 
 
 def step(own_s, queued_s=None, *, is_shared=False):
@@ -52,7 +54,7 @@ def test_a_slow_rank_with_the_most_shards_is_late_and_no_other(seats, shard_s, f
 def test_all_ranks_of_a_slow_node_are_late_even_if_they_are_most(nodes, shard_s):
     slow = {rank for rank, node in enumerate(nodes) if node == nodes[0]}
     own_s = [shard_s * (3 if rank in slow else 1) for rank in range(len(nodes))]
-    assert late_ranks(step(own_s), list(map(Seat, nodes))) == slow
+    assert late_ranks(step(own_s), list(map(RankWorkload, nodes))) == slow
 
 
 @given(st.lists(st.floats(0, 0.99 * LATE_S), min_size=4, max_size=4), st.floats(0, 0.1))
@@ -71,7 +73,9 @@ def test_waiting_for_the_cpus_of_a_crowded_host_does():
 
 
 def test_a_slow_rank_that_is_done_before_those_with_more_shards_is_not_late():
-    assert not late_ranks(step([0.3, 0.3, 0.3]), [Seat("a", 3), Seat("b", 3), Seat("c", 1)])
+    assert not late_ranks(
+        step([0.3, 0.3, 0.3]), [RankWorkload("a", 3), RankWorkload("b", 3), RankWorkload("c", 1)]
+    )
 
 
 def test_nobody_is_late_if_nobody_waits():
@@ -79,7 +83,7 @@ def test_nobody_is_late_if_nobody_waits():
 
 
 def test_a_longer_stage_is_not_late_but_a_slow_rank_of_it_is():
-    seats = [Seat(node, 1, stage) for node, stage in zip("abcd", (0, 1, 0, 1), strict=True)]
+    seats = [RankWorkload(node, 1, stage) for node, stage in zip("abcd", (0, 1, 0, 1), strict=True)]
     assert not late_ranks(step([0.1, 0.4, 0.3, 0.4]), seats)
     assert late_ranks(step([0.1, 0.4, 0.1, 1.2]), seats) == {3}
 

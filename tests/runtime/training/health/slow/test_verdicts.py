@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Remedy, Suspect
 from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.training.health.slow import verdicts
-from distroml.runtime.training.health.slow.suspicion import Seat
+from distroml.runtime.training.health.slow.suspicion import RankWorkload
 from distroml.runtime.training.health.slow.verdicts import Finding, Pair, Reason, Timings
 from distroml.runtime.training.step.notes import Pace
 
@@ -64,7 +64,7 @@ def test_no_host_is_blamed_for_a_rank_that_was_slow_on_its_former_node():
 
 @given(st.text("abc", min_size=2, max_size=40), st.randoms())
 def test_each_suspect_gets_a_punctual_rank_of_its_own_on_another_node_if_there_is_one(nodes, rng):
-    seats = [Seat(node, 1, rng.randrange(2)) for node in nodes]
+    seats = [RankWorkload(node, 1, rng.randrange(2)) for node in nodes]
     ranks, cut = rng.sample(range(len(nodes)), len(nodes)), rng.randrange(1, len(nodes))
     suspects, punctual = ranks[:cut], ranks[cut:]
     partners = verdicts.partners(suspects, punctual, seats)

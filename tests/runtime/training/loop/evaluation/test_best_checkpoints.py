@@ -109,7 +109,7 @@ def test_a_continued_job_is_ranked_by_its_own_evaluations() -> None:
     (earlier,), (later,) = saving_ranks(), saving_ranks(every_n_steps=8)
     train([earlier], 8)
     earlier.copy_to(later)
-    later.run.begin_anew()
+    later.run.reset_for_new_job()
     train([later], 14)
     assert later.checkpointer.saved == {8: None, 10: 2.0}
 

@@ -304,7 +304,7 @@ def _ours(job, depth, param_dtype=None, **distributed):
 
 
 def _step(job, strategy, state, exchange):
-    strategy.outdate()
+    strategy.mark_stale()
     strategy.refresh(state)
     dist = SimpleNamespace(intercepting_collectives=nullcontext)
     with strategy.stepping(SimpleNamespace(state=state, dist=dist)):

@@ -16,7 +16,7 @@ from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.worker.startup.settings import notices, record, user_source
-from distroml.runtime.worker.startup.settings.continuation import Beginning, Continuation
+from distroml.runtime.worker.startup.settings.continuation import Continuation, InitialSetup
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.startup.settings.adapters import SCHEDULES, Scheduled
 
@@ -49,7 +49,7 @@ class Job:
         self.state = self.adapter.new_state()
         self.run = Run(self.state)
         self.settings = record.settings_of(self.adapter.spec, self.adapter, self.state)
-        self.beginning = Beginning.of(self.settings, self.strategy, self.state)
+        self.beginning = InitialSetup.of(self.settings, self.strategy, self.state)
 
     @property
     def group(self) -> dict[str, Any]:

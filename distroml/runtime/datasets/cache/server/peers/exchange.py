@@ -48,9 +48,9 @@ class ChunkExchange(RpcChannel[Question, ChunkProvider]):
     def _take(self, peer: str, body: bytes) -> None:
         message = wire.decode(body)
         if isinstance(message, Question):
-            self._take_question(peer, message.number, message)
+            self._on_request(peer, message.number, message)
         else:
-            self._take_answer(peer, message.number, message)
+            self._on_response(peer, message.number, message)
 
     async def _answer(self, question: Question, provider: ChunkProvider) -> Struct:
         if isinstance(question, Have):

@@ -25,7 +25,7 @@ _LOGGERS = ("transformers.integrations.", "transformers.utils.notebook")
 _PROGRESS_BARS = ("ProgressCallback", "RichProgressCallback")
 
 
-class Held:
+class TrainerRankState:
     """The callbacks, script variables and loader positions of one Trainer, as a stateful object.
 
     Create it when the loop starts, before a checkpoint is read. All later changes are transferred to a newcomer.

@@ -23,7 +23,7 @@ from distroml.runtime.script.in_place.frameworks.shared.patching import replaced
 from distroml.runtime.script.in_place.frameworks.shared.probing import Need
 from distroml.runtime.script.in_place.frameworks.trainer import coverage, saves
 from distroml.runtime.script.in_place.frameworks.trainer.history import SHARE_EVERY
-from distroml.runtime.script.in_place.frameworks.trainer.state import Held
+from distroml.runtime.script.in_place.frameworks.trainer.state import TrainerRankState
 
 TRAINER = "transformers.trainer:Trainer"
 OF_AN_EPOCH = (
@@ -73,7 +73,9 @@ class Training:
     def __init__(self, trainer: Any, persistent: PersistentLoaders) -> None:
         self.trainer, self._persistent = trainer, persistent
         self.is_covered = True
-        self._held = Held(trainer, steps.Accessors(self._save_loaders, self._load_loaders))
+        self._held = TrainerRankState(
+            trainer, steps.Accessors(self._save_loaders, self._load_loaders)
+        )
         self._goal = steps.resume_point()
         self._repeats_until = -1 if self._goal is None else self._goal.step + REPEATED_STEPS
         self._state: steps.State | None = None

@@ -21,7 +21,7 @@ _MERGING_AFTER_ROUNDS = ("local_sgd", "diloco")
 """Under these strategies a step is meant to see only its own worker's share of a sum."""
 
 
-def settled(
+def withdraw_uncertain_rules(
     proposed: Mapping[Key, Place], findings: Sequence[Findings], spec: JobSpec
 ) -> dict[Key, Place]:
     """Return the places with the rules that apply to them. Declared rules always do."""

@@ -150,7 +150,9 @@ def merge_reshaped(
     value = max(values, key=Tensor.numel)
     if len(senders) == len(messages) and len(set(map(form_of, values))) == 1 and value.numel():
         rows = torch.stack([item.flatten() for item in values])
-        merged = shared.of_shards(_fitted(start, value), rows, shares, has_exchanged=has_exchanged)
+        merged = shared.merge_shards(
+            _fitted(start, value), rows, shares, has_exchanged=has_exchanged
+        )
         value = merged.view(value.shape)
     elif value.numel():
         notices.warn_of_new_form(shared.place, "All workers take the first of the largest values.")

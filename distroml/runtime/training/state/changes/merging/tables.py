@@ -101,7 +101,7 @@ class Table:
         self.of_shard = self._patch()
         if self._earlier is not None:
             patch, before = self._earlier
-            merge = partial(self.shared.of_parts, shares=shares_of([before, samples]))
+            merge = partial(self.shared.merge_micro_batches, shares=shares_of([before, samples]))
             self.of_shard = self._joined([patch, self.of_shard], merge)
 
     def end_alone(self) -> None:
@@ -113,7 +113,7 @@ class Table:
 
     def merge(self, patches: Sequence[Patch], shares: Tensor, *, has_exchanged: bool) -> None:
         """Merge all shards' patches into the tensor. ``patches`` is empty if no shard changed it."""
-        merge = partial(self.shared.of_shards, shares=shares, has_exchanged=has_exchanged)
+        merge = partial(self.shared.merge_shards, shares=shares, has_exchanged=has_exchanged)
         self._merged = self._joined(patches, merge)
         self._set(self._merged)
 
@@ -162,7 +162,7 @@ class Table:
 
     def _set(self, patch: Patch) -> None:
         positions = self._changed()
-        if self.shared.is_apart or not len(positions) + len(patch.positions):
+        if self.shared.is_excluded or not len(positions) + len(patch.positions):
             return
         self._write_through(Patch(positions, self._read(self._base, positions)), patch)
         self._written, self._stamp = patch.positions, self._new_stamp()
@@ -178,7 +178,7 @@ class Table:
 
     def _changed(self) -> Tensor:
         """Return the sorted positions of the blocks that may differ from the copy."""
-        if self.shared.is_apart:
+        if self.shared.is_excluded:
             self._stamp = None
             return self.empty.positions
         if self._new_stamp() != self._stamp:

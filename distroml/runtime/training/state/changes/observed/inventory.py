@@ -69,7 +69,7 @@ class Inventory:
         self.unsearched = ""
         """The name of the first object that was beyond the limits."""
         self.probed: set[Address] = set()
-        """The variables whose first change ``has_news`` notices."""
+        """The variables whose first change ``may_have_changed`` notices."""
         self._owners: dict[str, dict[str, _First]] = {}
         self._self_saving: set[str] = set()
         self._in_datasets: set[str] = set()
@@ -120,7 +120,7 @@ class Inventory:
         self._expected = [*map(call, self._probes)]
         return changed
 
-    def has_news(self) -> bool:
+    def may_have_changed(self) -> bool:
         """Return whether a probe shows that an untracked variable may have changed. This takes microseconds."""
         try:
             return not all(map(is_, map(call, self._probes), self._expected))

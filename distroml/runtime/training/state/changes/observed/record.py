@@ -81,7 +81,7 @@ class Variables:
         """Restore the pending values for a logical shard, or else the values of the last step boundary."""
         tracker, arrived, self.arrived = self.tracker, self.arrived, None
         if arrived is None:
-            tracker.put_back(tracker.tracked)  # set_up may have made them anew
+            tracker.restore(tracker.tracked)  # set_up may have made them anew
             return
         saved = msgspec.msgpack.decode(arrived, type=Saved) if arrived else Saved()
         self.agreed, self.differing = set(saved.agreed), set(saved.differing)

@@ -73,7 +73,7 @@ class Tracker:
         if self.inventory.unsearched:
             self.failure = f"there are too many, such as those in '{self.inventory.unsearched}'"
 
-    def settle(self, *, scans: bool) -> None:
+    def commit_step(self, *, scans: bool) -> None:
         """Record the current values as those of a step boundary.
 
         Args:
@@ -83,7 +83,7 @@ class Tracker:
         if scans:
             self._false_alarms = 0
             self._scan()
-        elif self._false_alarms < MAX_FALSE_ALARMS and self.inventory.has_news():
+        elif self._false_alarms < MAX_FALSE_ALARMS and self.inventory.may_have_changed():
             self._false_alarms += not self._scan()
         self._has_stepped = True
         self.renew_copies(is_thorough=scans)
@@ -125,14 +125,14 @@ class Tracker:
                 entry.kept = None if entry.is_common or entry.obstacle else entry.first
             elif not entry.is_common:
                 unsure.append(address)
-        self.put_back(self.tracked)
+        self.restore(self.tracked)
         self.renew_copies()
         if unsure:
             say(
                 f"distroml: warning: what the interrupted step may have done to {named(unsure)} is not undone."
             )
 
-    def put_back(self, addresses: Iterable[Address]) -> None:
+    def restore(self, addresses: Iterable[Address]) -> None:
         """Restore variables from their copies."""
         for address in addresses:
             if kept := self.tracked[address].kept:

@@ -61,11 +61,11 @@ class LocalStepper(DecoupledStepper):
             of_all = combined([report.requests for report in reports])
             by_step = _by_step(reports)
             if not by_step:
-                self._give_up(first)
+                self._abandon_round(first)
                 return own, of_all
             self._end_round(by_step, first)
         except (CollectiveBroken, SpikeFound):
-            self._give_up(first)
+            self._abandon_round(first)
             raise
         meeting_s = time.perf_counter() - arrived_s
         for tentative, shards in zip(steps, by_step, strict=True):
@@ -118,7 +118,7 @@ class LocalStepper(DecoupledStepper):
         self._end(tentative)
         return tentative
 
-    def _give_up(self, first: int) -> None:
+    def _abandon_round(self, first: int) -> None:
         self.strategy.undo_round(self.state)
         self._go_back_to(first)
 

@@ -90,21 +90,21 @@ class ServerStepper(DecoupledStepper):
         strategy = self.strategy
         strategy.refresh(self.state)
         self._ahead, self._last = deque(), None
-        self._deal_out_statistics()
+        self._distribute_statistics()
         serving = Serving(strategy.servers, self.dist.group, strategy.vote_after, self._screen())
         with closing(serving):
             try:
                 requests = self._run_ahead(serving)
             except SpikeFound:
-                self._come_to_rest()
+                self._discard_tentative_steps()
                 raise
             except CollectiveBroken:
                 with suppress(CollectiveBroken, SpikeFound):  # what the servers have applied counts
                     while self._ahead:
                         self._accept_oldest()
-                self._come_to_rest()
+                self._discard_tentative_steps()
                 raise
-        self._come_to_rest()
+        self._discard_tentative_steps()
         self.dist.group.check()
         return requests
 
@@ -182,7 +182,7 @@ class ServerStepper(DecoupledStepper):
         self._accept(pushed.tentative, applied.shards, waited_s, applied.requests)
         return pushed, applied
 
-    def _come_to_rest(self) -> None:
+    def _discard_tentative_steps(self) -> None:
         """Discard the tentative steps, and load the latest statistics and weights into the model."""
         if self._ahead:
             self.strategy.go_back(self.state, self._ahead[0].before)
@@ -198,7 +198,7 @@ class ServerStepper(DecoupledStepper):
     def _averages_statistics(self) -> bool:
         return not self._staleness or self.training.has_reached(AVERAGE_EVERY_N_STEPS)
 
-    def _deal_out_statistics(self) -> None:
+    def _distribute_statistics(self) -> None:
         """Give each of this rank's workers its own copy of the running statistics."""
         model, shards = self.state.model, self.dist.shards
         self._statistics = RunningStatistics(dict(model.named_modules()), places_of(model))

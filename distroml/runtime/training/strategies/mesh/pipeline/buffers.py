@@ -43,7 +43,7 @@ class Buffers:
         self._all = {
             buffer.path: buffer
             for buffer in buffers
-            if not (buffer.place.is_checked or buffer.is_apart)
+            if not (buffer.place.is_checked or buffer.is_excluded)
         }
         self._starts = {path: buffer.present() for path, buffer in self._all.items()}
 

@@ -171,7 +171,7 @@ class _Tracker(TorchDispatchMode):
         ]
         for storage in read:
             if self._made_in.get(storage, self._stage) != self._stage:
-                raise _CheckFailed(self._went_around(storage))
+                raise _CheckFailed(self._describe_leak(storage))
         result = func(*args, **kwargs or {})
         if any(source in self._made_in or source in self._weights for source in read):
             self._mark(outputs := _dense_leaves(result))
@@ -179,7 +179,7 @@ class _Tracker(TorchDispatchMode):
                 self.epsilon = max(self.epsilon, torch.finfo(tensor.dtype).eps)
         return result
 
-    def _went_around(self, storage: torch.UntypedStorage) -> str:
+    def _describe_leak(self, storage: torch.UntypedStorage) -> str:
         places = (
             "'" + f"{path}.{name}".lstrip(".") + "'"
             for path, module in self._model.named_modules()

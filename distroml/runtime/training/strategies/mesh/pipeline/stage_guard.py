@@ -18,17 +18,17 @@ MAX_CLASSES = 4096
 
 def elsewhere(name: str) -> type[nn.Parameter]:
     """Return a ``Parameter`` subclass that rejects any use of the values of ``name``, at no cost to other tensors."""
-    return type("Parameter", (_Elsewhere,), {"path": name})
+    return type("Parameter", (_GuardedParameter,), {"path": name})
 
 
-class _Elsewhere(nn.Parameter):
+class _GuardedParameter(nn.Parameter):
     path: str
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if uses_values(func):
             used = next(
-                leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, _Elsewhere)
+                leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, _GuardedParameter)
             )
             raise DistroMLError(
                 f"The parameter '{used.path}' is used outside of its layer's forward pass in a call of the model, but other workers "
@@ -42,7 +42,7 @@ class _Elsewhere(nn.Parameter):
 @lru_cache(MAX_CLASSES)
 def _guarded(guard: Any, own: Any) -> type[nn.Parameter]:
     """Return a guard class that also derives from ``own``, the user's subclass of ``Parameter``."""
-    return guard if issubclass(own, _Elsewhere) else type(own.__name__, (guard, own), {})
+    return guard if issubclass(own, _GuardedParameter) else type(own.__name__, (guard, own), {})
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def with_classes(classes: Mapping[nn.Parameter, type[nn.Parameter]]) -> Iterator
     before: dict[nn.Parameter, Any] = {parameter: type(parameter) for parameter in classes}
     try:
         for parameter, kind in classes.items():
-            is_plain = before[parameter] is nn.Parameter or not issubclass(kind, _Elsewhere)
+            is_plain = before[parameter] is nn.Parameter or not issubclass(kind, _GuardedParameter)
             parameter.__class__ = kind if is_plain else _guarded(cast(Any, kind), before[parameter])
         yield
     finally:

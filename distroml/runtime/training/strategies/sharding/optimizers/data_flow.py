@@ -63,7 +63,7 @@ class Share(NamedTuple):
 
 
 @dataclass
-class _Memory:
+class _Provenance:
     """The provenance of a tensor, shared with its views."""
 
     sources: frozenset[Share]
@@ -103,12 +103,12 @@ class DataFlow(TorchFunctionMode):
     def add(self, share: Share, parameter: Tensor, slots: object) -> None:
         """Register a parameter, its gradient and its state ``slots`` as belonging to ``share``, before ``step``."""
         sources, step = frozenset((share,)), self._step + 1
-        self._memories[parameter] = _Memory(sources, step, share)
+        self._memories[parameter] = _Provenance(sources, step, share)
         self._has_slices |= share.slice_of is not None
         for tensor in _tensors((parameter.grad, slots)):
             # Torch's own code reads the counts of steps for all parameters at once.
             may_count = tensor.numel() == 1 and tensor is not parameter.grad
-            self._memories[tensor] = _Memory(
+            self._memories[tensor] = _Provenance(
                 self._sources([tensor]) if may_count else sources, step
             )
 
@@ -202,11 +202,11 @@ class DataFlow(TorchFunctionMode):
         entries = self._entries(name, args, read, [*written, *created])
         if entries is not None and name in _TAKING_APART:
             for tensor, own in zip(created, entries, strict=True):
-                self._memories[tensor] = _Memory(own, self._step, outside=outside)
+                self._memories[tensor] = _Provenance(own, self._step, outside=outside)
             return
         for tensor in created:
             viewed = next((other for other in read if _is_view(tensor, other)), None)
-            new = _Memory(sources, self._step, outside=outside, entries=entries)
+            new = _Provenance(sources, self._step, outside=outside, entries=entries)
             self._memories[tensor] = new if viewed is None else self._memory(viewed)
         for tensor in written if name != "requires_grad_" else ():
             memory = self._memory(tensor)
@@ -266,7 +266,9 @@ class DataFlow(TorchFunctionMode):
         for other in sources - {share}:
             if other.name == share.name:
                 raise self.keeps_outside(share.name)
-            raise self._looks_across(f"its update of '{share.name}' depends on '{other.name}'")
+            raise self._cross_parameter_error(
+                f"its update of '{share.name}' depends on '{other.name}'"
+            )
         if (earlier := self._read.pop(share, None)) is not None:
             warn_of(
                 self._layers[0],
@@ -291,11 +293,11 @@ class DataFlow(TorchFunctionMode):
                     UpdatesBy.ELEMENT,
                 )
 
-    def _memory(self, tensor: Tensor) -> _Memory:
+    def _memory(self, tensor: Tensor) -> _Provenance:
         """Return a tensor's provenance. An unknown tensor counts as older than the current step."""
-        memory: _Memory | None = self._memories.get(tensor)
+        memory: _Provenance | None = self._memories.get(tensor)
         if memory is None:
-            memory = self._memories[tensor] = _Memory(frozenset(), 0)
+            memory = self._memories[tensor] = _Provenance(frozenset(), 0)
         return memory
 
     def _sources(self, tensors: Iterable[Tensor]) -> frozenset[Share]:
@@ -306,7 +308,7 @@ class DataFlow(TorchFunctionMode):
         """Return the parameter's full shape if ``tensor`` was computed from a slice of it, else None."""
         return next((share.slice_of for share in self._sources([tensor]) if share.slice_of), None)
 
-    def _looks_across(self, how: str) -> DistroMLError:
+    def _cross_parameter_error(self, how: str) -> DistroMLError:
         reason = f"{how}, and each worker has only some of the parameters"
         return refusal(self._layers[0], reason, UpdatesBy.PARAMETER)
 

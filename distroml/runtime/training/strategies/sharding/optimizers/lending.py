@@ -63,7 +63,7 @@ class Lending:
         """Record the structure of the optimizer's state for a whole parameter."""
         self._outlines[prefix][original_of(parameter)] = outline_of(slots)
 
-    def start_anew(self) -> None:
+    def reset(self) -> None:
         """Reset the data flow trace and the optimizer copies after the rank has received new pieces.
 
         Raises:

@@ -144,7 +144,7 @@ class ShardedOptimizer:
             DistroMLError: the optimizer has state that the parts do not include.
         """
         if self._lending and given:
-            self._lending.start_anew()
+            self._lending.reset()
         for prefix, owners in self._owners.items():
             state, entries = dict(self._state(prefix)), self._unsharded(prefix)
             for parameter in parameters_of(self.optimizer):
