@@ -20,6 +20,7 @@ import os
 import re
 import shlex
 import sys
+import textwrap
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -30,7 +31,7 @@ COMMAND_TIMEOUT_S = 90.0
 USUAL_FLAGS = "…"
 """In a command of the manual: the flags that the node has anyway."""
 
-_PART = re.compile(r"^```(\w*)\n(.*?)^```$|^#+ ([^\n]+)$", re.MULTILINE | re.DOTALL)
+_PART = re.compile(r"^ *```(\w*)\n(.*?)^ *```$|^#+ ([^\n]+)$", re.MULTILINE | re.DOTALL)
 _HOST = re.compile(r"://([\w.-]+)|([\w.-]+):\d{4,5}\b")
 
 
@@ -41,7 +42,7 @@ def console_commands(page: str) -> dict[str, list[str]]:
     for language, block, title in _PART.findall((DOCS / page).read_text()):
         heading = title or heading
         if language == "console":
-            lines = block.replace("\\\n", " ").splitlines()
+            lines = textwrap.dedent(block).replace("\\\n", " ").splitlines()
             found.setdefault(heading, []).extend(one[2:] for one in lines if one.startswith("$ "))
     return found
 

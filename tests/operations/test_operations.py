@@ -22,13 +22,27 @@ from tests.operations.procedures import DOCS, Procedure, ended
 
 pytestmark = pytest.mark.slow
 
-OFFLINE = {"PIP_NO_INDEX": "1", "PIP_DRY_RUN": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+OFFLINE = {
+    "PIP_NO_INDEX": "1",
+    "PIP_DRY_RUN": "1",
+    "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+    "PIP_NO_BUILD_ISOLATION": "0",  # 0 turns isolation off
+}
 CODE = b"print('kept')\n"
 
 
 def addresses(cluster: LocalCluster) -> dict[str, object]:
     nodes = cluster.nodes.values()
     return {f"gpu-{number}:7101": one.peer_address for number, one in enumerate(nodes, 1)}
+
+
+def copy_sources(directory: Path) -> None:
+    """Copy the files that ``pip install .`` needs into a directory."""
+    ignored = shutil.ignore_patterns("__pycache__")
+    for name in ("distroml", "wheels"):
+        shutil.copytree(DOCS.parent / name, directory / name, ignore=ignored)
+    for name in ("pyproject.toml", "constraints.txt", "README.md", "LICENSE"):
+        shutil.copy(DOCS.parent / name, directory)
 
 
 async def submit_code(cluster: LocalCluster) -> str:
@@ -130,7 +144,7 @@ async def test_taking_a_node_out(start_cluster: StartCluster) -> None:
 
         leader = cluster.nodes[await cluster.leader()]
         local |= {"PID": node.pid, "http://LEADER:8101": leader.url}
-        with Procedure("operations.md", "For good", cluster, local) as page:
+        with Procedure("operations.md", "Permanently", cluster, local) as page:
             await page.run("distroml drain")
             await page.run_until(
                 "curl", lambda said: [float(one) for one in said.split()[1::2]] == [0, 0]
@@ -205,6 +219,7 @@ async def test_traces(start_cluster: StartCluster) -> None:
                 "https://collector:4318": collector.url,
             }
             await cluster.nodes["a"].stop()
+            copy_sources(cluster.directory)
             with Procedure("operations.md", "Traces of recoveries", cluster, local) as page:
                 assert "opentelemetry" in await page.run("pip install", **OFFLINE)
                 for _ in range(2):
@@ -218,12 +233,8 @@ async def test_traces(start_cluster: StartCluster) -> None:
 
 async def test_without_torch(tmp_path: Path) -> None:
     """pip resolves it against what is installed here; ``tests/test_packaging.py`` looks into the wheel."""
-    ignored = shutil.ignore_patterns("__pycache__")
-    for name in ("distroml", "wheels"):
-        shutil.copytree(DOCS.parent / name, tmp_path / name, ignore=ignored)
-    for name in ("pyproject.toml", "constraints.txt", "README.md", "LICENSE"):
-        shutil.copy(DOCS.parent / name, tmp_path)
+    copy_sources(tmp_path)
     with Procedure("operations.md", "Without torch", LocalCluster(tmp_path)) as page:
-        said = await page.run(**OFFLINE, PIP_NO_BUILD_ISOLATION="0")  # 0 turns isolation off
+        said = await page.run(**OFFLINE)
     assert re.search(r"Would install distroml.client", said)
     assert "torch" not in said.replace(str(tmp_path), "")
