@@ -34,7 +34,7 @@ def environ(tmp_path: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
 
 
-async def test_a_client_and_a_node_without_slots_import_none_of_them(
+async def test_client_and_node_without_slots_import_no_training_library(
     tmp_path: Path, environ: dict[str, str]
 ) -> None:
     async with LocalCluster(tmp_path / "n", nodes=1, slots=0, environ=environ) as cluster:
@@ -44,7 +44,7 @@ async def test_a_client_and_a_node_without_slots_import_none_of_them(
     assert not (tmp_path / "asked").exists()
 
 
-async def test_a_node_that_is_to_train_without_them_starts_and_says_what_is_missing(
+async def test_node_with_slots_starts_without_torch_and_reports_it_missing(
     tmp_path: Path, environ: dict[str, str]
 ) -> None:
     told = "torch is not installed: pip install . in DistroML's repository"
@@ -59,7 +59,7 @@ async def test_a_node_that_is_to_train_without_them_starts_and_says_what_is_miss
         )
 
 
-async def test_a_node_for_scripts_runs_one_and_imports_none_of_them(
+async def test_scripts_only_node_runs_a_script_without_training_libraries(
     tmp_path: Path, environ: dict[str, str]
 ) -> None:
     environ["DISTROML_SCRIPTS_ONLY"] = "true"

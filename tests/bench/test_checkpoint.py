@@ -42,7 +42,9 @@ async def test_each_part_gives_rows_that_were_measured(
     await check(part, tmp_path)
 
 
-async def test_so_do_the_parts_of_one_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_rank_parts_produce_measured_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They share its process, which takes longer to import torch than they take to run."""
     async with checkpoint.ranks(Bench(scale=SCALE, directory=tmp_path, say=print), 1) as job:
         monkeypatch.setattr(checkpoint, "ranks", lambda *_, **__: nullcontext(job))

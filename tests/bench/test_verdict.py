@@ -135,7 +135,7 @@ def test_the_exit_code_tells_a_loss_from_a_failure(found: Comparison, code: int,
     assert conclusion(found)[-1].startswith(last)
 
 
-def test_what_is_not_known_is_said() -> None:
+def test_report_lists_unclear_failed_and_unmeasurable_results() -> None:
     found = comparison(
         row(RECOVERY, 1, 0.5, 2, 8),
         row_of(SUBMITS),

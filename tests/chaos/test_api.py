@@ -73,7 +73,7 @@ async def test_outcomes(url: str, path: str, outcome: Outcome) -> None:
         assert answer.index == 7
 
 
-async def test_nobody_who_listens_was_not_asked() -> None:
+async def test_refused_connection_counts_as_failed() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         async with Api() as api:
@@ -81,7 +81,7 @@ async def test_nobody_who_listens_was_not_asked() -> None:
     assert answer.outcome is Outcome.FAILED
 
 
-async def test_no_answer_in_time_says_nothing(url: str) -> None:
+async def test_timed_out_request_has_an_unknown_outcome(url: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         async with Api() as api:
             silent = f"http://127.0.0.1:{deaf.getsockname()[1]}"

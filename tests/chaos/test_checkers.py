@@ -492,7 +492,7 @@ def _walk(draw: st.DrawFn) -> list[JobSeen]:
 
 
 @given(_walk())
-def test_any_looks_at_one_life_agree(looks: list[JobSeen]) -> None:
+def test_observations_of_one_job_history_are_consistent(looks: list[JobSeen]) -> None:
     pause = FaultBegan(
         at_s=0.0, fault=0, kind="job-pause", family="process", nodes=(), detail={"job_id": "job-1"}
     )
@@ -500,7 +500,9 @@ def test_any_looks_at_one_life_agree(looks: list[JobSeen]) -> None:
 
 
 @given(_walk(), st.sampled_from(("state", "generation", "restarts")))
-def test_two_accounts_of_one_look_never_agree(looks: list[JobSeen], field: str) -> None:
+def test_conflicting_observations_of_a_job_are_a_violation(
+    looks: list[JobSeen], field: str
+) -> None:
     one = looks[0]
     other = replace(one, generation=one.generation + 1)
     if field == "restarts":

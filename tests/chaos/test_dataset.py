@@ -21,7 +21,7 @@ def plan_of(*words: str) -> Plan:
     return commands._plan(commands._parser().parse_args([*words, "--duration", "30"]), 7, KINDS)
 
 
-def test_a_soak_has_it_and_a_run_if_asked_with_the_same_schedule() -> None:
+def test_dataset_is_default_only_in_soaks_and_does_not_change_the_schedule() -> None:
     plans = [
         plan_of("run"),
         plan_of("run", "--dataset"),
@@ -33,7 +33,7 @@ def test_a_soak_has_it_and_a_run_if_asked_with_the_same_schedule() -> None:
 
 
 @pytest.mark.slow
-async def test_its_job_is_the_only_one_and_fills_the_cache_that_a_run_empties(
+async def test_dataset_job_is_the_only_listed_job_and_fills_the_cache(
     tmp_path: Path,
 ) -> None:
     with moto(BUCKET) as endpoint:

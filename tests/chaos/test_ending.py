@@ -44,7 +44,9 @@ def test_an_incident_is_placed_on_the_clock_of_the_run() -> None:
     ("observed_at", "total_ms"),
     [("2023-11-13T22:14:10.500Z", 86_400_040.0), ("2023-11-14T22:14:10.500Z", 86_400_040.0)],
 )
-def test_what_a_clock_that_jumped_tells_is_no_time(observed_at: str, total_ms: float) -> None:
+def test_incident_durations_are_dropped_after_a_clock_jump(
+    observed_at: str, total_ms: float
+) -> None:
     one = incident_of("job-1", _view(observed_at, total_ms), NOW_S, NOW_S - UNIX)
     assert 0.0 <= one.at_s <= NOW_S
     assert (one.total_ms, one.phases_ms, one.recovered) == (None, {}, True)

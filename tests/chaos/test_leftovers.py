@@ -120,7 +120,7 @@ def test_a_small_disk_can_be_full_and_empty_again(tmp_path: Path) -> None:
         storage.unmount(own_mark())
 
 
-def test_what_is_left_is_told(spawn: Spawn, tmp_path: Path) -> None:
+def test_leftover_files_ports_and_processes_are_reported(spawn: Spawn, tmp_path: Path) -> None:
     known = leftovers.before()
     spawn(own_mark())
     (tmp_path / "half.tmp").touch()

@@ -132,7 +132,7 @@ def test_without_outages_everything_passes(proxy: FailingProxy) -> None:
 
 
 @pytest.mark.parametrize("how", [REFUSED, RESET])
-def test_one_that_is_down_comes_back_at_the_same_address(proxy: FailingProxy, how: str) -> None:
+def test_store_returns_at_the_same_address_after_an_outage(proxy: FailingProxy, how: str) -> None:
     before = connected(proxy)
     assert put(before) == (200, b"some bytes")
 
@@ -149,7 +149,7 @@ def test_one_that_is_down_comes_back_at_the_same_address(proxy: FailingProxy, ho
 
 
 @pytest.mark.integration
-def test_a_slow_one_answers_at_last(proxy: FailingProxy) -> None:
+def test_slow_store_eventually_responds(proxy: FailingProxy) -> None:
     proxy.suffer([Outage(delay_s=0.3)])
     assert put(connected(proxy)) == (200, b"some bytes")
     assert proxy.struck == 1
@@ -167,7 +167,7 @@ def test_a_slow_one_answers_at_last(proxy: FailingProxy) -> None:
     assert connection.getresponse().read() == b"held back"
 
 
-def test_a_failing_one_fails_in_each_way(proxy: FailingProxy) -> None:
+def test_failing_store_produces_every_type_of_error(proxy: FailingProxy) -> None:
     proxy.suffer([Outage(errors=1.0)])
     seen: Counter[tuple[str, bool]] = Counter()
     while len(seen) < 5 and seen.total() < 1000:
@@ -261,7 +261,7 @@ async def test_a_store_loses_nothing_by_what_it_suffers(
 
 @pytest.mark.integration
 @needs_objects
-async def test_it_is_gone_when_it_was_stopped(server: ObjectStore) -> None:
+async def test_stopped_store_server_leaves_no_process(server: ObjectStore) -> None:
     assert len(list(marked(own_mark()))) == 1
 
     await server.stop()
@@ -272,7 +272,7 @@ async def test_it_is_gone_when_it_was_stopped(server: ObjectStore) -> None:
 
 @pytest.mark.integration
 @needs_objects
-async def test_one_that_ends_by_itself_is_told(server: ObjectStore) -> None:
+async def test_unexpected_exit_of_the_store_server_raises(server: ObjectStore) -> None:
     (process,) = marked(own_mark())
     process.kill()
 

@@ -275,7 +275,7 @@ class TestExport:
             ((2, 5), None, True, "none has a finite value"),
         ],
     )
-    def test_it_says_whether_it_takes_the_best_or_the_newest(
+    def test_export_reports_whether_it_takes_the_best_or_newest_checkpoint(
         self,
         cli: Cli,
         serve: Serve,

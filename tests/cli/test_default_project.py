@@ -45,7 +45,7 @@ async def test_a_name_never_means_a_job_of_another_project(shown: Shown) -> None
 
 
 @pytest.mark.parametrize("value", ["", "vision\r"])
-async def test_it_may_be_empty_or_come_from_a_file_with_crlf(
+async def test_project_variable_may_be_empty_or_end_in_crlf(
     shown: Shown, monkeypatch: pytest.MonkeyPatch, value: str
 ) -> None:
     monkeypatch.setenv("DISTROML_PROJECT", value)

@@ -83,7 +83,7 @@ def test_a_reader_that_leaves_is_no_error(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("tokens", [["watch", "job-1"], ["logs", "job-1", "-f"]])
-def test_so_it_is_where_a_job_is_followed(serve: Serve, tokens: list[str]) -> None:
+def test_closed_pipe_is_no_error_while_following_a_job(serve: Serve, tokens: list[str]) -> None:
     api = Api(job("job-1"))
     news = [{**STATE, "reason": f"news {number} {'.' * 100}"} for number in range(3000)]
     lines = [{**LINES[0], "type": "log", "line": f"{number} {'.' * 100}"} for number in range(3000)]

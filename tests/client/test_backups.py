@@ -58,14 +58,14 @@ async def nightly(tmp_path: Path) -> AsyncIterator[Nightly]:
         yield runs
 
 
-async def test_what_is_as_good_replaces_a_file(nightly: Nightly) -> None:
+async def test_equally_good_backup_replaces_the_existing_file(nightly: Nightly) -> None:
     nightly.file.write_text("no backup")
     await nightly(made("", files={}), made(missing=["x: away"]), made(missing=["x: lost"]), made())
     await nightly(last := made(job="job-2", index=60))
     assert (nightly.files, nightly.noted) == ({"b": last}, 5)
 
 
-async def test_one_that_lacks_files_goes_beside_it_and_is_not_noted(nightly: Nightly) -> None:
+async def test_incomplete_backup_is_stored_as_rejected_and_not_recorded(nightly: Nightly) -> None:
     lacks_x, lacks_y = made(missing=["x: lost"]), made(missing=["y: lost"])
     await nightly(made(), lacks_x, lacks_x, lacks_y, lacks_y)
     assert nightly.files == {"b": made(), "b.rejected.1": lacks_x, "b.rejected": lacks_y}
@@ -89,7 +89,7 @@ async def test_another_or_emptied_cluster_fails(
 
 
 @pytest.mark.parametrize("new", [{"files": {}}, {"job": ""}, {"timeline": 7}, {"job": "job-2"}])
-async def test_what_may_be_meant_takes_the_name_and_the_former_is_kept(
+async def test_plausibly_changed_backup_takes_the_name_and_keeps_the_previous(
     nightly: Nightly, new: dict[str, Any]
 ) -> None:
     await nightly(made(""), made(**new), made(**new))

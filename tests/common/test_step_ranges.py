@@ -15,7 +15,7 @@ def as_set(some):
 
 
 @given(GIVEN, GIVEN, STEPS)
-def test_they_are_sets(some, others, step):
+def test_step_ranges_behave_like_sets(some, others, step):
     ours, theirs, steps = ranges.merged(some), ranges.merged(others), as_set(some)
     assert as_set(ours) == steps
     assert ranges.count(ours) == len(steps)
@@ -26,7 +26,7 @@ def test_they_are_sets(some, others, step):
     assert (ranges.range_of(ours, step) is not None) == (step in steps)
 
 
-def test_their_text_is_short():
+def test_step_ranges_are_formatted_compactly():
     assert ranges.steps_text(((7, 7),)) == "step 7"
     assert ranges.steps_text(((7, 7), (20, 24))) == "steps 7, 20 to 24"
     assert ranges.steps_text(ranges.merged(range(1, 200, 2))).endswith("13, 15 and 92 more")

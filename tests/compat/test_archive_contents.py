@@ -138,7 +138,7 @@ def test_generated_states_and_entries_set_every_field(commit: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("commit", RELEASED)
-def test_it_has_files_of_each_format(commit: str, tmp_path: Path) -> None:
+def test_archive_has_files_of_each_format(commit: str, tmp_path: Path) -> None:
     open_archive(archive_of(commit), tmp_path)
     wanted = [pattern for pattern, level in FILES.items() if level <= RELEASED[commit].level]
     assert [one for one in wanted if not any(map(Path.is_file, tmp_path.glob(one)))] == []
@@ -146,7 +146,9 @@ def test_it_has_files_of_each_format(commit: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", WITH_ALL_FORMATS)
-def test_it_has_checkpoints_of_each_strategy_and_compression(commit: str, tmp_path: Path) -> None:
+def test_archive_has_checkpoints_of_each_strategy_and_compression(
+    commit: str, tmp_path: Path
+) -> None:
     known = open_archive(archive_of(commit), tmp_path)
     manifests = {
         name: msgspec.json.decode(file.read_bytes())
@@ -167,6 +169,6 @@ def test_it_has_checkpoints_of_each_strategy_and_compression(commit: str, tmp_pa
 
 
 @pytest.mark.parametrize("commit", RELEASED)
-def test_it_names_no_installation_or_registry(commit: str) -> None:
+def test_archive_names_no_installation_or_registry(commit: str) -> None:
     content = lzma.decompress(archive_of(commit).read_bytes())
     assert re.findall(rb"site-packages|\.venv|/home/|/root/|/simple/", content) == []

@@ -77,7 +77,7 @@ def read(old: Any, new: Any) -> list[str]:
         ),
     ],
 )
-def test_what_could_be_written_and_cannot_any_more(old: Any, new: Any, said: str) -> None:
+def test_breaking_changes_of_input_schemas_are_reported(old: Any, new: Any, said: str) -> None:
     assert written(old, new) == [said]
     assert written(old, old) == []
 
@@ -95,7 +95,7 @@ def test_what_could_be_written_and_cannot_any_more(old: Any, new: Any, said: str
         (INTEGER, {}),
     ],
 )
-def test_more_may_be_written(old: Any, new: Any) -> None:
+def test_accepting_more_input_is_compatible(old: Any, new: Any) -> None:
     assert written(old, new) == []
 
 
@@ -123,7 +123,7 @@ def test_more_may_be_written(old: Any, new: Any) -> None:
         ),
     ],
 )
-def test_what_could_be_read_and_cannot_any_more(old: Any, new: Any, said: str) -> None:
+def test_breaking_changes_of_output_schemas_are_reported(old: Any, new: Any, said: str) -> None:
     assert read(old, new) == [said]
     assert read(old, old) == []
 
@@ -138,7 +138,7 @@ def test_what_could_be_read_and_cannot_any_more(old: Any, new: Any, said: str) -
         ({"anyOf": [tagged("log")]}, {"anyOf": [tagged("log"), tagged("metric")]}),
     ],
 )
-def test_more_may_be_read(old: Any, new: Any) -> None:
+def test_compatible_changes_of_output_schemas_are_not_reported(old: Any, new: Any) -> None:
     assert read(old, new) == []
 
 

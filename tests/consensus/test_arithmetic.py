@@ -25,7 +25,7 @@ def planned(log: Log) -> int:
 
 
 @pytest.mark.parametrize("submitted_at", [8, 9])
-def test_a_job_that_begins_at_level_9_has_the_second(submitted_at: int) -> None:
+def test_job_started_at_level_9_uses_arithmetic_2(submitted_at: int) -> None:
     log = Log(level=submitted_at)
     for command in (node("a", slots=2), submit(), c.RaiseLevel(level=9)):
         log.ok(command)
@@ -34,7 +34,7 @@ def test_a_job_that_begins_at_level_9_has_the_second(submitted_at: int) -> None:
 
 
 @pytest.mark.parametrize("interruption", ["failure", "pause"])
-def test_a_job_that_began_before_keeps_the_first(interruption: str) -> None:
+def test_job_started_before_level_9_keeps_arithmetic_1(interruption: str) -> None:
     log = running(Log(level=8))
     assert planned(log) == FIRST_ARITHMETIC
     if interruption == "pause":
@@ -47,7 +47,7 @@ def test_a_job_that_began_before_keeps_the_first(interruption: str) -> None:
 
 
 @pytest.mark.parametrize(("gpus", "began_at", "expected"), [(1, 11, 3), (1, 10, 2), (0, 11, 2)])
-def test_only_a_gpu_job_that_begins_at_level_11_has_the_third(
+def test_only_a_gpu_job_started_at_level_11_uses_arithmetic_3(
     gpus: int, began_at: int, expected: int
 ) -> None:
     log = Log(level=began_at)
@@ -62,7 +62,7 @@ def test_only_a_gpu_job_that_begins_at_level_11_has_the_third(
 
 
 @pytest.mark.parametrize(("began_at", "expected"), [(16, 2), (17, 4)])
-def test_only_a_job_that_begins_at_level_17_has_the_fourth(began_at: int, expected: int) -> None:
+def test_only_a_job_started_at_level_17_uses_arithmetic_4(began_at: int, expected: int) -> None:
     log = running(Log(level=began_at))
     log.ok(c.RaiseLevel(level=17))
     log.ok(fail("job-1", 1))

@@ -43,7 +43,7 @@ def test_a_difference_is_told_once_with_index_and_node(
     assert "entry 17" in said
 
 
-def test_it_ends_when_the_node_has_the_same_state_again_or_is_forgotten() -> None:
+def test_divergence_clears_when_the_node_agrees_again_or_is_forgotten() -> None:
     one = Comparison()
     one.record_local(17, "x")
     for node in "bc":

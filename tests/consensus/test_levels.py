@@ -122,7 +122,7 @@ class TestBesideTheFirstVersion:
         spec = msgspec.json.decode(given, type=JobSpec)
         assert bytes_of(spec) == first_version.ask("specification", older)
 
-    async def test_it_is_a_peer_until_the_cluster_is_upgraded(
+    async def test_first_version_node_is_a_peer_until_the_cluster_is_upgraded(
         self, first_version: FirstVersion
     ) -> None:
         """With a cluster key, so that both prove the same handshake."""
@@ -349,7 +349,7 @@ class TestRaising:
                 replica.apply(number, entry)
         assert digest_state(restored.state) == digest_state(always.state)
 
-    def test_it_is_idempotent_and_never_goes_back(self) -> None:
+    def test_raising_the_level_is_idempotent_and_irreversible(self) -> None:
         log = Log(level=levels.FIRST)
         for _ in range(2):
             log.ok(c.RaiseLevel(level=2))

@@ -698,7 +698,7 @@ class TestRequestedCheckpoints:
             log.ok(c.RequestCheckpoint(job_id="job-1", key="k", request_sha256="x"))
         assert log.job().save_request == 1
 
-    def test_it_is_refused_where_nothing_can_come_of_it(self) -> None:
+    def test_checkpoint_request_is_refused_if_the_job_cannot_act_on_it(self) -> None:
         log = Log()
         log.ok(submit("off", checkpointing=Checkpointing(enabled=False)))
         for job_id, said in (("off", "enabled false"), ("none", "no job")):
@@ -817,7 +817,7 @@ class TestRemovedCheckpoints:
         log.ok(c.RemoveCheckpoint(job_id="job-1", step=10))
         assert log.job().removed == (checkpoint(10).directory,)
 
-    def test_one_that_is_saved_again_is_removed_no_more(self) -> None:
+    def test_recommitted_checkpoint_is_no_longer_marked_removed(self) -> None:
         log = running(Log())
         for step in (10, 20):
             log.ok(commit(step))
@@ -882,7 +882,7 @@ class TestInitFrom:
 
 
 class TestImport:
-    def test_it_is_additive_and_repeatable(self) -> None:
+    def test_import_is_additive_and_idempotent(self) -> None:
         log = Log()
         for steps in ((10, 20), (20, 30), (10, 20)):
             log.ok(imports("job-9", *steps))
@@ -1039,7 +1039,7 @@ COMMANDS = st.one_of(
 
 
 @pytest.mark.integration
-def test_the_histories_below_have_every_command() -> None:
+def test_generated_histories_cover_every_command() -> None:
     first = settings(max_examples=1, phases=[Phase.generate], database=None)
     kinds = {type(find(one, lambda _: True, settings=first)) for one in COMMANDS.branches}
     assert kinds == set(get_args(c.AnyCommand))

@@ -310,7 +310,9 @@ class TestFence:
             await task
         assert not world.links.sent
 
-    async def test_nor_is_it_offered_in_a_later_term_of_its_own(self, world: World) -> None:
+    async def test_decision_is_not_proposed_again_in_a_later_term_of_its_leader(
+        self, world: World
+    ) -> None:
         task = world.propose(self.lost, term=1)
         await until(lambda: world.raft.taken, "the decision")
         world.lead("b")
@@ -319,7 +321,7 @@ class TestFence:
             await task
         assert len(world.raft.taken) == 1
 
-    async def test_its_outcome_is_told_while_it_leads(self, world: World) -> None:
+    async def test_decision_returns_its_outcome_while_the_node_leads(self, world: World) -> None:
         task = world.propose(self.lost, term=1)
         await until(lambda: world.raft.taken, "the decision")
         world.apply(world.entries()[0], index=5)

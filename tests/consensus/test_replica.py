@@ -86,7 +86,7 @@ def test_record_by_record_gives_the_same_bytes_state_and_digest(level):
 
 
 @pytest.mark.parametrize("count", [2**16 - 1, 2**16])
-def test_the_longest_maps_are_encoded_alike_too(count):
+def test_incremental_encoding_of_large_maps_is_identical(count):
     state = ClusterState(level=levels.NEWEST, refused=dict.fromkeys(map(str, range(count)), 1))
     assert encode_state(state, iter) == encode_state(state)
 
@@ -172,7 +172,7 @@ def test_a_snapshot_that_cannot_be_read_changes_nothing(blob: bytes) -> None:
 
 
 class TestRecentEvents:
-    def test_they_are_kept_in_order_per_job_up_to_a_limit(
+    def test_events_are_kept_in_order_per_job_up_to_a_limit(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(module, "MAX_EVENTS_PER_JOB", 2)
@@ -184,14 +184,14 @@ class TestRecentEvents:
         assert log.events("y") == ["QUEUED"]
         assert log.events("nobody") == []
 
-    def test_they_go_with_their_job(self) -> None:
+    def test_events_are_removed_with_their_job(self) -> None:
         log = Log()
         log(submit("x"))
         log(c.CancelJob(job_id="x", reason="r"))
         log(c.RemoveJob(job_id="x"))
         assert log.events("x") == []
 
-    def test_they_go_also_where_a_snapshot_skipped_the_removal(self) -> None:
+    def test_events_are_dropped_if_a_snapshot_skipped_the_jobs_removal(self) -> None:
         log, behind = Log(), Log()
         behind(submit("x"))
         for command in (
@@ -203,7 +203,7 @@ class TestRecentEvents:
         behind.replica.restore(3, log.replica.snapshot())
         assert behind.events("x") == []
 
-    def test_they_go_where_a_snapshot_skipped_some(self) -> None:
+    def test_events_of_a_job_are_dropped_if_a_snapshot_skipped_some(self) -> None:
         log, behind = Log(), Log()
         for command in (submit("x"), submit("y")):
             log(command)

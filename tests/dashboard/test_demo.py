@@ -78,7 +78,7 @@ async def test_each_page_and_tab_has_its_data(url: str, jobs: dict[str, str], ta
 
 
 @pytest.mark.integration
-async def test_it_says_what_it_is_and_leads_to_the_failures(url: str, tab: Tab) -> None:
+async def test_demo_is_labelled_as_recorded_and_links_to_the_failures(url: str, tab: Tab) -> None:
     await tab.page.goto(url)
     await expect(tab.page.get_by_role("complementary")).to_contain_text(
         "Recorded data of a real run"

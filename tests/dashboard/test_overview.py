@@ -37,7 +37,7 @@ async def test_nobody_signs_in_and_an_empty_overview_says_what_to_do(api: Api, t
     await tab.screenshot("overview-empty")
 
 
-async def test_it_opens_with_what_needs_attention(api: Api, tab: Tab) -> None:
+async def test_overview_opens_with_what_needs_attention(api: Api, tab: Tab) -> None:
     node = api.node
     add_fleet(node, 6, gpus=8)
     for number in range(23):

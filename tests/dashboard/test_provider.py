@@ -95,7 +95,7 @@ async def through_provider(tab: Tab) -> None:
     await tab.page.get_by_role("link", name="Continue").click()
 
 
-async def test_it_returns_to_the_address_that_was_opened(setup: Setup, tab: Tab) -> None:
+async def test_sign_in_returns_to_the_requested_address(setup: Setup, tab: Tab) -> None:
     address = f"{setup.url}/#/projects?days=7&q=a%26b"
     await tab.page.goto(address)
     await expect(tab.button(BUTTON)).to_be_visible()
@@ -109,7 +109,7 @@ async def test_it_returns_to_the_address_that_was_opened(setup: Setup, tab: Tab)
     assert await tab.page.evaluate("sessionStorage.length") == 0
 
 
-async def test_it_stays_under_the_path_of_a_proxy(setup: Setup, tab: Tab) -> None:
+async def test_sign_in_stays_under_the_proxy_path(setup: Setup, tab: Tab) -> None:
     asked: list[str] = []
     tab.page.on("request", lambda request: asked.append(request.url))
     await tab.page.goto(address := f"{setup.url}{PREFIX}/#/projects")

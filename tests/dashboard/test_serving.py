@@ -14,7 +14,7 @@ BUILT = ROOT / "distroml/http/dashboard"
 FILES = sorted((BUILT / "static").iterdir())
 
 
-def test_all_go_into_the_wheel() -> None:
+def test_all_dashboard_files_are_included_in_the_wheel() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     patterns = settings["package-data"]["distroml"]
     assert set(BUILT.rglob("*.*")) <= {
@@ -22,7 +22,7 @@ def test_all_go_into_the_wheel() -> None:
     }
 
 
-async def test_each_is_sent_unless_the_browser_has_that_version() -> None:
+async def test_static_files_are_sent_unless_the_etag_matches() -> None:
     async with served(MemoryNode()) as api:
         for file in FILES:
             path = f"/static/{file.name}"
@@ -36,9 +36,7 @@ async def test_each_is_sent_unless_the_browser_has_that_version() -> None:
     ("accepted", "coding"),
     [("br, GZIP;q=0.5", "gzip"), ("identity", None), ("gzip; q=0.0, br", None)],
 )
-async def test_it_is_compressed_for_those_who_accept_that(
-    accepted: str, coding: str | None
-) -> None:
+async def test_page_compression_follows_accept_encoding(accepted: str, coding: str | None) -> None:
     async with served(MemoryNode()) as api:
         response = await api.call("GET", "/", headers={"Accept-Encoding": accepted})
     assert response.headers.get("Content-Encoding") == coding

@@ -27,7 +27,7 @@ def test_a_build_is_a_name_or_an_index():
 
 
 @pytest.mark.parametrize("text", ["cuda", "cu12.6", "CPU", "cpu ", "", "mirror/whl", "https://"])
-def test_anything_else_is_refused_with_the_choices(text):
+def test_invalid_build_is_refused_with_the_choices(text):
     with pytest.raises(BuildError, match="Give cpu, cu126, cu130, rocm"):
         parse(text)
 

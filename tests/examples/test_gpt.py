@@ -17,7 +17,9 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 @pytest.mark.integration("fsdp")
 @pytest.mark.parametrize("strategy", ["zero", "fsdp", "pipeline", "hybrid"])
-def test_it_loses_a_rank_and_ends_as_with_the_whole_model(agent: AgentStub, strategy: str) -> None:
+def test_sharded_gpt_survives_a_lost_rank_and_matches_the_unsharded_run(
+    agent: AgentStub, strategy: str
+) -> None:
     document = yaml.safe_load((EXAMPLES / f"gpt_{strategy}.yaml").read_text())
     document |= {"name": "gpt", "steps": 4, "model_options": {"layers": 2, "width": 16}}
     whole = undisturbed(agent, convert_spec(document | {"distributed": {}}))

@@ -18,7 +18,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples" / "frameworks"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["train_lightning.py", "train_accelerate.py"])
-async def test_it_loses_a_rank_but_no_step(name: str, tmp_path: Path) -> None:
+async def test_example_loses_a_rank_but_no_step(name: str, tmp_path: Path) -> None:
     (code := tmp_path / "code").mkdir()
     shutil.copy(EXAMPLES / name, code)
     cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=RANKS, slots=1, arguments=PATIENT))

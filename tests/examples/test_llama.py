@@ -13,7 +13,7 @@ from distroml.spec import JobSpec
 pytestmark = pytest.mark.frameworks
 
 
-def test_it_can_be_cut_into_stages_and_slices() -> None:
+def test_llama_can_be_split_into_stages_and_slices() -> None:
     pytest.importorskip("transformers")
     from examples.llama import LlamaAdapter
 

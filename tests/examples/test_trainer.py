@@ -18,7 +18,7 @@ STEPS = 110
 
 
 @pytest.mark.slow
-async def test_it_loses_a_rank_but_neither_a_step_nor_its_survivor(tmp_path: Path) -> None:
+async def test_trainer_example_loses_a_rank_but_no_step_or_survivor(tmp_path: Path) -> None:
     (code := tmp_path / "code").mkdir()
     shutil.copy(EXAMPLE, code)
     cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=RANKS, slots=1, arguments=PATIENT))

@@ -41,7 +41,7 @@ def test_target(target: Target) -> None:
 
 
 @pytest.mark.parametrize("path", sorted(REGRESSIONS.glob("*.bin")), ids=lambda path: path.stem)
-def test_find_of_the_past(path: Path) -> None:
+def test_recorded_regression_input_passes(path: Path) -> None:
     TARGETS[path.stem.rpartition("-")[0]].run(path.read_bytes())
 
 

@@ -57,7 +57,9 @@ async def test_prepare_asks_for_a_place_that_can_be_written(
 
 
 @pytest.mark.parametrize("url", SOURCES)
-async def test_they_wait_for_the_upgrade(api: Api, node: MemoryNode, hub: Hub, url: str) -> None:
+async def test_new_dataset_sources_are_refused_until_the_upgrade_finishes(
+    api: Api, node: MemoryNode, hub: Hub, url: str
+) -> None:
     add_project(node, "vision")
     requests = [
         ("POST", "/api/datasets", WISH | {"url": url}, "url"),

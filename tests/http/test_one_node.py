@@ -11,7 +11,9 @@ from tests.http.node import Api
 
 
 @pytest.mark.parametrize(("level", "kept"), [(7, False), (8, True)])
-async def test_it_is_accepted_and_never_spread_in_silence(api: Api, level: int, kept: bool) -> None:
+async def test_one_node_job_is_accepted_and_warned_if_it_may_be_spread(
+    api: Api, level: int, kept: bool
+) -> None:
     api.node.replica.state = replace(api.node.replica.state, level=level)
     spec = {"script": "torchrun --standalone --nproc-per-node 2 t.py"}
     answer = await api.call("POST", "/api/jobs", json=spec)
@@ -35,7 +37,7 @@ async def keeps_one_node(api: Api, spec: dict) -> bool:
     return is_kept
 
 
-async def test_it_is_spread_only_where_no_node_could_ever_hold_it(api: Api) -> None:
+async def test_one_node_job_is_spread_only_if_no_node_could_ever_hold_it(api: Api) -> None:
     for name in "ab":
         api.node.register(name, slots=2)
     assert not await keeps_one_node(api, FOUR)

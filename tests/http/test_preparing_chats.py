@@ -27,7 +27,7 @@ AT_LEVEL_9 = {
 
 
 @pytest.mark.parametrize("option", [{"chat": "t.json"}, {"isolate": True}])
-async def test_they_wait_for_the_upgrade(
+async def test_chat_options_are_refused_until_the_upgrade_finishes(
     api: Api, node: MemoryNode, world: BlobWorld, option: dict[str, object]
 ) -> None:
     register(node.apply)
@@ -45,7 +45,7 @@ async def test_they_wait_for_the_upgrade(
     assert json.loads(job.spec.env[ORDER_VARIABLE])["preparation"].items() >= option.items()
 
 
-async def test_unset_they_change_neither_order_nor_place_nor_the_hash_of_a_retry(
+async def test_unset_chat_options_keep_the_order_location_and_request_hash(
     api: Api, node: MemoryNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hashed, digest = [], writes.request_digest

@@ -31,7 +31,7 @@ async def test_default_is_a_choice_like_any_other(api: Api, token: str) -> None:
     assert not api.node.state().jobs
 
 
-async def test_without_a_choice_it_goes_to_their_own(api: Api, token: str) -> None:
+async def test_job_without_a_project_goes_to_the_callers_project(api: Api, token: str) -> None:
     async with AsyncClient([api.base], token=token) as client:
         for spec in ({}, JobSpec(), JobSpec(notes="first try")):
             assert (await client.submit(spec))["project"] == "vision"

@@ -173,7 +173,7 @@ async def test_a_worker_dies(stage: Stage, point: str, after: bool) -> None:
     await stage.goes_on()
 
 
-async def test_the_newest_one_is_gone_on_from_and_nothing_else_stays(stage: Stage) -> None:
+async def test_job_resumes_from_the_newest_checkpoint_and_leaves_no_garbage(stage: Stage) -> None:
     """After all of the above, if they ran."""
     cluster, client, job_id = stage.cluster, stage.client, stage.job_id
     workers = (await stage.job())["workers"]

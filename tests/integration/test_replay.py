@@ -171,7 +171,7 @@ def test_a_step_within_a_round_of_local_steps(cli: Cli, jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["data_parallel", "fsdp", "pipeline", "local_sgd"])
-def test_it_names_the_step_whose_gradient_was_not_finite(
+def test_replay_names_the_step_with_a_non_finite_gradient(
     cli: Cli, jobs: Jobs, strategy: str
 ) -> None:
     rounds = ROUNDS if strategy == "local_sgd" else {}
@@ -180,7 +180,7 @@ def test_it_names_the_step_whose_gradient_was_not_finite(
     assert replay(cli, job_id, 7)["summary"][-1].endswith("look there with --step 6.")
 
 
-def test_it_begins_at_the_newest_checkpoint_and_changes_nothing(
+def test_replay_starts_at_the_newest_checkpoint_and_changes_nothing(
     cli: Cli, jobs: Jobs, plain: str
 ) -> None:
     def known() -> list[Any]:
@@ -367,11 +367,11 @@ def test_the_debugger_opens_at_the_layer(jobs: Jobs) -> None:
     assert "(Pdb) Linear(in_features=8, out_features=16, bias=True)\n(Pdb) 111\n" in out
 
 
-def test_or_before_train_step(plain: str) -> None:
+def test_debugger_opens_before_train_step(plain: str) -> None:
     assert "(Pdb) (5, 0, 4)\n" in debug(plain, 6, "p dist.step, dist.shard, len(batch[0])\nc\n")
 
 
-def test_or_at_the_error_that_failed_the_job(jobs: Jobs) -> None:
+def test_debugger_opens_at_the_error_that_failed_the_job(jobs: Jobs) -> None:
     out = debug(jobs.run("Raising", status="FAILED", max_restarts=0), 7, "p culprit\n")
     assert "ended with an error after step 6: ValueError: no the seventh step" in out
     assert "(Pdb) 'the seventh'" in out
@@ -423,7 +423,7 @@ def test_secrets_are_the_users_own(cli: Cli, jobs: Jobs, monkeypatch: pytest.Mon
     replay(cli, job_id, 1)
 
 
-def test_a_beginning_that_is_gone(cli: Cli, jobs: Jobs) -> None:
+def test_replay_is_refused_if_the_init_from_job_is_gone(cli: Cli, jobs: Jobs) -> None:
     origin = jobs.run(None, workers=1)
     job_id = jobs.run(None, workers=1, init_from={"job": origin, "weights_only": True})
     jobs.client.remove(origin)

@@ -11,7 +11,7 @@ from tests.runtime.integrations.webhooks.receiver import receiving
 pytestmark = pytest.mark.slow
 
 
-async def test_each_is_taken_once_whoever_leads(start_cluster, capsys):
+async def test_each_webhook_is_accepted_once_across_leader_changes(start_cluster, capsys):
     async with (
         start_cluster(slots=0) as cluster,
         cluster.client() as client,

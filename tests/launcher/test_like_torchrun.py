@@ -55,7 +55,7 @@ def seen_by_ranks(run, random):
     ],
     ids=["static", "standalone", "address", "auto", "c10d"],
 )
-def test_a_script_sees_the_same(launch, port, line, random):
+def test_script_sees_the_same_environment_as_under_torchrun(launch, port, line, random):
     line = line.format(port=port)
     env = {"PET_NPROC_PER_NODE": "2", "CUDA_VISIBLE_DEVICES": "5,3", "RANK": "9", "ODD": "\udcff"}
     theirs = seen_by_ranks(launch(line, DESCRIBES_ITSELF, env=env, by=TORCHRUN), random)

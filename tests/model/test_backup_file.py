@@ -45,7 +45,7 @@ def refusal(path: Path, data: bytes) -> str:
 
 
 @pytest.mark.integration
-def test_it_is_read_back_and_tar_and_sha256sum_read_it_too(tmp_path: Path) -> None:
+def test_backup_round_trips_and_works_with_tar_and_sha256sum(tmp_path: Path) -> None:
     (path := tmp_path / "b.tar").write_bytes(archive())
     taken: dict[str, bytes] = {}
     read = backup_file.read(path, lambda name, chunks: taken.update({name: b"".join(chunks)}))

@@ -28,14 +28,14 @@ async def test_a_node_whose_part_has_died_ends_and_names_it() -> None:
         raise_for_dead({task})
 
 
-async def test_a_part_that_just_returned_is_dead_too() -> None:
+async def test_component_task_that_returns_counts_as_dead() -> None:
     task = asyncio.create_task(asyncio.sleep(0), name="reporter")
     await asyncio.wait({task})
     with pytest.raises(NodeBroken, match="its reporter ended"):
         raise_for_dead({task})
 
 
-def test_while_all_live_nothing_happens() -> None:
+def test_no_error_is_raised_without_dead_tasks() -> None:
     raise_for_dead(set())
 
 

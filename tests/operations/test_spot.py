@@ -68,7 +68,7 @@ class Script:
         (self.folder / str(start)).touch()
 
 
-async def test_by_command(start_cluster: StartCluster, tmp_path: Path) -> None:
+async def test_spot_notice_by_drain_command(start_cluster: StartCluster, tmp_path: Path) -> None:
     cluster_of = start_cluster(nodes=2, learners=2, slots=[0, 0, 1, 1], arguments=SLOW_NODES)
     async with cluster_of as cluster, cluster.client() as client:
         script = Script(cluster, client, tmp_path)
@@ -89,7 +89,9 @@ async def test_by_command(start_cluster: StartCluster, tmp_path: Path) -> None:
         assert job["restarts"] == 0
 
 
-async def test_by_file_and_by_signal(start_cluster: StartCluster, tmp_path: Path) -> None:
+async def test_spot_notice_by_file_and_by_signal(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
     flags = ["--stop-deadline-s", "600", *SLOW_NODES]
     async with start_cluster(nodes=1, slots=1, arguments=flags) as cluster:
         node, local = cluster.nodes["a"], {"/run/distroml/notice": tmp_path / "notice"}
@@ -115,7 +117,7 @@ async def test_by_file_and_by_signal(start_cluster: StartCluster, tmp_path: Path
             script.ends_save(2)
 
 
-async def test_from_a_cloud(start_cluster: StartCluster, tmp_path: Path) -> None:
+async def test_spot_notice_from_cloud_metadata(start_cluster: StartCluster, tmp_path: Path) -> None:
     file, metadata = tmp_path / "notice", Metadata("aws")
     cluster_of = start_cluster(nodes=1, slots=1, arguments=[f"--notice-file={file}", *SLOW_NODES])
     async with cluster_of as cluster, cluster.client() as client:

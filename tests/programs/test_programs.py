@@ -38,7 +38,7 @@ async def test_a_calm_run_is_the_programs_own(name: str, expected: Digests, job:
 
 
 @pytest.mark.integration("trl-sft-lora", "lightning-boring")
-async def test_it_recovers_in_place_from_a_killed_rank_and_from_the_loss_of_rank_0s_node(
+async def test_program_recovers_in_place_from_a_kill_and_the_loss_of_rank_0s_node(
     name: str, expected: Digests, job: Job
 ) -> None:
     await job.submit(PROGRAMS[name], holds={1: SAVE_EVERY - 1, 0: SAVE_EVERY + 1})

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-async def test_it_goes_on_from_its_checkpoint_when_its_node_is_lost(tmp_path: Path) -> None:
+async def test_example_resumes_from_its_checkpoint_after_losing_its_node(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, **warm(nodes=3, slots=2, arguments=PATIENT))
     async with cluster, cluster.client() as client:
         run = await Run.submit(

@@ -92,7 +92,7 @@ async def test_a_timeout_names_who_is_missing_and_the_arrival_stands(launch: Lau
     assert await second.agree("seed", 1) == 1
 
 
-async def test_a_restart_fences_one_and_has_the_other_start_over(launch: Launch) -> None:
+async def test_restart_fences_the_old_worker_and_survivors_register_again(launch: Launch) -> None:
     survivor, old = await launch(0, 1)
     await asyncio.gather(survivor.barrier(), old.barrier())
     (new,) = await launch(1)
@@ -171,7 +171,7 @@ async def test_a_bad_value_is_refused_and_uses_up_no_round(launch: Launch) -> No
     assert await orch.agree("loss", 0.1, rule="min") == 0.1
 
 
-async def test_it_says_when_it_is_not_registered_or_closed(api: Api) -> None:
+async def test_unregistered_or_closed_orchestrator_raises_conflict(api: Api) -> None:
     async with TrainingOrchestrator(coordinator_url=api.base) as orch:
         with pytest.raises(Conflict, match="register_worker"):
             await orch.barrier()

@@ -38,7 +38,7 @@ def test_groups_give_their_highest_role(path: str, claims: dict[str, Any]) -> No
         {"b": ["*:admin", "/other/team", "/team/guests"]},
     ],
 )
-def test_nothing_else_gives_a_role(outer: object) -> None:
+def test_unmatched_claims_grant_no_role(outer: object) -> None:
     assert roles_of({"a": outer}, "a.b", GRANTS) == {}
 
 

@@ -109,7 +109,7 @@ def test_the_founder_that_lost_its_directory_does_not_lead_alone(lost: str) -> N
     assert_all_have(cluster, "job")
 
 
-def test_one_that_has_founded_a_second_cluster_stops_when_it_meets_the_first() -> None:
+def test_founder_of_a_second_cluster_stops_when_it_meets_the_first() -> None:
     cluster = grown(2)
     cluster.world.violate = lambda _: None
     cluster.kill("n0")

@@ -15,7 +15,7 @@ def spec(mode, workers=4, **distributed):
     "job",
     [{"workers": 1}, {"strategy": "pipeline"}, {"strategy": "tensor"}],
 )
-def test_it_needs_workers_that_do_the_same_work_in_the_same_step(job):
+def test_slow_ranks_requires_workers_that_do_the_same_work(job):
     for mode in (None, "off"):
         assert spec(mode, **job).health.slow_ranks == mode
     for mode in ("move", "report"):
@@ -25,7 +25,7 @@ def test_it_needs_workers_that_do_the_same_work_in_the_same_step(job):
             spec(mode, **job)
 
 
-def test_a_mesh_with_replicas_has_them():
+def test_slow_ranks_is_accepted_for_a_mesh_with_replicas():
     mesh = {"replica": 2, "pipeline": 2}
     assert spec("move", strategy="pipeline", mesh=mesh).health.slow_ranks == "move"
 

@@ -10,7 +10,7 @@ from tests.standin.running import run_on
 pytestmark = pytest.mark.integration
 
 
-def test_it_trains_as_the_host_does_and_is_as_strict_as_a_gpu(tmp_path) -> None:
+def test_stand_in_device_trains_like_the_host_and_is_as_strict_as_a_gpu(tmp_path) -> None:
     assert run_on(standin.Host(tmp_path, 3), "tests.standin.habits") == "all hold\n"
 
 

@@ -185,7 +185,7 @@ def test_a_name_cannot_leave_the_directory(cli: Cli, pki: Path) -> None:
     assert {path.parent for path in pki.parent.rglob("*evil*")} == {pki}
 
 
-def test_without_the_extra_it_is_named(
+def test_missing_tls_extra_is_named(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "cryptography", None)
@@ -197,7 +197,7 @@ def test_without_the_extra_it_is_named(
 
 
 @pytest.mark.integration
-def test_it_is_there_as_a_program(tmp_path: Path) -> None:
+def test_certs_command_runs_as_a_subprocess(tmp_path: Path) -> None:
     result = finish(program("certs", "key", "--out", tmp_path / "key"))
     assert (result.code, result.err) == (0, "")
     assert finish(program("certs")).code == 0

@@ -51,7 +51,9 @@ def dry_run(cli: Cli, serve: Callable[[Answer], FakeNode]) -> DryRun:
     return resubmit
 
 
-def test_all_stays_but_the_code(dry_run: DryRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resubmit_keeps_the_spec_but_takes_the_current_code(
+    dry_run: DryRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DISTROML_PROJECT", "another")
     result = dry_run()
     kept = {name: value for name, value in OLD.items() if name not in ("code", "after")}
@@ -83,7 +85,7 @@ def test_all_stays_but_the_code(dry_run: DryRun, monkeypatch: pytest.MonkeyPatch
         ),
     ],
 )
-def test_options_and_a_command_count_more(
+def test_options_and_command_override_the_old_spec(
     dry_run: DryRun, line: str, fields: dict[str, Any]
 ) -> None:
     result = dry_run(line)

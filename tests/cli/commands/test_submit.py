@@ -194,7 +194,7 @@ def test_mistakes_are_told_before_anything_is_sent(
         ),
     ],
 )
-def test_it_says_at_once_that_no_node_suits_a_job(
+def test_submit_warns_at_once_if_no_node_suits_the_job(
     cli: Cli,
     serve: Callable[[Answer], FakeNode],
     monkeypatch: pytest.MonkeyPatch,

@@ -29,7 +29,7 @@ def remove(cli, serve):
 
 
 @pytest.mark.integration
-def test_it_waits_until_the_tracker_has_everything(remove):
+def test_job_removal_waits_for_the_tracker_to_finish(remove):
     result, methods = remove("COMPLETED", "PENDING", "FOLLOWING", "FINISHED")
     assert (result.code, methods) == (0, ["GET", "GET", "GET", "DELETE"])
     assert "unfinished" not in result.err

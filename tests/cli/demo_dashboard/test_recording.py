@@ -14,7 +14,7 @@ from tests.dashboard.recorder.privacy import ROOT, anonymous
 MAX_BYTES = 500_000
 
 
-def test_it_is_small_and_goes_into_the_wheel() -> None:
+def test_recording_is_small_and_included_in_the_wheel() -> None:
     assert len(RECORDING.read_bytes()) < MAX_BYTES
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     package = ROOT / "distroml"
@@ -23,7 +23,7 @@ def test_it_is_small_and_goes_into_the_wheel() -> None:
     }
 
 
-def test_it_has_no_path_address_or_token_of_the_machine_that_made_it() -> None:
+def test_recording_leaks_no_local_path_address_or_token() -> None:
     responses = json.loads(demo_files()["recording.json"])["responses"]
     del responses["/openapi.json"]
     text = re.sub(r'"data:image/[^"]*"', '""', json.dumps(list(responses.values())))

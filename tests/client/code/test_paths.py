@@ -64,7 +64,7 @@ def test_an_install_by_a_pth_file_gives_way_to_the_submitted_files(project, pyth
 
 
 @pytest.mark.integration
-def test_so_does_one_by_the_finder_of_setuptools(project, python, tmp_path):
+def test_submitted_files_override_a_setuptools_finder_install(project, python, tmp_path):
     make = (
         "import sys; from setuptools.command.editable_wheel import _finder_template as made;"
         "print(made('lab', {'lab': sys.argv[1]}, {}))"
@@ -76,7 +76,7 @@ def test_so_does_one_by_the_finder_of_setuptools(project, python, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["single module", "flit --symlink", "setuptools, strict"])
-def test_and_so_do_the_rarer_kinds(project, python, kind):
+def test_rarer_editable_installs_add_their_source_to_pythonpath(project, python, kind):
     (packages,) = python.parents[1].glob("lib/python*/site-packages")
     if kind == "single module":
         (project / "src/one.py").touch()
@@ -148,5 +148,5 @@ def test_a_path_out_of_the_working_directory_is_refused(project, word):
 
 
 @pytest.mark.parametrize("word", ["../configs/base.yaml", "tools/../out", "..", "...", "/data/x"])
-def test_other_words_stay(project, word):
+def test_unaffected_script_arguments_are_not_rewritten(project, word):
     assert shlex.split(submitted(word).document["script"])[2:] == [word]

@@ -75,7 +75,7 @@ async def saved(provider: Provider, directory: Path, **times: float) -> SavedTok
 
 
 @pytest.mark.parametrize("audience", [CLIENT_ID, "api"])
-async def test_it_polls_at_the_providers_pace_for_the_token_that_nodes_want(
+async def test_login_polls_at_the_providers_pace_and_gets_the_right_audience(
     provider: Provider, waits: list[float], audience: str
 ) -> None:
     provider.polls = ["authorization_pending", "slow_down", "authorization_pending"]
@@ -157,7 +157,7 @@ async def test_a_valid_token_is_used_while_the_provider_is_away(
     assert provider.count("/token") == 1
 
 
-async def test_an_expired_one_tells_an_outage_from_the_end(
+async def test_token_refresh_distinguishes_an_outage_from_an_ended_login(
     provider: Provider, tmp_path: Path
 ) -> None:
     source = await saved(provider, tmp_path, due_at=0, expires_at=0)

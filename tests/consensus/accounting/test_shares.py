@@ -45,7 +45,7 @@ def counts(log: Log) -> Counter[str]:
 @pytest.mark.parametrize(
     ("sizes", "part"), [([], 12), ([20], 12), ([2, 20], 10), ([2, 20, 9], 5), ([2, 3], 10)]
 )
-def test_what_one_leaves_of_its_part_the_others_share(sizes: list[int], part: int) -> None:
+def test_unused_share_is_divided_among_the_other_projects(sizes: list[int], part: int) -> None:
     assert fair_share(sizes, 12) == part
 
 

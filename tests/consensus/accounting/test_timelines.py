@@ -134,7 +134,9 @@ def test_a_clock_that_is_behind_turns_nothing_around() -> None:
 @pytest.mark.parametrize(
     ("ranks", "failures", "shuffled"), [(4, 1000, True), (1024, 100, False), (1024, 10, True)]
 )
-def test_it_stays_small_and_right_whatever_fails(ranks: int, failures: int, shuffled: bool) -> None:
+def test_timeline_stays_small_and_correct_under_many_failures(
+    ranks: int, failures: int, shuffled: bool
+) -> None:
     log, draw, names = Log(), random.Random(ranks), [f"node-{n:03}" for n in range(128)]
     for name in names:
         log.ok(node(name, slots=1024))

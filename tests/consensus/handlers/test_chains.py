@@ -87,7 +87,7 @@ def test_waiting_jobs_hide_no_other_from_the_scheduler() -> None:
         (c.CancelJob(job_id="one", reason="asked"), "CANCELLED"),
     ],
 )
-def test_any_other_end_cancels_all_that_follow(
+def test_job_that_does_not_complete_cancels_all_its_successors(
     log: Log, command: c.AnyCommand, outcome: str
 ) -> None:
     log.ok(script("two", after="one", webhook="https://example.com/hook"))
@@ -118,7 +118,9 @@ def test_a_pause_neither_ends_the_wait_nor_is_ended_with_it(log: Log) -> None:
     assert (log.job("two").status, log.job("two").awaits) == (S.PAUSED, False)
 
 
-def test_only_so_many_jobs_wait(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_jobs_waiting_for_another_is_limited(
+    log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("distroml.consensus.handlers.chains.MAX_AWAITING", 1)
     log.ok(script("two", after="one"))
     assert "which is the limit" in log(script("three", after="one")).outcome.detail
@@ -155,7 +157,7 @@ def test_no_room_is_made_at_the_cost_of_a_needed_job(
     assert log(script("three")).outcome.error == "too-many-requests"
 
 
-def test_nor_is_it_forgotten_for_its_size(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_needed_job_is_not_evicted_for_its_size(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("distroml.consensus.handlers.change.MAX_ENDED_BYTES", 1)
     log.ok(script("two", after="one"))
     end(log, "one")

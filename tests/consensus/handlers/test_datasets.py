@@ -200,7 +200,7 @@ class TestRemoval:
         assert log(remove("wiki")).outcome.error == "not-found"
 
     @pytest.mark.parametrize("user", ["training", "evaluation", "task"])
-    def test_not_while_it_is_used(self, log: Log, user: str) -> None:
+    def test_dataset_in_use_cannot_be_removed(self, log: Log, user: str) -> None:
         register(log.ok)
         register(log.ok, name="held")
         users = {
@@ -214,7 +214,7 @@ class TestRemoval:
         log.ok(c.CancelJob(job_id="job-1", reason="r"))
         log.ok(remove(name))
 
-    def test_not_what_a_script_has_opened(self, log: Log) -> None:
+    def test_version_opened_by_a_script_cannot_be_removed(self, log: Log) -> None:
         for contents in "ab":
             register(log.ok, indexed(contents))
         log.ok(submit("job-1"))

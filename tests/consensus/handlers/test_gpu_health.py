@@ -80,7 +80,7 @@ def test_one_job_takes_out_few_gpus_of_a_large_cluster() -> None:
     assert not fails_its_probe(log, 21, at=2 * PER_JOB_S).is_usable
 
 
-def test_what_does_not_exist_is_refused() -> None:
+def test_unknown_gpu_or_incident_is_refused() -> None:
     log = with_gpus(1)
     log.ok(submit())
     assert log(report(7, Finding.FAULTY)).outcome.error == "not-found"

@@ -111,7 +111,7 @@ def test_a_drain_does_not_hide_why_a_gpu_is_quarantined() -> None:
     assert (gpus(log)["GPU-a0"].drained, gpus(log)["GPU-a0"].reason) == (True, "ECC")
 
 
-def test_what_is_not_there_is_refused() -> None:
+def test_unknown_node_or_gpu_is_refused() -> None:
     log = registered(0)
     for command in (register(0, node="x"), change(0, node="x"), change(1, drained=True)):
         assert log(command).outcome.error == "not-found"

@@ -114,7 +114,7 @@ def test_a_host_is_readmitted_after_a_day_or_when_a_job_of_the_user_completes_th
     assert hosts.aside() == {}
 
 
-def test_it_lasts_through_a_restart_until_it_is_undone_and_then_counts_anew() -> None:
+def test_host_stays_set_aside_across_a_restart_until_undrained() -> None:
     hosts = Hosts()
     hosts.jobs("ab")
     hosts.do(node("a", incarnation=2))

@@ -24,7 +24,7 @@ def test_nothing_but_the_priority_changes() -> None:
     assert log.job() == replace(before, spec=replace(before.spec, priority=-1000))
 
 
-def test_it_is_refused_beyond_its_range_and_after_the_end() -> None:
+def test_priority_is_refused_out_of_range_or_for_a_finished_job() -> None:
     log = Log()
     log.ok(submit())
     assert log(SetPriority(job_id="job-1", priority=1001)).outcome.error == "invalid-spec"

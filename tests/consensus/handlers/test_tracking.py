@@ -38,5 +38,5 @@ def test_only_the_next_revision_of_an_unfinished_tracker_counts():
     assert log(record(3)).outcome.error == "conflict"
 
 
-def test_it_waits_for_the_upgrade():
+def test_tracking_is_refused_until_the_upgrade_finishes():
     assert "tracking is not available yet" in Log(level=4)(TRACKED).outcome.detail

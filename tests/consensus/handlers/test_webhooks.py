@@ -109,7 +109,7 @@ def test_an_attempt_belongs_to_one_node_until_its_lease_is_over():
     assert told(log) == []
 
 
-def test_it_is_given_up_after_about_a_day():
+def test_delivery_is_abandoned_after_about_a_day():
     log = cancelled(Log(), webhook=URL)
     for number in range(1, MAX_ATTEMPTS + 1):
         (one,) = outbox(log).pending.values()

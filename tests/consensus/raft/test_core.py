@@ -44,7 +44,7 @@ def test_a_leaders_entries_go_out_while_it_writes_them_itself() -> None:
     assert node.raft.commit_index < node.raft.log.last_index, "its own copy counts later"
 
 
-def test_nothing_else_leaves_before_the_disk() -> None:
+def test_follower_sends_no_reply_before_its_disk_write() -> None:
     follower = Lone(image=image(3, term=1))
     follower.feed("b", Append(1, 3, 1, 3, entries(4, 5, term=1)))
     assert follower.last.disk

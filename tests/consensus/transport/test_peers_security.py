@@ -123,7 +123,7 @@ async def test_nodes_with_the_same_key_talk(pair: Pair) -> None:
 
 
 @pytest.mark.integration
-async def test_pings_are_tagged_too(pair: Pair) -> None:
+async def test_pings_keep_an_authenticated_link_alive(pair: Pair) -> None:
     limits = LinkLimits(ping_s=0.02, idle_timeout_s=0.4)
     a = await pair.start("a", WITH_KEY, limits)
     b = await pair.start("b", WITH_KEY, limits)

@@ -96,7 +96,7 @@ def states(answers):
 
 
 @both
-def test_each_call_can_be_repeated(call, service):
+def test_create_and_terminate_are_idempotent(call, service):
     for _ in range(2):
         assert states(call("create", A, B, C)) == dict.fromkeys((A, B, C), "exists")
     assert len(service.machines) == 3

@@ -82,7 +82,7 @@ async def test_what_busy_learners_have_left_is_not_added_up(served: Api) -> None
     assert await scaled(served, 2) == 2
 
 
-async def test_it_goes_by_the_forecast(served: Api) -> None:
+async def test_learner_count_follows_the_forecast(served: Api) -> None:
     """By the sum of their slots, five learners would be started for a job that they cannot hold beside the first."""
     for number in range(2):
         served.node.submit(f"job-{number}", resources={"workers": 26})

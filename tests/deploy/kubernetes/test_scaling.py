@@ -42,7 +42,7 @@ def test_a_learner_stays_while_it_hands_over_its_files():
     assert plan(2, 3, nodes).replicas == 3
 
 
-def test_it_grows_at_once_and_shrinks_after_the_delay_also_after_a_restart():
+def test_scale_up_is_immediate_and_scale_down_delayed_even_after_a_restart():
     stabilization = Stabilization(300)
     needs = {0: 1, 10: 5, 200: 2, 311: 1, 501: 1}
     assert [stabilization.target(3, need, at) for at, need in needs.items()] == [3, 5, 5, 2, 1]

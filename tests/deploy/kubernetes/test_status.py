@@ -36,7 +36,7 @@ def test_any_name_of_a_resource_makes_a_valid_job():
     assert convert_spec(status.submission(resource(name="a" * 62 + "-b"))).name == "a" * 62
 
 
-def test_its_own_tags_cannot_be_replaced_or_crowded_out():
+def test_operator_tags_cannot_be_replaced_or_crowded_out():
     assert status.submission(resource(tags={status.UID_TAG: "2"}))["tags"][status.UID_TAG] == "1"
     with pytest.raises(InvalidSpec, match="30 at most"):
         status.submission(resource(tags=list(range(31))))

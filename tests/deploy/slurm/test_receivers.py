@@ -9,7 +9,7 @@ from tests.runtime.integrations.webhooks.receiver import receiving
 
 
 @pytest.mark.slow
-async def test_those_of_the_owner_are_allowed_and_waited_for(tmp_path):
+async def test_owners_webhooks_and_trackers_are_allowed_and_awaited(tmp_path):
     cluster, events = (
         LocalCluster(tmp_path / "nodes", nodes=1, slots=0, auth=True),
         tmp_path / "my runs",

@@ -17,7 +17,7 @@ def use(*arguments, **options):
         pass
 
 
-def test_it_becomes_private(tmp_path):
+def test_state_directory_becomes_private(tmp_path):
     tmp_path.chmod(0o755)
     use(tmp_path, "1")
     assert tmp_path.stat().st_mode & 0o777 == 0o700
@@ -45,13 +45,13 @@ def test_a_job_whose_processes_are_being_ended_is_waited_for(tmp_path, monkeypat
     assert not answers
 
 
-def test_of_two_that_find_it_free_at_once_one_gets_it(tmp_path):
+def test_only_one_of_two_racing_jobs_gets_the_state_directory(tmp_path):
     use(tmp_path, "1")
     with pytest.raises(Conflict, match="in use"):
         use(tmp_path, "2", lambda _: use(tmp_path, "3"))
 
 
-def test_one_allocation_cannot_hold_it_twice(tmp_path):
+def test_allocation_cannot_hold_the_state_directory_twice(tmp_path):
     with hold(tmp_path, "1"), pytest.raises(Conflict, match="in use"):
         use(tmp_path, "1")
 

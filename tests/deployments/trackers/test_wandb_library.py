@@ -71,7 +71,7 @@ async def both_runs(directory, python):
         return essence(server.runs[RUN], rig.progress.link), essence(server.runs["theirs"], link)
 
 
-def test_both_leave_the_same_run(tmp_path):
+def test_tracker_and_wandb_library_produce_the_same_run(tmp_path):
     python = Path(program("wandb")).with_name("python")
     loopback = f'{program("ip")} link set lo up && exec "$@"'
     apart = [program("unshare"), "--net", "sh", "-c", loopback, "sh"]

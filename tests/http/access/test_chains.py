@@ -17,7 +17,9 @@ SCRIPT = {"script": "python /shared/t.py"}
 
 @pytest.mark.parametrize("field", ["after", "continues"])
 @pytest.mark.parametrize("named", [JOB, MARKER])
-async def test_a_foreign_job_is_as_good_as_none(tenants: Tenants, field: str, named: str) -> None:
+async def test_job_of_another_project_looks_like_a_missing_job(
+    tenants: Tenants, field: str, named: str
+) -> None:
     refused = await submit(tenants, **SCRIPT, **{field: named})
     assert (refused.status, refused.json["field"]) == (422, field)
     tenants.forget_vision()

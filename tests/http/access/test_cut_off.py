@@ -44,7 +44,7 @@ async def answered(tenants: Tenants) -> list[Route]:
     return [route for route in GUARDED if (await tenants.ask(route, "root")).status != 503]
 
 
-async def test_it_shows_the_condition_of_the_cluster_to_known_tokens(tenants: Tenants) -> None:
+async def test_cut_off_node_shows_cluster_status_to_known_tokens(tenants: Tenants) -> None:
     await cut_off(tenants, since_s=60)
     routes = await answered(tenants)
     assert {(route.method, route.path) for route in routes} == {("GET", path) for path in ALWAYS}

@@ -17,7 +17,7 @@ from tests.runtime.checkpoint.shards import JOB
 LIST, FREE = "/api/checkpoints/leftovers", "/api/checkpoints/free"
 
 
-async def test_outsiders_neither_see_nor_free_them(tenants: Tenants) -> None:
+async def test_outsiders_can_neither_list_nor_free_leftovers(tenants: Tenants) -> None:
     for job_id in ("idle", "used"):
         found = imports(job_id, 1)
         there = replace(found.checkpoints[0], directory=f"{job_id}/run/checkpoints/ckpt_step_1")

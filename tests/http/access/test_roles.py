@@ -31,7 +31,9 @@ def test_each_route_has_a_rule() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("caller", CALLERS)
-async def test_who_gets_what(tenants: Tenants, caller: str) -> None:
+async def test_each_route_returns_the_expected_status_for_each_caller(
+    tenants: Tenants, caller: str
+) -> None:
     wrong = {}
     for route in ROUTES:
         reply = await tenants.ask(route, caller)

@@ -173,7 +173,9 @@ async def test_a_caller_ends_with_the_token(node: MemoryNode, auth: Clocked, how
         await auth.ask(token)
 
 
-async def test_anybody_ends_when_accounts_are_turned_on(node: MemoryNode, auth: Clocked) -> None:
+async def test_anonymous_access_ends_when_accounts_are_enabled(
+    node: MemoryNode, auth: Clocked
+) -> None:
     assert await auth.ask("ignored") is ANYBODY
     ended = asyncio.create_task(auth.ended(ANYBODY))
     await asyncio.sleep(0)

@@ -42,7 +42,7 @@ async def finish(api: Api, body: dict[str, str], headers: dict[str, str]) -> Rep
     return await api.call("POST", "/api/sign-in/finish", json=body, headers=headers)
 
 
-async def test_another_node_finishes_it_behind_a_proxy_that_ends_tls(
+async def test_sign_in_finishes_on_another_node_behind_a_tls_proxy(
     api: Api, provider: Provider
 ) -> None:
     trust(api.node, provider)

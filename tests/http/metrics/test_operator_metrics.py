@@ -56,7 +56,9 @@ async def test_time_grows_between_entries_and_a_late_one_takes_none_back(
 
 
 @pytest.mark.parametrize("condition", ["replays its log", "has no leader", "is being upgraded"])
-async def test_no_sums_from_a_node_that(api: Api, node: MemoryNode, condition: str) -> None:
+async def test_project_totals_are_omitted_during_replay_election_or_upgrade(
+    api: Api, node: MemoryNode, condition: str
+) -> None:
     assert (await series(api, "project_failures_total", "cause"))["hang"] == 0
     if condition == "replays its log":
         node.knows_all = False

@@ -137,14 +137,14 @@ class TestSessions:
             in (await api.call("POST", "/api/session", headers=proxied)).headers["Set-Cookie"]
         )
 
-    async def test_it_expires(
+    async def test_session_expires(
         self, api: Api, admin: dict[str, str], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("distroml.http.routes.session.SESSION_S", -1)
         reply = await api.get("/api/jobs", headers=await sign_in(api, admin))
         assert "expired" in reply.json["detail"]
 
-    async def test_it_can_stand_for_a_person_of_the_identity_provider(
+    async def test_session_can_represent_a_user_of_the_identity_provider(
         self, node: MemoryNode
     ) -> None:
         async def verify(jwt: str) -> Caller:
@@ -169,7 +169,7 @@ class TestSessions:
         assert (await api.get("/api/session", headers=one)).json["caller"] is None
         assert (await api.get("/api/session", headers=other)).json["caller"]["name"] == "admin"
 
-    async def test_it_ends_with_its_token_and_so_does_its_stream(
+    async def test_revoking_a_token_ends_its_session_and_stream(
         self, api: Api, admin: dict[str, str]
     ) -> None:
         token = make_token(api.node, {"default": "read"})

@@ -51,7 +51,7 @@ async def listed(api: Api, query: str = "", **options: Any) -> list[str]:
     return [f"{one['severity']} {one['kind']} {one['subject']['id']}".strip() for one in items]
 
 
-async def test_a_sound_cluster_needs_none(api: Api) -> None:
+async def test_healthy_cluster_needs_no_attention(api: Api) -> None:
     training(api.node, {"step": 5, "step_at": NOW})
     api.node.submit("waits")
     harms.registered("d", drained=True)(api.node)

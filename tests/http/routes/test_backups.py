@@ -23,7 +23,7 @@ async def test_garbage_waits_only_for_files_and_a_backup_counts_once_it_is_noted
     assert (await api.get(f"{PATH}/state")).json["last"]["overdue"]
 
 
-async def test_during_an_upgrade_it_is_linearizable_without_an_entry(api: Api) -> None:
+async def test_backup_during_an_upgrade_is_linearizable_without_a_log_entry(api: Api) -> None:
     api.node.replica.state = ClusterState(level=9)
     assert (await api.get(PATH)).status == 200
     assert (api.node.barriers, api.node.state().index) == (1, 0)

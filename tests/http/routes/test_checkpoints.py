@@ -57,7 +57,9 @@ def saved(node: MemoryNode, store: FileStore) -> list[Checkpoint]:
     return made
 
 
-async def test_the_list_and_one_in_full(api: Api, saved: list[Checkpoint]) -> None:
+async def test_checkpoints_are_listed_and_shown_in_detail(
+    api: Api, saved: list[Checkpoint]
+) -> None:
     page = (await api.get(PATH)).json
     assert [row["step"] for row in page["checkpoints"]] == [100, 200]
     assert page["checkpoints"][0]["metric"] == 0.5

@@ -146,7 +146,9 @@ async def test_a_store_that_stalls(
     assert [process.returncode for process in processes] == [-9]
 
 
-async def test_few_at_once_and_none_outlives_the_node(store: Stalling, processes: list) -> None:
+async def test_preview_processes_are_limited_and_stop_with_the_node(
+    store: Stalling, processes: list
+) -> None:
     asked = [store.ask(at) for at in range(8)]
     with pytest.raises(TooManyRequests):
         await store.ask(8)

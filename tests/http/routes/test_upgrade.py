@@ -27,7 +27,7 @@ def hear(node: MemoryNode, name: str, level: int, incarnation: int = 1) -> None:
     node.reports[name] = Observed(report)
 
 
-async def test_it_ends_once_all_nodes_know_what_is_new(api: Api) -> None:
+async def test_upgrade_can_finish_once_all_nodes_support_the_new_level(api: Api) -> None:
     older(api.node, "a", "b")
     hear(api.node, "a", levels.NEWEST)
     shown = (await api.get("/api/cluster")).json

@@ -34,7 +34,7 @@ def test_a_burst_passes_and_then_the_rate() -> None:
     assert passing(RateLimit("token", 0), 0) == 100
 
 
-def test_who_waits_as_told_gets_in() -> None:
+def test_request_passes_after_waiting_for_retry_after() -> None:
     limit = RateLimit("token", 0.3)
     passing(limit, 0)
     with pytest.raises(TooManyRequests) as refused:

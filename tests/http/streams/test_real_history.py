@@ -157,7 +157,7 @@ async def test_a_finished_job_looks_the_same_after_all_nodes_were_restarted(
     assert await seen() == before
 
 
-async def test_one_who_reads_much_lets_others_have_their_turn(tmp_path: Path) -> None:
+async def test_large_history_read_yields_to_the_event_loop(tmp_path: Path) -> None:
     """Consensus lives in the same event loop and must beat several times a second."""
     store = HistoryStore(tmp_path / "history")
     node = MemoryNode()

@@ -30,5 +30,5 @@ def test_each_new_step_gives_more_time() -> None:
     assert asyncio.run(moves([0, 1, 2, 900])) == 3
 
 
-def test_steps_that_are_done_again_give_none() -> None:
+def test_repeated_steps_do_not_extend_the_timeout() -> None:
     assert asyncio.run(moves([5, 5, 3, 4, 5, 2])) == 1

@@ -58,7 +58,7 @@ def broken(facts: Facts, store: Path) -> list[str]:
     return [one.expected for one in judge(facts, partial(copies_in, store)) if not one.held]
 
 
-def test_everything_holds(facts: Facts, tmp_path: Path) -> None:
+def test_successful_demo_meets_all_expectations(facts: Facts, tmp_path: Path) -> None:
     assert broken(facts, tmp_path) == []
 
 

@@ -49,7 +49,7 @@ def estimate(
 
 
 @pytest.mark.parametrize("side", [*SIDES.values(), ONE_COPY], ids=[*SIDES, "one copy"])
-def test_it_agrees_with_the_measured_formulas(side: Side) -> None:
+def test_estimate_matches_the_measured_formulas(side: Side) -> None:
     formula = side.models * LLAMA_7B.weight_bytes + side.layers * LLAMA_7B.layer_bytes
     found = estimate(LLAMA_7B, WORKERS, side.distributed, Kind.LIMIT)
     assert found.terms.total() == pytest.approx(formula, rel=0.05)
@@ -59,7 +59,7 @@ def test_it_agrees_with_the_measured_formulas(side: Side) -> None:
     ("model", "workers", "accumulate", "counted_gb"),
     [(LLAMA_7B, 16, 2, 35.6), (LLAMA_70B, 64, 1, 33.8)],
 )
-def test_it_agrees_with_the_peaks_that_the_guide_of_fsdp_has_counted(
+def test_estimate_matches_the_peaks_in_the_fsdp_guide(
     model: ModelSize, workers: int, accumulate: int, counted_gb: float
 ) -> None:
     fields = {"precision": "bf16", "hyperparameters": {"batch_size": 128, "accumulate": accumulate}}
@@ -89,7 +89,9 @@ def test_a_refusal_has_the_sum_and_settings_that_would_fit() -> None:
         (LLAMA_70B, 8, "tensor", True),
     ],
 )
-def test_what_fits(model: ModelSize, workers: int, strategy: str, cannot_fit: bool) -> None:
+def test_estimate_decides_whether_a_model_fits(
+    model: ModelSize, workers: int, strategy: str, cannot_fit: bool
+) -> None:
     found = estimate(model, workers, {"strategy": strategy})
     assert found.cannot_fit(model) == cannot_fit == (found.share > 1)
 

@@ -54,7 +54,7 @@ def test_each_form_gives_its_deadline(text: str, left_s: float | None) -> None:
 @pytest.mark.parametrize(
     "text", ["<html>404</html>", "-5", "nan", '{"time": "20', '{"a": 1}', "[1]", '{"time": null}']
 )
-def test_anything_else_is_refused(text: str) -> None:
+def test_malformed_notice_is_refused(text: str) -> None:
     with pytest.raises(ValueError):
         notice_in(text, WRITTEN)
 
@@ -92,7 +92,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return host
 
 
-def test_neither_writing_it_again_nor_setting_the_clock_moves_the_deadline(host: Host) -> None:
+def test_rewritten_notice_or_clock_change_does_not_postpone_the_deadline(host: Host) -> None:
     host.write("120")
     assert host.left_s() == 120
     host.write("")
@@ -104,7 +104,7 @@ def test_neither_writing_it_again_nor_setting_the_clock_moves_the_deadline(host:
     assert host.left_s() == 20
 
 
-def test_it_is_withdrawn_by_removal_and_not_by_an_error_page(
+def test_notice_is_withdrawn_by_removal_and_not_by_an_error_page(
     host: Host, caplog: pytest.LogCaptureFixture
 ) -> None:
     host.write("120")
@@ -119,7 +119,7 @@ def test_it_is_withdrawn_by_removal_and_not_by_an_error_page(
 
 
 @pytest.mark.parametrize(("text", "ago_s"), [("600", 101), ("30", 31), (f"{WRITTEN - 1}", 0)])
-def test_one_from_before_the_start_is_passed_over(host: Host, text: str, ago_s: float) -> None:
+def test_stale_notice_from_before_startup_is_ignored(host: Host, text: str, ago_s: float) -> None:
     host.write(text, ago_s)
     assert host.left_s() is None
 
@@ -135,7 +135,7 @@ def test_a_clock_that_is_ahead_does_not_take_all_time_to_save(host: Host) -> Non
     assert host.left_s() == USUAL_S
 
 
-def test_it_counts_from_an_hour_before_until_the_host_has_evidently_stayed(host: Host) -> None:
+def test_notice_applies_from_an_hour_before_its_deadline_until_overdue(host: Host) -> None:
     host.write(f"{LEAD_S + 10}")
     assert [host.left_s(), host.left_s(10), host.left_s(LEAD_S + 1)] == [None, LEAD_S, -1]
     assert host.left_s(OVERDUE_S) is None

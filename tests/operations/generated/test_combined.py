@@ -59,5 +59,5 @@ async def test_random_operations_lose_nothing(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANS)
-async def test_nothing_is_lost_when(name: str) -> None:
+async def test_planned_operation_sequence_loses_nothing(name: str) -> None:
     await played(PLANS[name].split())

@@ -70,7 +70,9 @@ def test_the_cause_and_the_remedy_are_named(
         pytest.param(CU130, "", "", H100, id="the driver does not tell"),
     ],
 )
-def test_what_may_work_is_not_blamed(build: Build, driver: str, cuda: str, gpu: tuple) -> None:
+def test_possibly_compatible_torch_build_is_not_reported(
+    build: Build, driver: str, cuda: str, gpu: tuple
+) -> None:
     assert misfit(build, driver, cuda, [gpu]) == ""
 
 

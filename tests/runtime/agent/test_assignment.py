@@ -138,7 +138,7 @@ def test_nobody_who_is_to_blame_or_past_use_is_told_to_join(
 
 @pytest.mark.integration
 @given(_logs(), _processes())
-def test_what_is_told_is_stable(log: Log, processes: list[Process]) -> None:
+def test_rank_assignment_is_stable_once_applied(log: Log, processes: list[Process]) -> None:
     """Once every process did as it was told, the next look tells nobody anything else."""
     job = log.job("job")
     given_out = share(log, processes)
@@ -209,7 +209,7 @@ def test_a_change_that_is_undone_leaves_everybody_the_rank_that_they_train_as() 
     assert share(log, on_b(3, 4), "b") == told_again
 
 
-def test_one_without_a_rank_is_kept_when_its_change_is_replaced_by_another() -> None:
+def test_worker_without_a_rank_is_kept_when_a_planned_change_is_superseded() -> None:
     log = Log()
     log.ok(node("a", slots=4))
     log.ok(submit("job", workers=3))

@@ -41,7 +41,7 @@ def test_each_life_has_a_higher_incarnation(tmp_path: Path) -> None:
     assert seen == [1, 2, 3, 4, 5, 6]
 
 
-def test_the_cluster_may_know_better(tmp_path: Path) -> None:
+def test_next_incarnation_respects_the_clusters_lower_bound(tmp_path: Path) -> None:
     directory = held(tmp_path)
     assert directory.next_incarnation(at_least=40) == 40
     directory.close()

@@ -200,7 +200,7 @@ class TestFailures:
         late = await agent.connect(pid=agent.spawned(), met=False)
         await until(lambda: joins(late) == [(2, 0, 1, False)], "the late one to be told")
 
-    async def test_one_that_died_in_its_generation_is_not_forked_again_by_the_agent(
+    async def test_agent_does_not_respawn_a_worker_within_its_generation(
         self, agent: Agent
     ) -> None:
         (zero,) = await training(agent, "a")

@@ -78,7 +78,7 @@ def test_bytes_that_are_no_text_are_shown_as_such(output: Output) -> None:
     assert output.tail.poll() == ["a�b"]
 
 
-def test_of_a_long_line_the_true_rest_is_counted_however_it_comes(output: Output) -> None:
+def test_truncated_characters_of_a_long_line_are_counted_across_writes(output: Output) -> None:
     output.write("ü" * MAX_LINE_CHARS + "\n")
     assert output.tail.poll() == ["ü" * MAX_LINE_CHARS]
     for part in ("begin ", *["ü" * 100_000] * 3, " end", "\nnext\n"):
@@ -90,7 +90,7 @@ def test_of_a_long_line_the_true_rest_is_counted_however_it_comes(output: Output
     assert told[1:] == ["next"]
 
 
-def test_of_a_bar_the_last_state_counts_and_now_and_then_one_on_its_way(tmp_path: Path) -> None:
+def test_progress_bar_is_logged_periodically_and_in_its_final_state(tmp_path: Path) -> None:
     now_s = 0.0
     output = Output(tmp_path / "bar.log")
     output.tail = LogTail(output.path, monotonic=lambda: now_s)

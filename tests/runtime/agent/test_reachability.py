@@ -63,7 +63,7 @@ def test_a_node_is_settled_once_both_ends_have_reached_each_other() -> None:
     assert known.due(1000.0) == []
 
 
-def test_who_cannot_be_reached_is_tried_again_and_counts_as_soon_as_it_works() -> None:
+def test_unreachable_peer_is_retried_until_it_is_reached() -> None:
     known = table("b")
     known.take(told("b"), 0.0)
     known.record_incoming_probe("b", 1, HERE)
@@ -75,7 +75,7 @@ def test_who_cannot_be_reached_is_tried_again_and_counts_as_soon_as_it_works() -
     assert known.apart(HERE, 1.0) == {}
 
 
-def test_who_does_not_come_is_apart_after_a_while() -> None:
+def test_peer_that_never_connects_is_unreachable_after_a_timeout() -> None:
     known = table("b")
     for name in ("b", "far"):
         known.take(told(name), 0.0)
@@ -136,7 +136,7 @@ def test_a_node_that_does_not_know_that_this_one_came_is_told_again() -> None:
     assert try_all(known, 99.0) == []
 
 
-def test_doors_that_open_later_are_tried_too() -> None:
+def test_addresses_announced_later_are_probed() -> None:
     known = table("b")
     known.take(told("b"), 0.0)
     assert try_all(known, 0.0) == ["b"]

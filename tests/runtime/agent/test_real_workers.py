@@ -202,7 +202,7 @@ class TestMeeting:
             assert (await agent.until_phase(WorkerPhase.FINISHED, rank)).step == 3
         await until(lambda: agent.lines.count("agreed on 30") == 4, "all to say so")
 
-    async def test_those_at_a_barrier_of_a_broken_generation_stay_for_the_next(
+    async def test_workers_at_a_barrier_of_a_failed_generation_stay_for_the_next(
         self, agent: RealAgent, tmp_path: Path
     ) -> None:
         agent.assign("meet", "a", "a", "a", "a", **self.ADAPTER)

@@ -88,7 +88,7 @@ async def test_each_peer_and_the_node_itself_get_the_same_complete_report(world:
     assert report.workers == world.facts
 
 
-async def test_it_reports_by_itself_with_growing_numbers(world: World) -> None:
+async def test_periodic_reports_have_increasing_sequence_numbers(world: World) -> None:
     world.start(interval_s=0.001)
     await until(lambda: len(world.took) >= 3, "three reports")
     numbers = [report.sequence for report in world.took]

@@ -405,7 +405,9 @@ class TestHello:
         await until(lambda: other.closed, "the other process to be refused")
         assert agent.fact().phase is WorkerPhase.SPAWNING
 
-    async def test_it_may_come_before_the_forkserver_tells_the_pid(self, agent: Agent) -> None:
+    async def test_worker_may_connect_before_the_forkserver_reports_its_pid(
+        self, agent: Agent
+    ) -> None:
         agent.assign("a")
         pid = agent.process()
         await agent.connect(pid=pid)

@@ -211,7 +211,7 @@ def test_a_manifest_of_another_step_is_refused(store: FileStore) -> None:
         read_manifest(store, checkpoint)
 
 
-def test_one_of_another_version_is_not_corrupt(
+def test_manifest_of_another_format_version_is_not_corrupt(
     store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checkpoint = committed(store)

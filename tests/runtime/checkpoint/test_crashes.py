@@ -63,7 +63,7 @@ def victim(where: str, point: str, moment: str, number: int) -> tuple[bool, list
 @pytest.mark.integration("sync-after")
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("point", ["snapshot", *FILE_POINTS, "report"])
-def test_wherever_it_dies_what_was_committed_is_whole(
+def test_committed_checkpoints_on_disk_survive_a_crash_at_any_point(
     tmp_path: Path, point: str, moment: str
 ) -> None:
     for number in range(1, MOST_OCCURRENCES):
@@ -80,7 +80,7 @@ def test_wherever_it_dies_what_was_committed_is_whole(
 @pytest.mark.integration("complete-after")
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("point", S3_POINTS)
-def test_wherever_it_dies_what_is_in_a_bucket_is_whole(
+def test_committed_checkpoints_in_s3_survive_a_crash_at_any_point(
     s3_server: str, aws: None, point: str, moment: str
 ) -> None:
     for number in range(1, MOST_OCCURRENCES):

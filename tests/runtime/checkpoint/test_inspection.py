@@ -76,7 +76,7 @@ class TestVerify:
         bad = [c.problem for c in verify(store, delta, (), never) if c.problem]
         assert "not listed" in bad[0]
 
-    def test_it_stops_when_nobody_waits(self, store: FileStore) -> None:
+    def test_verification_stops_when_cancelled(self, store: FileStore) -> None:
         checkpoint = committed(store)
         with pytest.raises(Stop):
             verify(store, checkpoint, (), lambda: True)

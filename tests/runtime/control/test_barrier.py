@@ -118,7 +118,7 @@ async def test_a_link_to_the_leader_that_came_back_is_used_at_once(world: World)
     assert [(sender, to) for sender, to, _ in world.frames] == [("y", "v")]
 
 
-async def test_who_arrives_before_its_agent_knows_the_generation_is_told_of_once_it_does(
+async def test_early_arrival_is_forwarded_once_the_agent_knows_the_generation(
     world: World,
 ) -> None:
     """An agent that came back is greeted before it has learned what the log says."""

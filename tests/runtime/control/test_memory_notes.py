@@ -17,7 +17,7 @@ from distroml.runtime.control.memory_notes import MemoryNote, explain_kill, host
         ("the forkserver of its node ended", True, False, False),
     ],
 )
-def test_only_those_that_host_memory_has_likely_caused(
+def test_memory_note_explains_only_kills_likely_caused_by_host_memory(
     error: str, is_warning: bool, of_gpu: bool, is_explained: bool
 ) -> None:
     note = host_note_in(["loss 0.3", MemoryNote("The sum.", is_warning).line(of_gpu=of_gpu)])

@@ -25,7 +25,7 @@ def still_ending(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("hindrance", [late, still_ending])
-def test_it_starts_on_all_nodes_if_one_is_free_a_moment_later(hindrance) -> None:
+def test_dataset_job_waits_for_a_slot_that_is_about_to_be_free(hindrance) -> None:
     scene = Scene("a", "b", "c", slots=1).submitted(**INDEXING)
     hindrance(scene)
     assert scene.turn() == []
@@ -35,14 +35,14 @@ def test_it_starts_on_all_nodes_if_one_is_free_a_moment_later(hindrance) -> None
 
 
 @pytest.mark.parametrize("hindrance", [late, still_ending])
-def test_it_does_not_wait_for_long(hindrance) -> None:
+def test_dataset_job_waits_only_briefly_for_more_slots(hindrance) -> None:
     scene = Scene("a", "b", "c", slots=1).submitted(**INDEXING)
     hindrance(scene)
     assert scene.turn() == []
     assert reasons(scene.turn(scene.settings.settle_s)) == ["generation 1: 2 workers on a(1), b(1)"]
 
 
-def test_it_does_not_wait_if_it_has_all_its_workers() -> None:
+def test_dataset_job_starts_at_once_if_all_its_workers_fit() -> None:
     scene = Scene("a", "b", "c", slots=2).submitted(**INDEXING)
     still_ending(scene)
     assert reasons(scene.turn()) == ON_ALL

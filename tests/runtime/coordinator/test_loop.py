@@ -266,7 +266,7 @@ class TestLeadership:
 class TestCheckpoints:
     """The manifest is written in a thread; then the log decides."""
 
-    async def test_it_is_written_once_and_then_proposed(
+    async def test_manifest_is_written_once_and_then_proposed(
         self, world: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         written = _writes(monkeypatch, lambda step: checkpoint(step))

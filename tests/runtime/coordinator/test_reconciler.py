@@ -298,7 +298,7 @@ def test_a_replacement_that_has_no_state_yet_is_no_survivor() -> None:
     formed_once_committed(scene, writing)
 
 
-def test_whoever_is_on_a_node_that_no_rank_can_be_on_is_no_survivor() -> None:
+def test_worker_on_a_suspect_node_is_not_a_survivor() -> None:
     """The others died with it at once, and its agent was silent before it could tell how its ranks ended."""
     scene = Scene("a", "b", "c").running("a", "b")
     writing = fails_with_a_whole_checkpoint(scene, 90, dead=0)
@@ -368,7 +368,7 @@ def test_a_commit_is_waited_for_where_survivors_have_to_go() -> None:
     assert formed.generation.resume_step == 50
 
 
-def test_one_that_was_about_to_pass_its_state_on_is_a_survivor() -> None:
+def test_connecting_worker_with_state_is_a_survivor() -> None:
     scene = Scene("a", "b").running("a", "b")
     scene.dies(1)
     scene.step()

@@ -20,7 +20,7 @@ def record(
     store.flush()
 
 
-async def test_they_are_those_of_the_newest_generation_whatever_comes_last(tmp_path: Path) -> None:
+async def test_newest_generation_wins_regardless_of_arrival_order(tmp_path: Path) -> None:
     """A node that was away pulls the generations that it lacks side by side; a short one is there first."""
     store = HistoryStore(tmp_path)
     told = NewestValues(store)
@@ -42,7 +42,7 @@ async def test_what_was_told_before_a_restart_stays_when_more_is_told(tmp_path: 
     assert told.known(JOB) == Newest(11, 0, {"loss": 0.4, "accuracy": 0.9})
 
 
-def test_a_metric_that_only_an_early_record_of_a_batch_has_is_among_them(tmp_path: Path) -> None:
+def test_newest_values_include_metrics_from_early_in_a_batch(tmp_path: Path) -> None:
     store, stream = HistoryStore(tmp_path), key(kind="metrics")
     told = NewestValues(store)
     record(store, 1, skipped_steps=1.0)
@@ -52,7 +52,7 @@ def test_a_metric_that_only_an_early_record_of_a_batch_has_is_among_them(tmp_pat
     assert told.known(JOB) == Newest(8, 0, {"skipped_steps": 2.0, "loss": 0.5})
 
 
-def test_they_are_bounded_in_names(tmp_path: Path) -> None:
+def test_newest_values_keep_a_bounded_number_of_names(tmp_path: Path) -> None:
     store = HistoryStore(tmp_path)
     told = NewestValues(store)
     for step in range(1, MAX_NAMES + 100):

@@ -3,7 +3,7 @@
 from distroml.runtime.script import deadline
 
 
-def test_it_is_never_told_of_more_time_than_it_has(tmp_path, monkeypatch):
+def test_time_left_never_exceeds_the_announced_time(tmp_path, monkeypatch):
     monkeypatch.setenv(deadline.VARIABLE, str(tmp_path / "deadline"))
     monkeypatch.setattr(deadline.time, "time", lambda: 1000.0)
     deadline.announce(tmp_path / "deadline", 10.09)

@@ -92,14 +92,14 @@ def test_data_without_a_length_is_over_after_its_epochs() -> None:
     assert ranks[0].link.series("steps") == {3: 3.0, 7: 7.0, 12: 12.0}
 
 
-def test_or_after_its_steps() -> None:
+def test_data_without_a_length_ends_after_the_requested_steps() -> None:
     (rank,) = streaming()
     train([rank], 14)
     assert rank.link.series("steps") == {3: 3.0, 7: 7.0, 12: 12.0, 14: 14.0}
 
 
 @pytest.mark.parametrize("step", [2, 7, 12])
-def test_where_it_was_is_part_of_the_state(step: int) -> None:
+def test_stream_position_is_part_of_the_state(step: int) -> None:
     (whole,), (first,), (second,) = streaming(), streaming(), streaming()
     train([whole], None)
     train([first], step)

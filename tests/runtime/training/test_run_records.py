@@ -30,7 +30,7 @@ STEPS_3_TO_6 = [record(step) for step in range(3, 7)]
 @pytest.mark.parametrize(
     "own", [STEPS_3_TO_6, STEPS_3_TO_6[:-1], [], [record(1), record(2)]], ids=len
 )
-def test_who_was_given_the_next_step_knows_of_it_too(own: list[MetricRecord]) -> None:
+def test_rank_that_receives_a_newer_state_also_gets_its_records(own: list[MetricRecord]) -> None:
     adapter = load_adapter(spec_of(1))
     ahead = run_at(7, [*STEPS_3_TO_6, record(7), record(7, "eval_loss")])
     behind = run_at(own[-1].step if own else 0, own)

@@ -155,7 +155,7 @@ def test_no_private_name_of_torch_is_used_without_being_declared() -> None:
 
 
 @pytest.mark.frameworks
-def test_those_that_a_scripts_interpreter_spells_itself_are_probed_too() -> None:
+def test_private_torch_names_used_inside_scripts_are_declared() -> None:
     inside = [names for file, names in found_in_package().items() if IN_SCRIPTS in file]
     declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
     private_parts = [

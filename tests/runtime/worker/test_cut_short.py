@@ -159,7 +159,7 @@ def test_ranks_that_have_several_shards_may_not_exchange_in_a_step() -> None:
         ranks.train(until=1)
 
 
-def test_a_state_between_two_steps_is_passed_off_as_neither() -> None:
+def test_aborted_exchange_after_backward_is_an_error() -> None:
     """A group that an adapter kept is not refused to it."""
     ranks, kept = Ranks(1), []
     adapter = ranks.adapters[0]
@@ -205,7 +205,7 @@ def test_a_step_that_is_cut_short_halfway_goes_back_to_its_beginning() -> None:
             assert torch.equal(value, expected[name]), name
 
 
-def test_the_first_such_step_is_passed_off_as_no_state() -> None:
+def test_first_step_interrupted_after_changing_parameters_is_an_error() -> None:
     ranks = Ranks(1, adapter=Rivals)
     ranks.adapters[0].between = end_generation
     with pytest.raises(DistroMLError, match="after it had changed parameters"):

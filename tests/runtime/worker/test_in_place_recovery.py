@@ -342,7 +342,9 @@ def test_a_spare_is_prepared_and_waits(agent: AgentStub, undisturbed: Any) -> No
     same(run.outcome(), undisturbed["mlp"][0])
 
 
-def test_who_came_last_can_tell_of_the_whole_run(agent: AgentStub, undisturbed: Any) -> None:
+def test_replacement_rank_reports_the_metrics_of_the_whole_run(
+    agent: AgentStub, undisturbed: Any
+) -> None:
     """Whoever was there before may have died before its last words were heard."""
     run = Run(agent, spec("mlp"), world_size=2)
     run.train_to(10)

@@ -110,7 +110,7 @@ def test_what_becomes_of_the_streams_does_not_end_a_training(agent: AgentStub, s
     assert "worker trained to its last step" in agent.log(worker)
 
 
-def test_a_hook_for_errors_sees_them(agent: AgentStub) -> None:
+def test_user_excepthook_receives_errors(agent: AgentStub) -> None:
     agent.env["ERROR"] = "cyclic"
     (worker,) = agent.run(program_of("HasAHook"))
     assert failed(worker).error == "ValueError: first"

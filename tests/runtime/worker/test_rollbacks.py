@@ -18,7 +18,7 @@ def finding(*findings: dict[str, object]):
     return spec_of(2, steps=12, entrypoint="tests.integration.finding:Finding", env=env)
 
 
-def test_who_found_damage_joins_no_generation_until_the_run_is_rolled_back(
+def test_rank_that_found_damage_joins_no_generation_before_the_rollback(
     agent: AgentStub,
 ) -> None:
     calm = agent.run(finding())[0].outcome

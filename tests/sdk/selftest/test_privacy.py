@@ -31,7 +31,7 @@ UUID = "8f3c1a52-77de-4b1c-9a0e-5d2f6c7b8e90"
         ("torch 2.13.0+cu130, driver 580.65.06:\nECC", "torch 2.13.0+cu130, driver 580.65.06: ECC"),
     ],
 )
-def test_what_is_taken_out(text: str, shared: str) -> None:
+def test_private_details_are_scrubbed(text: str, shared: str) -> None:
     assert scrubbed(text, ALIASES, PRIVATE) == shared
 
 

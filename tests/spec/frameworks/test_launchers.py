@@ -117,7 +117,7 @@ def parsed(script: str | None, resources: object) -> JobSpec:
         (None, {}, False),
     ],
 )
-def test_what_means_one_node_and_that_the_whole_specification_means_the_same(
+def test_one_node_is_inferred_and_survives_a_round_trip(
     script: str | None, resources: object, one_node: bool
 ) -> None:
     spec = parsed(script, resources)

@@ -40,7 +40,7 @@ else:
 
 
 @pytest.mark.integration
-def test_it_has_copied_the_pages_that_its_sibling_wrote_and_no_others() -> None:
+def test_prefault_copies_only_the_pages_that_a_sibling_wrote() -> None:
     said = subprocess.check_output([sys.executable, "-c", SIBLINGS], text=True, timeout=60)
     unchanged, same_pages, other_pages = said.split()
     assert unchanged == "True"

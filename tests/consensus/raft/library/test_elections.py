@@ -69,7 +69,7 @@ def test_of_two_equal_candidates_at_once_only_the_first_by_name_goes_on() -> Non
     assert VoteReply(2, True, 1) in first.feed("b", PreVote(2, 3, 1)), "only in the same moment"
 
 
-def test_who_has_just_supported_another_lets_it_have_its_election() -> None:
+def test_granting_a_pre_vote_delays_the_voters_own_campaign() -> None:
     node = Lone(image=image(3, term=1))
     node.feed("b", PreVote(2, 3, 1))
     assert node.last.wake_at >= node.now + node.settings.pre_vote_retry_s / 2

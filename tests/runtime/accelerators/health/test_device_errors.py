@@ -45,5 +45,5 @@ def test_errors_that_a_gpu_may_cause(error: str) -> None:
         "ValueError: no such column",
     ],
 )
-def test_errors_that_are_not_its_fault(error: str) -> None:
+def test_unrelated_errors_are_not_blamed_on_the_gpu(error: str) -> None:
     assert device_error_in(error + ADVICE) is None

@@ -99,7 +99,7 @@ def test_what_a_rank_saved_stays_known_when_the_change_is_undone_after_it_has_le
     assert local.fact.former == Former(generation=1, rank=1, shards=(shard(1, 6),))
 
 
-def test_what_it_saved_in_a_generation_that_failed_is_stale(tmp_path: Path) -> None:
+def test_shard_from_a_failed_generation_is_stale(tmp_path: Path) -> None:
     local = training(tmp_path)
     local.send_join(join(2))
     assert not local.take(control.ShardDurable(generation=1, shard=shard(1, 12)))
@@ -133,7 +133,7 @@ def test_a_shard_is_stale_when_its_generation_failed_while_copies_were_made(
     assert (local.fact.shards, local.fact.copying, local.stale_frames) == ((), (), 1)
 
 
-def test_whether_it_holds_a_state_is_known_from_when_it_parked(tmp_path: Path) -> None:
+def test_has_state_follows_the_workers_last_parked_message(tmp_path: Path) -> None:
     local = training(tmp_path)
     local.update(phase=WorkerPhase.CONNECTING)
     local.take(
@@ -147,7 +147,7 @@ def test_whether_it_holds_a_state_is_known_from_when_it_parked(tmp_path: Path) -
     assert local.fact.has_state, "it takes it along"
 
 
-def test_it_is_asked_to_vacate_a_generation_once(tmp_path: Path) -> None:
+def test_vacate_is_sent_once_per_generation(tmp_path: Path) -> None:
     local = training(tmp_path)
     for _ in range(2):
         local.send_vacate(1, None, 0.0)

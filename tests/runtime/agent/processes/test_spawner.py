@@ -90,7 +90,7 @@ async def test_fields_that_are_for_nodes_are_kept_from_an_older_forkserver(
     assert all(map(lives, pids))
 
 
-async def test_one_that_cannot_run_a_job_is_replaced_only_when_it_is_idle(adopt):
+async def test_outdated_forkserver_is_replaced_only_when_idle(adopt):
     ears, pids = await adopt(OF_A_LEVEL.format(level=3))
     await ears.until("ready")
     script = JobSpec(script="python train.py")
@@ -104,7 +104,7 @@ async def test_one_that_cannot_run_a_job_is_replaced_only_when_it_is_idle(adopt)
     assert ears.spawner.ready_for(script)
 
 
-async def test_one_of_level_15_is_not_given_skips_that_it_would_ignore(adopt):
+async def test_level_15_forkserver_gets_no_skips_that_it_would_ignore(adopt):
     ears, _ = await adopt(OF_A_LEVEL.format(level=15))
     await ears.until("ready")
     spec = JobSpec(health=Health(skip_steps=(3,)))
@@ -113,7 +113,7 @@ async def test_one_of_level_15_is_not_given_skips_that_it_would_ignore(adopt):
 
 
 @pytest.mark.slow
-def test_one_whose_agent_has_left_during_its_imports_leaves_the_next_ones_socket(tmp_path):
+def test_forkserver_closed_during_imports_keeps_its_successors_socket(tmp_path):
     (path := tmp_path / "socket").write_text("of the next forkserver")
     ours, theirs = socket.socketpair()
     with ours:

@@ -38,7 +38,7 @@ CUTS = st.lists(st.integers(0, 10_000), max_size=12)
 
 
 @given(cuts=CUTS)
-def test_what_is_right_is_whole_however_it_is_cut(
+def test_valid_file_completes_however_it_is_split(
     contents: list[tuple[File, bytes]], cuts: list[int]
 ) -> None:
     for file, content in contents:
@@ -68,7 +68,7 @@ def test_a_wrong_bit_is_noticed_and_only_its_piece_comes_again(
     assert arriving.complete
 
 
-def test_more_or_less_than_the_file_is_not_the_file(contents: list[tuple[File, bytes]]) -> None:
+def test_too_long_or_too_short_file_is_not_accepted(contents: list[tuple[File, bytes]]) -> None:
     for file, content in contents:
         longer = IncomingFile(file, len(content) + 1)
         with pytest.raises(ContentMismatch):

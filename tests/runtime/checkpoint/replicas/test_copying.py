@@ -189,7 +189,9 @@ async def test_a_full_disk_passes_the_copy_on(
         assert not litter(tmp_path)
 
 
-async def test_where_nodes_are_missing_what_there_is_must_do(tmp_path: Path) -> None:
+async def test_copying_finishes_with_fewer_copies_when_nodes_are_unavailable(
+    tmp_path: Path,
+) -> None:
     async with World(tmp_path, replicas=3) as world:
         _, (_, shard, *_) = saved_at(world, "a")
         await world.stop("b")
@@ -376,7 +378,7 @@ async def test_a_broken_copy_here_is_replaced_by_anothers(tmp_path: Path, what: 
         assert world.nodes["b"].counts["mended"] == (what != "missing")
 
 
-async def test_it_is_corrupt_only_if_nobody_has_it_whole(tmp_path: Path) -> None:
+async def test_checkpoint_is_corrupt_only_if_no_node_has_an_intact_copy(tmp_path: Path) -> None:
     async with World(tmp_path, "ab") as world:
         checkpoint, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
@@ -389,7 +391,7 @@ async def test_it_is_corrupt_only_if_nobody_has_it_whole(tmp_path: Path) -> None
         assert caught.value.extra["checkpoint_step"] == checkpoint.step
 
 
-async def test_one_of_another_version_is_not_corrupt_and_stays(
+async def test_checkpoint_of_another_format_version_is_kept_and_not_corrupt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with World(tmp_path, "ab") as world, within():
@@ -439,7 +441,7 @@ async def test_a_holder_that_comes_back_in_time_is_waited_for(
         await asyncio.to_thread(verify, world.store("b"), checkpoint)
 
 
-async def test_who_can_ask_everybody_does_not_wait_for_anybody(
+async def test_missing_shard_is_corrupt_as_soon_as_all_nodes_have_responded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 1000.0)
@@ -520,7 +522,7 @@ async def test_a_holder_that_did_not_answer_may_have_it_and_nothing_is_corrupt(
             await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
 
 
-async def test_who_comes_back_while_the_others_are_asked_is_asked_too(
+async def test_node_that_returns_during_a_fetch_is_queried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 10.0)
@@ -540,7 +542,7 @@ async def test_who_comes_back_while_the_others_are_asked_is_asked_too(
         await asyncio.to_thread(verify, world.store("b"), checkpoint)
 
 
-async def test_what_is_wanted_twice_comes_once(tmp_path: Path) -> None:
+async def test_concurrent_requests_transfer_a_file_once(tmp_path: Path) -> None:
     async with World(tmp_path, "ab") as world:
         checkpoint, files = saved_at(world, "a", state=BIG, world_size=1)
         async with within():

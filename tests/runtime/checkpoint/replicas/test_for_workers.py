@@ -49,7 +49,7 @@ def shards_at(world: World, name: str, *steps: int) -> list[ShardFact]:
     return [write_shards(store, step=step, world_size=1)[0] for step in steps]
 
 
-async def test_what_lags_behind_without_end_is_given_up_the_newest_last(tmp_path: Path) -> None:
+async def test_full_copy_queue_drops_the_oldest_waiting_shards(tmp_path: Path) -> None:
     async with World(tmp_path, "ab") as world:
         held_back: list[Keep] = []
 
@@ -213,7 +213,7 @@ class TestAnAgentThatComesBack:
             assert settled == [""] * len(settled)
 
     @pytest.mark.integration
-    async def test_it_calls_no_checkpoint_corrupt_that_nodes_it_does_not_know_may_have(
+    async def test_checkpoint_is_not_corrupt_while_unknown_nodes_may_have_it(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 0.3)

@@ -82,7 +82,7 @@ def test_a_name_has_bounds_and_so_has_their_number(meetings: WorkerBarriers) -> 
         meetings.arrive("one more")
 
 
-def test_who_gives_up_is_told_who_was_missing_last(meetings: WorkerBarriers) -> None:
+def test_barrier_timeout_names_the_most_recently_missing_ranks(meetings: WorkerBarriers) -> None:
     meetings.arrive("a")
     for missing, told in (((1, 3), "ranks 1, 3 had"), ((3,), "rank 3 had")):
         meetings.take(Awaited(generation=0, name="a", missing=missing))

@@ -55,7 +55,7 @@ def test_the_wait_of_another_process_lasts_while_it_is_renewed(
     assert waits.present() == (0.0, "")
 
 
-def test_who_does_not_know_the_word_is_not_heard(
+def test_data_wait_report_with_a_wrong_token_is_ignored(
     waits: DataWaits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(VARIABLE, f"{os.environ[VARIABLE].partition(':')[0]}:another")

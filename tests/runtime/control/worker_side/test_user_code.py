@@ -73,7 +73,9 @@ def test_the_same_files_are_the_same_code_wherever_they_are(
     assert differing([here, there, changed]) == {"lib.layers": [2]}
 
 
-def test_what_has_no_text_says_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_modules_without_source_are_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = written(tmp_path / "here", entry=ENTRY.format(extra="compiled"))
     (folder / "text.py").write_text("pass")
     py_compile.compile(str(folder / "text.py"), cfile=str(folder / "compiled.pyc"))

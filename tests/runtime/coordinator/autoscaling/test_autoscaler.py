@@ -30,7 +30,7 @@ async def grown(workers: int = 4, **settings: object) -> World:
     return world
 
 
-async def test_it_grows_and_shrinks_with_patience() -> None:
+async def test_pool_grows_and_shrinks_after_a_delay() -> None:
     world = World(labels={"spot": ""})
     world.log.ok(submit(workers=3))
     await world.run(10)
@@ -163,7 +163,7 @@ async def test_a_host_without_its_gpus_neither_doubles_the_request_nor_stops_the
     assert world.statuses() == ["RUNNING"]
 
 
-async def test_it_grows_only_once_for_a_job_that_its_hosts_turn_out_not_to_suit() -> None:
+async def test_pool_grows_only_once_for_a_job_that_its_hosts_do_not_suit() -> None:
     world = World()
     world.log.ok(submit(workers=2, secrets=("KEY",)))
     await world.run(150)

@@ -131,7 +131,7 @@ async def come_to_rest(cluster: Cluster, chance: random.Random) -> None:
     "seed",
     [pytest.param(n, marks=pytest.mark.slow if n >= QUICK_SEEDS else ()) for n in range(SEEDS)],
 )
-async def test_once_faults_stop_it_rests_and_runs_every_job_that_it_can_hold(
+async def test_pool_settles_after_faults_and_runs_every_job_that_fits(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chance = random.Random(seed)

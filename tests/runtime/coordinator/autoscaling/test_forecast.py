@@ -245,7 +245,7 @@ def test_the_kinds_are_bounded() -> None:
     assert (len(found), found[-1].selector, found[-1].jobs) == (MAX_KINDS + 1, OTHERS, 5)
 
 
-def test_its_work_does_not_grow_with_jobs_times_hosts() -> None:
+def test_forecast_cost_does_not_grow_with_jobs_times_hosts() -> None:
     def calls(hosts: int, jobs: int) -> int:
         log = cluster()
         queue(log, 3)
@@ -270,7 +270,7 @@ def test_its_work_does_not_grow_with_jobs_times_hosts() -> None:
     assert calls(200, 2000) < 4.5 * calls(50, 500)
 
 
-async def test_a_costly_one_is_kept_unless_it_has_to_be_fresh(
+async def test_expensive_forecast_is_cached_unless_a_fresh_one_is_requested(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(time, "thread_time", itertools.count(step=100).__next__)
@@ -282,7 +282,7 @@ async def test_a_costly_one_is_kept_unless_it_has_to_be_fresh(
     assert await forecaster.get(fresh=True) is not first
 
 
-async def test_it_is_computed_again_only_after_a_change() -> None:
+async def test_forecast_is_recomputed_only_after_a_change() -> None:
     log = cluster()
     forecaster = Forecaster(lambda: log.state, lambda name: None)
     first = await forecaster.get()

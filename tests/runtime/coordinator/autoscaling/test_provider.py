@@ -22,7 +22,7 @@ async def ask(script: str, timeout_s: float = 30) -> Answer:
     return await Provider(["sh", "-c", script, "sh"], os.environ, timeout_s)(CALL)
 
 
-async def test_it_gets_the_action_and_the_call_and_may_add_fields(tmp_path: Path) -> None:
+async def test_provider_command_receives_action_and_call_and_may_add_fields(tmp_path: Path) -> None:
     answer = '{"hosts": [{"name": "\'$1\'", "state": "exists", "zone": "a"}]}'
     told = await ask(f"cat > {tmp_path}/call; echo noise >&2; echo '{answer}'")
     assert told == Answer(hosts=(HostAnswer(name="list", state="exists"),))
@@ -51,7 +51,7 @@ async def test_a_command_that_is_gone_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-async def test_one_that_hangs_is_killed_with_its_children(tmp_path: Path) -> None:
+async def test_hung_provider_command_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(ProviderError, match="did not end within 1 s"):
         await ask(f"sleep 600 & echo $! > {tmp_path}/pid; wait", timeout_s=1)
     pid = int((tmp_path / "pid").read_text())

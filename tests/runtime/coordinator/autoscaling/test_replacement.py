@@ -120,7 +120,9 @@ class TestAtTheMaximum:
 
 class TestHalfAGang:
     @pytest.mark.parametrize("zones", [1, 2])
-    async def test_it_is_kept_until_the_rest_comes(self, zones: int) -> None:
+    async def test_partial_capacity_is_kept_until_the_remaining_hosts_arrive(
+        self, zones: int
+    ) -> None:
         cluster = Cluster()
         for name in "pq"[:zones]:
             cluster.log.ok(set_pool(name, slots=2, gpus=2, idle_after_s=5, labels={"zone": name}))
@@ -133,7 +135,7 @@ class TestHalfAGang:
         await cluster.run(500, step_s=20)
         assert (cluster.runs(), len(cluster.cloud)) == (True, 2)
 
-    async def test_it_runs_smaller_jobs_and_goes_with_its_job(self) -> None:
+    async def test_partial_capacity_runs_smaller_jobs_and_is_released_with_its_job(self) -> None:
         cluster = Cluster(idle_after_s=5)
         cluster.capacity["p"] = 1
         cluster.scene.queue("job-1", 4).queue("job-2", 1)
@@ -211,7 +213,7 @@ class TestOnlyCopies:
 
 
 class TestAfterARestore:
-    async def test_it_calls_nobody_and_then_keeps_all_hosts_until_they_have_joined(self) -> None:
+    async def test_restored_pool_awaits_confirmation_and_keeps_hosts_until_they_join(self) -> None:
         cluster = await full(max_hosts=2)
         cluster.scene.end("job-1")
         backup = cluster.state()

@@ -206,7 +206,7 @@ async def test_nothing_is_deleted_by_a_state_that_may_be_old(world: World) -> No
 
 
 @pytest.mark.parametrize("lost", ["quorum", "lead"])
-async def test_whoever_was_cut_off_deletes_no_more(
+async def test_collector_stops_deleting_after_losing_quorum_or_leadership(
     world: World, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     """By then a successor may have let the run come back to these steps, and have committed them."""
@@ -388,7 +388,7 @@ async def test_nothing_is_deleted_behind_a_call_that_hangs(
 
 
 @pytest.mark.integration
-async def test_it_tells_what_is_being_deleted_also_when_it_waits_no_more(
+async def test_deletion_is_still_reported_as_running_after_its_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(collector, "CALL_LIMIT_S", 1.0)

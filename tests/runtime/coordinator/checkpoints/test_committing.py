@@ -225,7 +225,7 @@ async def test_a_refused_commit_is_given_up_at_once(world: World) -> None:
     assert world.attempts == 1
 
 
-async def test_who_leads_no_more_does_not_try_again(world: World) -> None:
+async def test_deposed_leader_stops_retrying_a_commit(world: World) -> None:
     world.store.failures["read"] = [StoreError("gone")] * 1_000_000
     world.decide()
     await until(lambda: world.attempts > 3, "some attempts")

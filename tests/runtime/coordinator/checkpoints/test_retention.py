@@ -47,7 +47,7 @@ def test_the_policy(policy: Checkpointing, steps: set[int]) -> None:
     assert kept(measured(3.0, 1.0, 1.0, 4.0, None), policy) == steps
 
 
-def test_a_corrupt_one_takes_nobodys_place_and_goes_with_those_around_it() -> None:
+def test_corrupt_checkpoint_is_not_counted_and_expires_with_its_neighbours() -> None:
     found = saved(10, 20, 30, 40)
     found[2] = replace(found[2], status=CheckpointStatus.CORRUPT)
     assert kept(found, Checkpointing(keep_last=2)) == {20, 30, 40}

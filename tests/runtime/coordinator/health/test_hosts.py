@@ -145,7 +145,7 @@ def test_after_a_rollback_it_does_without_the_faulty_host_even_with_fewer_ranks(
     assert (where(scene), scene.job().generation_number, audits_all(scene)) == ("aa", 2, False)
 
 
-def test_it_does_not_wait_for_slots_of_another_job_and_leaves_once_they_are_free() -> None:
+def test_job_stays_on_a_faulty_host_until_other_slots_are_free() -> None:
     scene = running("abc", 2).queue("job-2", gpus=0).settle()
     blames(scene, "b", Remedy.ROLL_BACK, is_faulty=True)
     assert (where(scene), audits_all(scene)) == ("ab", True)

@@ -38,7 +38,7 @@ def test_all_ranks_report_one_incident_and_a_new_leader_adds_none() -> None:
     assert (scene.turn(), scene.job().incident_count) == ([], 2)
 
 
-def test_one_in_the_last_step_is_recorded_before_the_job_ends() -> None:
+def test_anomaly_in_the_last_step_is_recorded_before_the_job_finishes() -> None:
     scene = training(checkpointing=Checkpointing(enabled=False))
     finds(scene, anomaly(100))
     for rank in range(3):

@@ -36,7 +36,7 @@ def caught(log: Log, step: int, rank: int = 2) -> list[int]:
     return steps(log)
 
 
-def test_so_many_audits_catch_a_host_that_errs_in_one_pass_of_ten() -> None:
+def test_audits_to_verify_catch_a_host_that_errs_in_one_pass_of_ten() -> None:
     assert 0.9 ** (2 * AUDITS_TO_VERIFY) < 0.001 < 0.9 ** (2 * AUDITS_TO_VERIFY - 2)
 
 

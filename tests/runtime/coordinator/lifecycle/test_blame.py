@@ -57,7 +57,7 @@ def test_the_last_survivor_is_kept_although_its_new_rank_is_that_of_the_one_that
     assert (share.ranks, share.retired) == ({0: ON_B}, ())
 
 
-def test_one_that_hangs_is_killed_whatever_its_next_rank_was_to_be() -> None:
+def test_hung_worker_is_killed_regardless_of_its_next_rank() -> None:
     scene = shrinking()
     scene.change(1, stopped_s=60.0)
     failed = only(scene.step(), c.FailGeneration)
@@ -66,7 +66,7 @@ def test_one_that_hangs_is_killed_whatever_its_next_rank_was_to_be() -> None:
     assert (share.aborted, share.retired) == ((), (ON_B,))
 
 
-def test_who_does_not_change_over_with_the_others_is_to_blame_by_its_name() -> None:
+def test_worker_that_misses_a_planned_change_is_blamed_by_its_id() -> None:
     scene = shrinking("a", "c", "b")
     scene.hears("c", scene.worker(1, worker=6, phase=WorkerPhase.CONNECTING))
     scene.turn()

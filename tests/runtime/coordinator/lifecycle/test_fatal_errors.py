@@ -84,7 +84,7 @@ def test_what_differs_each_time_does_not_make_another_error(first: str, second: 
         "TimeoutError: the read operation timed out",
     ],
 )
-def test_what_may_be_over_the_next_time_keeps_its_restarts(error: str) -> None:
+def test_transient_errors_are_retried(error: str) -> None:
     scene = running()
     for _ in range(4):
         again(scene, error)
@@ -156,7 +156,7 @@ def test_a_killed_worker_in_between_does_not_hide_that_it_is_the_same_error() ->
     assert scene.job().status is JobStatus.FAILED
 
 
-def test_what_no_exception_told_is_tried_again() -> None:
+def test_collateral_errors_and_errors_without_a_traceback_are_retried() -> None:
     scene = running()
     for _ in range(4):
         again(scene, "its control connection was closed", traceback="")

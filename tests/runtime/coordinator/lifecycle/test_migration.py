@@ -55,7 +55,7 @@ def test_a_run_of_one_rank_leaves_with_a_checkpoint_and_loses_no_step() -> None:
     assert job.incidents[-1].steps_lost == 0
 
 
-def test_it_is_asked_once_and_trains_until_then() -> None:
+def test_vacate_is_requested_only_once() -> None:
     scene = drained()
     assert names(scene.step()) == ["VacateGeneration"]
     assert scene.turn(after_s=100.0) == []

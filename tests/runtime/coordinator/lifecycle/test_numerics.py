@@ -35,7 +35,7 @@ def test_the_last_finite_checkpoint_stays_until_there_is_a_newer_one() -> None:
     assert going(log) == [10, 20, 30, 40]
 
 
-def test_one_that_is_not_finite_is_not_the_best_whatever_its_metric() -> None:
+def test_non_finite_checkpoint_is_never_the_best() -> None:
     log = running(Log(), checkpointing=Checkpointing(keep_last=1, keep_best=1))
     for step, metric, finite in (
         (10, 2.0, True),

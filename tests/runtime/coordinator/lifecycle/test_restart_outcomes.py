@@ -78,7 +78,7 @@ def test_what_was_unknown_is_told_when_it_becomes_known() -> None:
     assert scene.job().incidents[0].steps_lost == 10
 
 
-def test_a_restart_that_fails_at_once_is_told_too() -> None:
+def test_outcome_is_recorded_for_a_restart_that_fails_at_once() -> None:
     scene = restarted()
     scene.change(0, marks=Marks(stepped_at=scene.wall_s, resume_step=0))
     scene.dies(1)

@@ -79,7 +79,7 @@ def test_a_job_that_runs_out_of_restarts_first_does_not_say_that_no_retry_can_he
     assert scene.job().reason.startswith("gave up after 1 restart")
 
 
-def test_it_waits_for_a_busy_host_rather_than_end_but_not_for_ever() -> None:
+def test_failing_job_waits_a_limited_time_for_another_busy_host() -> None:
     scene = started("ab", busy="bb")
     assert [retried(scene) for _ in range(2)] == ["a", "RECOVERING"]
     assert "it kept failing on a, so it waits for other nodes" in why_waiting(scene)["job-1"]

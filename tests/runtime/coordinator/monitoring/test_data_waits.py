@@ -37,7 +37,7 @@ def test_the_time_to_a_hang_counts_from_the_end_of_a_wait(
     assert only(scene.turn(after_s=2.0), c.FailGeneration).cause.kind is FailureKind.HANG
 
 
-def test_so_does_the_time_to_start() -> None:
+def test_start_timeout_excludes_data_waits() -> None:
     scene = Scene("a", "b").starting("a", "b")
     scene.train(phase=WorkerPhase.CONNECTING)
     waits_for_half_an_hour(scene, 0)

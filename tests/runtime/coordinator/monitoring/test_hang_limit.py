@@ -20,7 +20,7 @@ QUICK = StepTiming(
 @pytest.mark.parametrize("limit_s", [3, 7200])
 @pytest.mark.parametrize("seen", [{}, {"timing": QUICK}, {"timing": QUICK, "evaluating": True}])
 @pytest.mark.parametrize("script", ["python train.py", None])
-def test_it_holds_in_the_first_step_in_later_ones_and_in_evaluations(
+def test_hang_limit_applies_to_first_and_later_steps_and_evaluations(
     script: str | None, seen: dict[str, Any], limit_s: float
 ) -> None:
     scene = Scene("a").running("a", "a", script=script, hang_limit_s=limit_s)

@@ -34,19 +34,21 @@ def settled() -> Scene:
     ],
     ids=["a worker dies", "the steps stand still"],
 )
-def test_whatever_may_lead_to_a_decision_ends_it(happen: Callable[[Scene], object]) -> None:
+def test_events_that_may_need_a_decision_end_the_steady_state(
+    happen: Callable[[Scene], object],
+) -> None:
     scene = settled()
     happen(scene)
     assert not steady(scene)
 
 
-def test_a_queued_job_does_not_end_it_since_only_news_can_start_it() -> None:
+def test_queued_job_does_not_end_the_steady_state() -> None:
     scene = settled()
     scene.submitted("job-2")
     assert steady(scene)
 
 
-def test_a_suspect_node_ends_it() -> None:
+def test_suspect_node_ends_the_steady_state() -> None:
     facts = settled().facts
     assert facts is not None
     nodes = facts.nodes | {"b": replace(facts.nodes["b"], health=Health.SUSPECT)}

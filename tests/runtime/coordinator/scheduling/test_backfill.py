@@ -66,7 +66,7 @@ def test_without_labels_only_a_job_that_asks_passes(
     assert gap(nodes).queue(SMALL, time_limit_s=HOUR, backfill=asked).waits(SMALL) is waits
 
 
-def test_asking_takes_a_time_limit() -> None:
+def test_backfill_requires_a_time_limit() -> None:
     with pytest.raises(InvalidSpec, match="backfill needs time_limit_s"):
         convert_spec({"backfill": True})
 

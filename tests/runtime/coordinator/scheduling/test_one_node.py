@@ -46,7 +46,7 @@ def nodes_of(scene: Scene, job_id: str = "job-1") -> str:
 
 
 @BOTH_KINDS
-def test_it_keeps_its_place_in_the_queue_until_a_node_has_room(script: str | None) -> None:
+def test_one_node_job_keeps_its_queue_position_until_a_node_has_room(script: str | None) -> None:
     scene = cluster(a=2, b=2)
     occupy(scene, "other", "a", "b")
     scene.submitted(**together(2, script)).submitted("small", workers=1)
@@ -58,7 +58,7 @@ def test_it_keeps_its_place_in_the_queue_until_a_node_has_room(script: str | Non
     assert nodes_of(scene) == "cc"
 
 
-def test_one_that_no_node_could_hold_says_so_and_holds_nothing_up() -> None:
+def test_oversized_one_node_job_reports_why_and_blocks_no_other() -> None:
     scene = cluster(a=2, b=2).submitted(**together(3)).submitted("job-2", **together(3))
     scene.submitted("small", workers=1)
     assert "small" in queue_window(scene.log.state, window=2).jobs
@@ -99,7 +99,7 @@ def test_survivors_are_not_left_for_a_slot_that_is_about_to_be_free(ends: bool, 
     assert nodes_of(scene) == then
 
 
-def test_it_grows_and_has_spares_only_on_its_node() -> None:
+def test_one_node_job_grows_and_has_spares_only_on_its_node() -> None:
     scene = cluster(a=3, b=2).submitted(**together(2, None, spares=2))
     assert [one.node for one in only(scene.step(), c.FormGeneration).generation.spares] == ["a"]
     scene = cluster(a=3, b=2).submitted(**together(4, None, min_workers=1, spares=1))
@@ -114,7 +114,7 @@ def test_it_grows_and_has_spares_only_on_its_node() -> None:
 
 
 @BOTH_KINDS
-def test_it_leaves_a_drained_node_as_a_whole_once_another_has_room(script: str | None) -> None:
+def test_one_node_job_leaves_a_drained_node_once_another_has_room(script: str | None) -> None:
     scene = cluster(a=2, b=1, c=1).running(*"aa", **together(2, script))
     scene.log.ok(drain("a"), at=scene.wall_s)
     assert scene.step() == []
@@ -122,7 +122,7 @@ def test_it_leaves_a_drained_node_as_a_whole_once_another_has_room(script: str |
     assert names(scene.step()) == ["VacateGeneration"]
 
 
-def test_it_preempts_the_lowest_jobs_of_one_node_and_gets_their_slots() -> None:
+def test_one_node_job_preempts_the_lowest_jobs_of_a_single_node() -> None:
     scene = cluster(a=2, b=2, c=2)
     scene.log.ok(create("lab", preemption={"by_priority": True, "min_run_s": 0}))
     occupy(scene, "middle", "a", "a", priority=1, project="lab")

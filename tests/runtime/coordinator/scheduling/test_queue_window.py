@@ -90,7 +90,7 @@ def test_jobs_that_never_fit_hide_nobody() -> None:
     assert "job-10" in queue_window(state, 2).jobs
 
 
-def test_nor_do_jobs_that_only_other_nodes_could_take() -> None:
+def test_jobs_with_an_unmatched_selector_hide_no_other_job() -> None:
     log = Log()
     log.ok(node("a", slots=2))
     for number in range(10):

@@ -227,7 +227,7 @@ class TestFairShares:
         scene.queue("default-1").log.ok(fail("vision-1", 1, backoff_s=0.0))
         assert scene.settle() == {"vision-1": 2}
 
-    def test_nor_does_it_when_a_higher_job_of_its_own_project_waits(self) -> None:
+    def test_recovering_job_keeps_its_slots_while_a_higher_job_of_its_project_waits(self) -> None:
         scene = Shared(4, vision={})
         scene.queue("vision-1", 2).queue("default-1", 2).settle()
         scene.queue("vision-2", 3, priority=1).queue("default-2", 2)
@@ -242,7 +242,7 @@ class TestPreemption:
         scene.queue("vision-1", 1).queue("vision-2", 2).queue("vision-3", 3, priority=1).settle()
         return scene
 
-    def test_it_is_off_by_default(self) -> None:
+    def test_preemption_is_off_by_default(self) -> None:
         scene = Shared(2, vision={})
         scene.queue("vision-1", 2).settle()
         assert scene.queue("vision-2", priority=9).queue("default-1").victims() == []
@@ -255,7 +255,7 @@ class TestPreemption:
     def test_nobody_goes_in_vain(self) -> None:
         assert self.filled().queue("vision-urgent", 4, priority=1).victims() == []
 
-    def test_nor_for_slots_that_another_job_grows_into_at_that_moment(self) -> None:
+    def test_no_preemption_for_slots_that_another_job_is_growing_into(self) -> None:
         scene = Shared(8, vision={"preemption": PREEMPTS, "quota": {"running_jobs": 1}})
         scene.queue("default-1", 4).queue("vision-1").settle()
         scene.queue("default-2", resources=Resources(workers=6, min_workers=1)).settle()
@@ -263,7 +263,7 @@ class TestPreemption:
         _check_at_rest(scene.end("default-1"))
 
     @pytest.mark.parametrize("limit", ["slots", "gpus"])
-    def test_nor_for_quota_that_another_job_grows_into_at_that_moment(self, limit: str) -> None:
+    def test_no_preemption_for_quota_that_another_job_is_growing_into(self, limit: str) -> None:
         scene = Shared(8, vision={"preemption": PREEMPTS, "quota": {"running_jobs": 2, limit: 4}})
         elastic = Resources(workers=3, min_workers=1)
         scene.queue("default-1", 5).queue("vision-1", distributed=NCCL).settle()
@@ -289,7 +289,7 @@ class TestPreemption:
         assert scene.victims() == []
 
     @pytest.mark.parametrize(("workers", "victims"), [(1, ["vision-1"]), (2, [])])
-    def test_nor_for_slots_that_a_recovering_job_would_take(
+    def test_no_preemption_for_slots_that_a_recovering_job_would_take(
         self, workers: int, victims: list[str]
     ) -> None:
         scene = Shared(3, vision={"preemption": PREEMPTS})

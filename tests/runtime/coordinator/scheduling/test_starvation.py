@@ -123,7 +123,7 @@ def test_a_large_job_starts_whatever_small_ones_keep_coming(
     st.integers(1, 3),
     st.integers(2, 3),
 )
-def test_slots_that_are_kept_free_for_it_are_not_given_away_again(
+def test_slots_reserved_for_a_large_job_are_not_given_away(
     projects: dict[str, Any], streams: list[Stream], endless: int, workers: int
 ) -> None:
     """Its project has a job that never ends, so it may be the others' turn for good. Then they get all slots."""
@@ -162,7 +162,7 @@ def test_a_job_that_can_never_run_does_not_cost_its_project_the_turn() -> None:
     assert LARGE in scene.end("speech-1").settle()
 
 
-def test_nor_does_an_urgent_job_but_it_gets_no_more_than_the_fair_share() -> None:
+def test_urgent_job_keeps_its_projects_turn_within_the_fair_share() -> None:
     scene = kept_free().queue("vision-urgent", priority=1).end("speech-1")
     assert scene.settle().keys() >= {"vision-1", "vision-urgent"}
     scene = kept_free().end("speech-1")
@@ -200,7 +200,7 @@ class TestNodesThatAJobCannotUse:
         assert scene.log.state.slots_used() == {"a": 1, "b": 2}
         assert why_waiting(scene)["vision-2"].endswith(f"ahead of it: {LARGE}")
 
-    def test_those_behind_it_leave_it_its_part_of_the_quota(self) -> None:
+    def test_later_jobs_leave_a_waiting_job_its_part_of_the_quota(self) -> None:
         scene = self.scene(quota={"slots": 3})
         scene.queue("default-1", node_selector="node=a").settle()
         scene.queue(LARGE, 2, node_selector="node=a").queue("vision-1").queue("vision-2")
@@ -220,7 +220,7 @@ class TestNodesThatAJobCannotUse:
         scene.queue("vision-2", 2, node_selector="node=b").settle()
         assert scene.queue(LARGE, 2, node_selector="node=a", priority=2).victims() == ["vision-1"]
 
-    def test_it_gets_no_spare_there(self) -> None:
+    def test_job_gets_no_spare_outside_its_node_selector(self) -> None:
         scene = self.scene()
         scene.queue("vision-1", resources=Resources(workers=2, spares=1), node_selector="node=a")
         scene.settle()

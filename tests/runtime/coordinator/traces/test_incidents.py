@@ -106,7 +106,7 @@ def test_a_recovery_is_a_trace_with_a_span_for_each_phase() -> None:
     assert len({trace.trace_id, *ids}) == 8
 
 
-def test_it_is_made_once_by_whoever_said_that_it_is_over() -> None:
+def test_incident_trace_is_emitted_once_by_the_leader_that_closes_it() -> None:
     cluster = Cluster()
     cluster.breaks()
     cluster.recovers("b")
@@ -135,7 +135,7 @@ def test_two_nodes_would_make_the_same_trace() -> None:
     assert both[0] == both[1]
 
 
-def test_one_that_another_failure_overtakes_did_not_recover() -> None:
+def test_recovery_interrupted_by_a_failure_is_traced_as_failed_again() -> None:
     cluster = Cluster()
     cluster.breaks()
     cluster.says("a", form("job-1", 2, members("a", "b")), 101.0)

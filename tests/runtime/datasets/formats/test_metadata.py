@@ -95,7 +95,7 @@ def test_nested_values_are_each_reader_s_own() -> None:
     assert (sample["objects"]["box"].tolist(), sample["objects"]["name"]) == ([[2, 2]], ["a"])
 
 
-def test_each_split_has_its_own_or_all_share_one() -> None:
+def test_metadata_may_be_per_split_or_shared() -> None:
     files = images("test/0.png", "train/0.png")
     own = files | {
         "train/metadata.jsonl": captions("0.png"),
@@ -174,7 +174,7 @@ def test_audio_keeps_its_own_fields() -> None:
     assert "Those in clean_file_name are not read" in told(files)
 
 
-def test_without_them_the_digest_is_that_of_the_files_alone() -> None:
+def test_unused_metadata_does_not_change_the_digest() -> None:
     files = images("a/0.png", "b/0.png")
     alone = read(files).index.digest
     described = files | {"metadata.jsonl": captions(*files)}
@@ -206,7 +206,7 @@ def test_metadata_that_cannot_be_used(monkeypatch: Any) -> None:
     assert "more than 9 bytes" in refusal(files)
 
 
-def test_they_belong_to_the_version_and_to_no_scan(tmp_path: Path) -> None:
+def test_metadata_belongs_to_the_version_and_not_to_scans(tmp_path: Path) -> None:
     data = write(
         tmp_path / "data", images("0.png", "1.png") | {"metadata.jsonl": captions("0.png")}
     )

@@ -23,7 +23,9 @@ def generated(seed: int) -> str:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32-be"])
-def test_they_are_what_python_reads_and_splits(encoding: str, tmp_path: Path) -> None:
+def test_documents_and_paragraphs_match_pythons_read_and_split(
+    encoding: str, tmp_path: Path
+) -> None:
     files, documents = {}, []
     for seed in range(10):
         data = generated(seed).encode(encoding)

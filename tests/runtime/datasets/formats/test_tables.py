@@ -253,7 +253,7 @@ def test_types_that_fit_each_other(
         ([NOON], pa.array([NOON], pa.timestamp("us", "UTC"))),
     ],
 )
-def test_types_that_do_not(one: Any, other: Any, tmp_path: Path) -> None:
+def test_incompatible_column_types_are_refused(one: Any, other: Any, tmp_path: Path) -> None:
     write_arrow(tmp_path / "a", pa.table({"x": one}))
     write_arrow(tmp_path / "b", pa.table({"x": other}))
     with pytest.raises(InvalidDataset, match=r"'x' is .* in one and .* in the other"):

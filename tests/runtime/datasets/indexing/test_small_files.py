@@ -51,7 +51,9 @@ def test_the_first_broken_file_is_named(store: LocalStore, tmp_path: Path) -> No
         build_index(store, Parsing())
 
 
-def test_one_that_changes_meanwhile_is_not_left_out(store: LocalStore, tmp_path: Path) -> None:
+def test_file_changed_during_a_scan_is_an_error_even_with_skip(
+    store: LocalStore, tmp_path: Path
+) -> None:
     parsing = Parsing(on_error="skip")
     planned = plan(store, parsing)
     (tmp_path / "202.jsonl").write_bytes(b'{"n": 1}\n')

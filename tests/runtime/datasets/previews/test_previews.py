@@ -36,7 +36,7 @@ def ids_of(found: Preview) -> list[int]:
 
 
 @pytest.mark.parametrize("format", FORMATS)
-def test_it_shows_the_samples_that_it_names(format: str, tmp_path: Path) -> None:
+def test_preview_values_match_their_sample_ids(format: str, tmp_path: Path) -> None:
     index = index_of(write_dataset(format, tmp_path))
     samples, found = samples_of(tmp_path, index), preview(tmp_path, which="random", count=12)
     assert len(set(ids_of(found))) == 12

@@ -73,7 +73,7 @@ def write(table: pa.Table, path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow", "jsonl", "csv"])
-def test_as_pyarrow(suffix: str, tmp_path: Path) -> None:
+def test_generated_queries_match_pyarrow(suffix: str, tmp_path: Path) -> None:
     compared = 0
     for seed in range(SEEDS):
         draw, folder = random.Random(seed), tmp_path / str(seed)

@@ -132,13 +132,13 @@ async def test_older_nodes_get_no_version_that_they_cannot_read(
     assert "distroml upgrade finish" in rig.task.reason
 
 
-def test_nor_one_that_was_prepared_in_a_format_that_they_lack() -> None:
+def test_prepared_format_is_unreadable_below_level_10() -> None:
     assert "of the format samples" in levels.unreadable(9, PREPARED, {})
     assert not levels.unreadable(10, PREPARED, {})
     assert not levels.unreadable(9, "tokens", {})
 
 
-async def test_patience_has_a_limit(rig: Rig) -> None:
+async def test_task_fails_once_its_files_are_unavailable_for_too_long(rig: Rig) -> None:
     for after_s, status in ((0, "running"), (finishing.GIVE_UP_S - 1, "running"), (60, "failed")):
         rig.faults["read"] = FilesAway("b is down")
         await rig.round(after_s)

@@ -66,7 +66,7 @@ async def test_any_node_gets_it_when_the_first_is_gone(world: BlobWorld, index: 
 
 
 @pytest.mark.integration
-async def test_it_is_not_stored_on_one_voter_alone(world: BlobWorld, index: Index) -> None:
+async def test_index_is_not_stored_on_one_voter_alone(world: BlobWorld, index: Index) -> None:
     for name in "bcd":
         await world.stop(name)
     with pytest.raises(Unavailable, match="No other node takes a copy"):
@@ -94,7 +94,7 @@ async def test_the_leader_makes_lost_copies_again(world: BlobWorld, index: Index
     assert sum(world.disk(name).has(version.index) for name in "abcd") == 3
 
 
-async def test_it_stays_while_it_is_registered_or_pinned(world: BlobWorld, index: Index) -> None:
+async def test_index_is_kept_while_registered_or_pinned(world: BlobWorld, index: Index) -> None:
     version = await registered(world, index)
     world.now_s += LEASE_S
     await world.collect(GRACE_S)

@@ -105,7 +105,7 @@ def test_held_out_data(opened: Any, capfd: Any) -> None:
         (["ab"], "bc", BUILT_IN, "bc", True),
     ],
 )
-def test_after_other_jobs(
+def test_label_numbers_follow_the_jobs_lineage(
     lineage: list[str],
     own: str,
     spec: JobSpec,

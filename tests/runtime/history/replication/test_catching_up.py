@@ -77,7 +77,7 @@ async def test_what_needs_many_messages_to_tell_is_waited_for(tmp_path: Path) ->
     assert list(cluster.stores["b"].heads(JOB).values()) == [1] * MANY
 
 
-async def test_a_reader_at_a_node_that_was_cut_off_waits_too(tmp_path: Path) -> None:
+async def test_reader_waits_for_a_reconnected_node_to_catch_up(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     await read_when_let(cluster, "c")
     for peer in "ab":
@@ -125,7 +125,7 @@ async def test_peers_that_are_down_are_not_waited_for(tmp_path: Path) -> None:
     await asyncio.wait_for(cluster.replicators["c"].caught_up(JOB), 5)
 
 
-async def test_an_answer_that_was_on_its_way_before_is_none(tmp_path: Path) -> None:
+async def test_response_sent_before_the_request_does_not_end_the_catch_up(tmp_path: Path) -> None:
     """The reader asks between two of its messages."""
     cluster = Cluster(tmp_path, "ab")
     cluster.crash("b")

@@ -314,7 +314,7 @@ def test_any_schedule_converges_to_the_union_of_prefixes(
             assert records == lines(0, len(records)), stream
 
 
-async def test_in_the_background(tmp_path: Path) -> None:
+async def test_store_and_replicator_run_in_the_background(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, "a")
     store: HistoryStore = cluster.stores["a"]
     await store.start()

@@ -35,7 +35,7 @@ async def test_records_are_shared_once_another_node_has_them(tmp_path: Path) -> 
     await asyncio.wait_for(cluster.replicators["a"].sharing.shared(JOB), 5)  # it knows by now
 
 
-async def test_they_are_not_while_nobody_can_be_reached(tmp_path: Path) -> None:
+async def test_records_are_not_shared_while_no_peer_is_reachable(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     for peer in "bc":
         cluster.wire.set_link("a", peer, up=False)
@@ -87,7 +87,7 @@ async def test_a_node_alone_waits_for_nobody(tmp_path: Path) -> None:
     await asyncio.wait_for(cluster.replicators["a"].sharing.shared(JOB), 5)
 
 
-async def test_who_is_in_a_hurry_does_not_wait_for_more_records(tmp_path: Path) -> None:
+async def test_hurry_flushes_without_waiting_for_more_records(tmp_path: Path) -> None:
     async with HistoryStore(tmp_path, limits=HistoryLimits(flush_s=3600.0)) as store:
         store.append(key(), 0, lines(0, 3))
         await asyncio.sleep(0)

@@ -67,9 +67,7 @@ _records = st.lists(
 
 
 @given(_records, st.integers(0, 40))
-def test_it_makes_no_difference_in_how_many_parts_or_how_often_records_come(
-    records: list[MetricRecord], cut: int
-) -> None:
+def test_downsampling_is_incremental_and_idempotent(records: list[MetricRecord], cut: int) -> None:
     """So a process may die after an outline was written and before the records were removed."""
     once = thin_out(records)
     assert thin_out([*thin_out(records[:cut]), *records[cut:]]) == once

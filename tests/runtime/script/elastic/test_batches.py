@@ -57,7 +57,9 @@ def take(batches: Batches, count: int) -> list[Any]:
         Resumable,
     ],
 )
-def test_it_goes_on_alike_from_any_place(make: Callable[[], Any], sharded: bool) -> None:
+def test_batches_resume_identically_from_any_position(
+    make: Callable[[], Any], sharded: bool
+) -> None:
     expected = take(of_rank(make(), sharded=sharded), 12)
     first = of_rank(make(), sharded=sharded)
     for done in range(12):

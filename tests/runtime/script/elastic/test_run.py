@@ -47,7 +47,7 @@ def train(pair: Pair, steps: Iterator[int] | range) -> list[int]:
     return done
 
 
-def test_alone_it_is_a_plain_loop_that_leaves_no_file() -> None:
+def test_standalone_elastic_run_is_a_plain_loop_and_leaves_no_file() -> None:
     train(plain := built(), range(4))
     run = elastic(*(pair := built()))
     assert train(pair, run.steps(4)) == [0, 1, 2, 3]
@@ -55,7 +55,7 @@ def test_alone_it_is_a_plain_loop_that_leaves_no_file() -> None:
     assert (run.rank, run.world_size, run.mean(2), os.listdir()) == (0, 1, 2.0, [])
 
 
-def test_it_goes_on_from_the_file_that_it_is_given() -> None:
+def test_elastic_run_resumes_from_save_to() -> None:
     train(plain := built(), range(5))
     for total, expected in ((3, [0, 1, 2]), (5, [3, 4]), (5, [])):
         pair = built()

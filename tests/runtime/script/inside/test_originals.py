@@ -91,6 +91,6 @@ def test_a_temporary_file_touches_no_other(folder: Path) -> None:
     assert all((folder / path).stat().st_nlink == 1 for path in FILES)
 
 
-def test_what_it_adds_stays_and_later_changes_count(folder: Path) -> None:
+def test_newcomers_added_files_and_changes_after_catching_up_are_kept(folder: Path) -> None:
     join(folder, "open('cache', 'w').close()", CATCHES_UP, "shutil.rmtree('out')")
     assert {path.name for path in folder.iterdir()} == {"cache", "log.txt"}

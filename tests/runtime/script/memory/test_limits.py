@@ -77,7 +77,7 @@ async def test_the_result_is_the_undisturbed_one(job, case):  # noqa: F811
     assert said in "\n".join(await job.lines(""))
 
 
-async def test_it_takes_the_place_of_recovery_in_place(job):  # noqa: F811
+async def test_memory_snapshots_take_precedence_over_recovery_in_place(job):  # noqa: F811
     source = SOURCE.format(before="", loop=STEPS, body=f"{DRAWS}; torch.distributed.barrier()")
     await job.submit(source, workers=2, standby=False, in_place=True)
     await job.ended("COMPLETED")

@@ -7,7 +7,7 @@ import distroml
 from distroml.errors import DistroMLError
 
 
-def test_it_yields_the_steps_and_the_batches_of_each_epoch():
+def test_steps_yields_step_numbers_and_the_batches_of_each_epoch():
     assert list(distroml.steps(2, 5, anything=None)) == [2, 3, 4]
     loader = DataLoader(range(6), 3, sampler=DistributedSampler(range(6), 1, 0))
     found = [batch.tolist() for _, batch in distroml.steps(5, batches=loader)]

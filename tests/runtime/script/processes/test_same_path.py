@@ -159,7 +159,7 @@ def test_where_it_cannot_be_had_the_real_path_is_used_and_the_log_says_so_once(h
     assert "--data-dir" in line
 
 
-def test_it_can_be_switched_off(host):
+def test_same_path_mount_can_be_disabled(host):
     worker = host.worker(VISION_UID, **{SWITCH: "0"})
     found = worker.run("pwd -P; readlink /proc/self/ns/user")
     assert found.split() == [f"{host.root}/run/files", os.readlink("/proc/self/ns/user")]

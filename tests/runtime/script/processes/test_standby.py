@@ -101,7 +101,7 @@ EFFECTS = {
 
 
 @pytest.mark.parametrize("effect", EFFECTS)
-def test_it_waits_before_its_first_effect(scene, capfd, effect):
+def test_standby_pauses_before_its_first_side_effect(scene, capfd, effect):
     (scene.folder / "saved").write_text("1")
     program = scene.standing_by(
         f"""
@@ -134,7 +134,7 @@ def test_a_watched_function_of_os_does_not_become_a_method(scene):
 
 
 @pytest.mark.slow
-def test_it_waits_before_torch_writes_past_python(scene):
+def test_standby_pauses_before_torch_save(scene):
     program = scene.standing_by("import torch; torch.save(torch.nn.Linear(1, 1), 'model.pt')")
     assert program.waits_before == "calls save"
     assert not (scene.folder / "model.pt").exists()
@@ -185,7 +185,7 @@ def stops(use):
 
 
 @pytest.mark.slow
-def test_it_waits_before_it_uses_any_accelerator(scene, capfd):
+def test_standby_pauses_before_using_an_accelerator(scene, capfd):
     scene.variables = Host(scene.root / "host", 1).environ(scene.site)
     (scene.site / "gates.py").write_text(STOPS)
     program = scene.standing_by(USES_OF_ACCELERATORS)
@@ -203,7 +203,7 @@ def test_it_waits_before_it_uses_any_accelerator(scene, capfd):
         "argparse.ArgumentParser().parse_known_args()",
     ],
 )
-def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, reading):
+def test_standby_gets_the_on_restart_arguments_when_released(scene, capfd, reading):
     program = scene.standing_by(f"import argparse, sys; print({reading})", late_words=True)
     for step in (90, 100):
         (scene.folder / f"checkpoint-{step}").mkdir()
@@ -215,7 +215,7 @@ def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, readi
     assert "--from=checkpoint-100" in capfd.readouterr().out
 
 
-def test_it_starts_anew_where_submitted_files_that_it_read_have_changed(scene, capfd):
+def test_standby_starts_cold_if_submitted_files_that_it_read_changed(scene, capfd):
     (scene.folder / "settings").write_text("old")
     source = "import os; print(open('settings').read(), os.environ['MASTER_PORT'])"
     program = scene.standing_by(source, code=["settings"])
@@ -237,7 +237,7 @@ def test_a_module_that_a_library_generates_is_no_change(scene, capfd, tmp_path_f
     assert capfd.readouterr().out == "7\n"
 
 
-def test_it_imports_ahead_but_not_past_a_variable_that_the_script_sets(scene, capfd):
+def test_standby_imports_ahead_only_until_the_script_sets_a_variable(scene, capfd):
     for place, name in ((scene.site, "early"), (scene.site, "tuned"), (scene.folder, "own")):
         (place / f"{name}.py").write_text("import os; print(__name__, os.getenv('KNOB'))")
     source = """
@@ -254,7 +254,7 @@ def test_it_imports_ahead_but_not_past_a_variable_that_the_script_sets(scene, ca
     assert capfd.readouterr().out == first == "early None\nown None\ntuned set\n"
 
 
-def test_it_imports_ahead_from_a_target_folder_but_reads_no_data_there(scene):
+def test_standby_imports_from_a_target_folder_but_reads_no_data_there(scene):
     target = scene.root / "target"
     files = {"a-1.dist-info/RECORD": "early/__init__.py,,", "early/saved": ""}
     files["early/__init__.py"] = "import os; os.listdir(__path__[0]); print('early')"
@@ -282,7 +282,7 @@ def test_imports_ahead_leave_the_garbage_collector_as_it_would_be(scene, capfd, 
     assert capfd.readouterr().out == f"{threshold}\n" * 2
 
 
-def test_it_keeps_up_with_what_the_running_script_imports_later(scene):
+def test_standby_follows_late_imports_of_the_running_script(scene):
     (scene.site / "late.py").write_text("print('imported')")
     running = scene.program(
         "import os, time\nwhile not os.path.exists('go'): time.sleep(0.02)\nimport late"
@@ -297,7 +297,7 @@ def test_it_keeps_up_with_what_the_running_script_imports_later(scene):
     until(lambda: program.file("output").read_text() == "imported\n", "it has imported that too")
 
 
-def test_one_that_is_released_on_its_way_is_heard_from_then_on(scene, capfd):
+def test_output_of_a_standby_released_early_is_forwarded(scene, capfd):
     before = scene.run(scene.program(""))
     program = scene.program("import time\nwhile True: print('here'); time.sleep(0.05)")
     program.stand_by(before, [])

@@ -28,7 +28,7 @@ NOW_S = 1000.0
         pytest.param("torch", True, 0, 0, 1, True, id="trains"),
     ],
 )
-def test_when_it_is_due(
+def test_standby_start_depends_on_the_running_scripts_activity(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,

@@ -77,7 +77,7 @@ async def test_what_is_committed_is_not_written_again_by_the_next_node(world: Bl
     assert (writers(world, LARGE), writers(world, b"new")) == ("b", "c")
 
 
-async def test_nobody_relies_on_what_another_node_is_about_to_delete(world: BlobWorld) -> None:
+async def test_blob_that_another_node_is_about_to_delete_is_written_again(world: BlobWorld) -> None:
     for version in (b"1", b"2"):
         await world.save("b", {"model.pt": version})
     await world.blobs["c"].spread(world.write("c", {"best.pt": b"1"}), world.job)

@@ -58,7 +58,7 @@ def test_many_first_requests_make_one_client(thread: LoopThread) -> None:
     assert len(set(thread.submit(many()).result(WAIT_S))) == len(begun) == 1
 
 
-def test_who_gives_up_spoils_it_for_nobody(thread: LoopThread) -> None:
+def test_cancelled_caller_does_not_cancel_shared_client_creation(thread: LoopThread) -> None:
     async def first_gives_up() -> object:
         connected = asyncio.Event()
 
@@ -77,7 +77,7 @@ def test_who_gives_up_spoils_it_for_nobody(thread: LoopThread) -> None:
     assert thread.submit(first_gives_up()).result(WAIT_S) == "made"
 
 
-def test_after_a_failure_it_is_tried_anew(thread: LoopThread) -> None:
+def test_client_creation_is_retried_after_a_failure(thread: LoopThread) -> None:
     async def fail(stack: AsyncExitStack) -> object:
         raise OSError("no credentials")
 

@@ -80,7 +80,9 @@ def test_two_writers_of_a_large_shard_never_overwrite_each_other(
     assert all(is_whole(stores[0], fact) for fact in facts)
 
 
-def test_a_small_shard_keeps_its_usual_name_there(proxy: FaultProxy, small_parts: int) -> None:
+def test_small_shard_keeps_its_name_if_the_server_ignores_conditions(
+    proxy: FaultProxy, small_parts: int
+) -> None:
     proxy.faults.append(Fault(_ignored))
     assert save(s3_store(proxy.url), 1.0, 1000).file == "worker_0.safetensors"
 

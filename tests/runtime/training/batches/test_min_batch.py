@@ -27,7 +27,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize(("model", "shape", "least"), MODELS.values(), ids=list(MODELS))
-def test_it_is_known_when_torch_refuses_a_single_sample(
+def test_least_samples_predicts_when_torch_refuses_a_single_sample(
     model: nn.Module, shape: tuple[int, ...], least: int
 ) -> None:
     assert least_samples(model) == least

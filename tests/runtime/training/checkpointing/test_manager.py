@@ -176,7 +176,7 @@ def test_a_store_that_fails_is_no_reason_to_take_an_older_checkpoint(
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("damaged_here", [False, True])
-def test_nor_is_a_store_that_fails_another_rank(
+def test_store_error_on_another_rank_causes_no_fallback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damaged_here: bool
 ) -> None:
     with distroml.CheckpointManager(tmp_path) as checkpoints:
@@ -195,7 +195,7 @@ def test_nor_is_a_store_that_fails_another_rank(
 
 
 @pytest.mark.filterwarnings("error")
-def test_one_of_another_version_is_no_reason_either(
+def test_checkpoint_of_another_format_version_causes_no_fallback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with distroml.CheckpointManager(tmp_path) as checkpoints:

@@ -41,7 +41,7 @@ def tensors(draw):
 
 
 @given(tensors(), st.data())
-def test_it_follows_from_the_bytes_and_any_bit_changes_it(tensor, data):
+def test_fingerprint_depends_only_on_the_bytes_and_on_every_bit(tensor, data):
     (found,) = fingerprints([tensor])
     assert found == int(fingerprint(tensor)) == fingerprint_of_bytes(tensor_view(tensor))
     tracer = Tracer()

@@ -73,7 +73,7 @@ def test_each_step_has_the_rate_that_the_script_means(adapter: type[Plain]) -> N
     }
 
 
-def test_who_moves_it_is_known_after_a_resume() -> None:
+def test_adapter_stepped_scheduler_keeps_its_rates_after_a_resume() -> None:
     (first,), (second,) = ranks_of(EachStepByAnotherName), ranks_of(EachStepByAnotherName)
     train([first], 3)
     first.copy_to(second)
@@ -150,7 +150,7 @@ def test_what_is_not_certain_runs_with_a_declaration_to_paste(adapter, warning_j
 
 
 @pytest.mark.parametrize("adapter", WARNED)
-def test_only_a_strict_job_fails_for_it(adapter, strict_job):
+def test_uncertain_scheduler_stepping_fails_a_strict_job(adapter, strict_job):
     with pytest.raises(DistroMLError, match=WARNED[adapter]):
         train(ranks_of(adapter, 2), STEPS)
 

@@ -76,7 +76,7 @@ def meter(monkeypatch):
     return meter
 
 
-def test_initializing(size, meter, monkeypatch):
+def test_initialization_reports_progress_within_the_budget(size, meter, monkeypatch):
     adapter, blank = OnMeta("fsdp", lambda: llama(size)), meta_init._blank
     model = adapter.new_state().model
     with monkeypatch.context() as patch:

@@ -40,7 +40,7 @@ def test_a_tensor_with_a_gradient_is_taken_without_a_word() -> None:
     assert as_metrics({"loss": torch.ones(1, requires_grad=True)}, "train_step") == {"loss": 1.0}
 
 
-def test_what_a_number_may_become_is_one() -> None:
+def test_nan_infinity_and_booleans_are_valid_metrics() -> None:
     given = {"a": math.nan, "b": torch.tensor(math.inf), "c": np.float32("-inf"), "d": True}
     assert repr(as_metrics(given, "evaluate")) == "{'a': nan, 'b': inf, 'c': -inf, 'd': 1.0}"
 

@@ -52,7 +52,7 @@ def test_one_rank_alone_ends_at_once() -> None:
     assert training.ended_early
 
 
-def test_the_word_of_the_last_step_ends_nothing_early() -> None:
+def test_stop_request_in_the_last_step_is_not_an_early_stop() -> None:
     for training in train(ranks_of(StopsItself, 2), STEP):
         assert training.state.step == STEP
         assert training.ended_early == ""
@@ -193,7 +193,7 @@ def test_a_step_that_cannot_be_withdrawn_is_the_last_one() -> None:
 
 
 @pytest.mark.parametrize("true", [True, np.True_, torch.tensor(3.0) > 2])
-def test_only_a_truth_value_is_a_word_on_stopping(true: Any) -> None:
+def test_only_a_boolean_counts_as_a_stop_request(true: Any) -> None:
     assert take_stop({"stop": true, "loss": 1.0}) == ({"loss": 1.0}, True)
     assert take_stop({"stop": ~torch.tensor(True), "loss": 1.0}) == ({"loss": 1.0}, False)
     for metrics in ({"stop": 1.0}, {"stop": 1}, {}, None):

@@ -100,7 +100,7 @@ def test_a_job_that_goes_on_has_the_copies_without_the_file(agent: AgentStub, fi
 @pytest.mark.parametrize(
     ("strategy", "device", "as_spares"), [("data_parallel", "cpu", True), ("fsdp", "meta", False)]
 )
-def test_they_begin_with_the_weights_of_another_job(
+def test_model_copies_start_with_the_weights_of_another_job(
     agent: AgentStub, monkeypatch: pytest.MonkeyPatch, strategy: str, device: str, as_spares: bool
 ) -> None:
     other = undisturbed(agent, job_of("zero", "Plain", {}, steps=1))

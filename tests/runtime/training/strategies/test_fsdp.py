@@ -107,7 +107,9 @@ def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) 
         pytest.param({"compression": {"enabled": True, "method": "bf16"}}, id="compressed"),
     ],
 )
-def test_it_trains_and_evaluates_as_data_parallel(agent: AgentStub, fields: dict[str, Any]) -> None:
+def test_fsdp_trains_and_evaluates_like_data_parallel(
+    agent: AgentStub, fields: dict[str, Any]
+) -> None:
     played = play(agent, job("fsdp", 3, **fields), Kill(1, step=5, replace=False))
     plain = play(agent, job(workers=3, **fields), nodes="a")
     assert played.digest == plain.digest

@@ -139,7 +139,7 @@ def test_a_tied_gradient_that_travels_once_differs_by_rounding_only(agent: Agent
     assert played.outcome.metrics == pytest.approx(whole.outcome.metrics, rel=1e-5)
 
 
-def test_it_reads_the_checkpoints_of_data_parallel_and_the_other_way(agent: AgentStub) -> None:
+def test_pipeline_and_data_parallel_read_each_others_checkpoints(agent: AgentStub) -> None:
     first = play(agent, job(steps=4), nodes="a")
     second = play(agent, job("pipeline", steps=8), nodes="ab", checkpoint=first.checkpoint)
     third = play(agent, job(), nodes="a", checkpoint=second.checkpoint)

@@ -78,7 +78,7 @@ def test_steps_as_people_write_them(agent: AgentStub, kind: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["data_parallel", "zero", "fsdp", "pipeline", "tensor"])
-def test_on_gpus(gpu_agent: AgentStub, name: str) -> None:
+def test_trial_names_the_faulty_rank_on_gpus(gpu_agent: AgentStub, name: str) -> None:
     run = tried(gpu_agent, job_under(name, steps=3, **ON_GPUS), Fault("flip", 1, [2]))
     assert culprits(run) == [(2, 1)]
 

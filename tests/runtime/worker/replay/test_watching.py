@@ -147,7 +147,7 @@ def test_masks_are_no_fault_and_hide_none() -> None:
     assert named(watched(model, batch_with(), loss=loss)) == ("weight", "layer.linear2", None)
 
 
-def test_one_that_does_no_harm_gives_way_to_one_that_does() -> None:
+def test_harmful_non_finite_value_is_reported_over_a_harmless_one() -> None:
     model = nn.Sequential(Apply(lambda x: x.nan_to_num(posinf=math.inf)), nn.Linear(4, 2))
     harmless = watched(model, batch_with(0))
     assert harmless is not None

@@ -33,13 +33,13 @@ def _trained(agent: AgentStub, env: dict[str, str]) -> StubWorker:
     return worker
 
 
-def test_it_becomes_the_next_worker(agent: AgentStub) -> None:
+def test_preforked_process_becomes_the_next_worker(agent: AgentStub) -> None:
     waiting = _waiting(agent)
     assert _trained(agent, {}).pid == waiting
 
 
 @pytest.mark.parametrize("trouble", ["killed", "large plan"])
-def test_where_it_cannot_another_process_is_forked(agent: AgentStub, trouble: str) -> None:
+def test_unusable_preforked_process_is_replaced(agent: AgentStub, trouble: str) -> None:
     waiting, env = _waiting(agent), {}
     if trouble == "killed":
         os.kill(waiting, signal.SIGKILL)
@@ -51,7 +51,7 @@ def test_where_it_cannot_another_process_is_forked(agent: AgentStub, trouble: st
     assert _waiting(agent) != waiting
 
 
-def test_it_holds_nothing_of_the_forkserver(agent: AgentStub) -> None:
+def test_preforked_process_holds_no_socket_of_the_forkserver(agent: AgentStub) -> None:
     """With a copy of the agent's socket, that connection would outlive the forkserver's use of it."""
 
     def sockets(pid: int | None) -> set[str]:

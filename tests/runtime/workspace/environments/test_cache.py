@@ -53,6 +53,6 @@ def test_the_least_recently_used_make_room_unless_they_are_in_use(tmp_path: Path
     assert {one.stem for one in tmp_path.iterdir()} == kept
 
 
-def test_one_that_was_not_used_for_long_goes_although_there_is_room() -> None:
+def test_long_unused_environment_is_evicted_even_with_room() -> None:
     old, recent = Path("old"), Path("recent")
     assert cache.outdated({old: 0, recent: 2}, now=cache.KEPT_S + 1) == [old]

@@ -62,7 +62,7 @@ def channels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.mark.slow
 @needs_conda
-def test_it_is_built_once_and_activated_below_the_jobs_variables(
+def test_conda_environment_is_built_once_and_job_variables_override_it(
     node: Node, channels: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     node.write({"e.yml": channels + "dependencies: [alpha=1]\nvariables: {ONE: 1, TWO: file}"})

@@ -12,7 +12,7 @@ from distroml.runtime.workspace.environments.inventory import REFRESH_S, Invento
 from tests.builders import Log, node, submit
 
 
-def test_it_names_secrets_by_project_and_looks_again_only_when_jobs_may_need_them(
+def test_inventory_lists_secrets_by_project_and_refreshes_only_on_demand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DISTROML_SECRET_KEY", "hush")

@@ -62,7 +62,7 @@ def test_packages_lie_over_the_nodes_whose_torch_stays(
 
 
 @pytest.mark.integration
-def test_it_is_made_once_until_one_of_its_files_changes(
+def test_venv_is_reused_until_one_of_its_input_files_changes(
     node: Node, capfd: pytest.CaptureFixture[str]
 ) -> None:
     build_wheel(node.wheels, "alpha")

@@ -54,7 +54,7 @@ def test_a_process_that_fills_a_cache_does_not_keep_saves_from_being_kept(world:
         world.save(rank, {"ckpt": step})
 
 
-def test_a_thread_with_a_table_of_its_own_does_not_either(world: World) -> None:
+def test_thread_with_an_open_csv_file_does_not_block_saves(world: World) -> None:
     (rank,) = world.start("a")
     world.step()
     rank.do(

@@ -54,7 +54,7 @@ def test_what_cannot_be_met_is_refused(fields: dict[str, Any], field: str, said:
     assert refused.value.field == field
 
 
-def test_it_is_refused_during_an_upgrade() -> None:
+def test_topology_is_refused_during_an_upgrade() -> None:
     assert levels.beyond(13, convert_spec({"topology": {"pack": "rack"}})) == "topology"
 
 
@@ -110,7 +110,7 @@ def test_a_job_leaves_its_rack_only_as_a_whole() -> None:
     assert scene.racks_of(JOB) == "yyyy"
 
 
-def test_it_waits_for_the_slot_of_its_own_failed_rank() -> None:
+def test_packed_job_waits_for_the_slot_of_its_own_failed_rank() -> None:
     scene = Racks("x1 y1")
     scene.queue(JOB, 2, topology=ONE_RACK).settle()
     ending, survivor = scene.reports["x1"].workers

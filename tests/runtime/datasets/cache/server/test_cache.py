@@ -134,7 +134,7 @@ def test_a_failing_disk_leaves_nothing_and_raises_nothing(tmp_path, monkeypatch)
     assert not list(tmp_path.glob("*/*"))
 
 
-def test_it_leaves_the_reserve_of_a_disk_to_others(tmp_path, monkeypatch):
+def test_cache_leaves_the_disk_reserve_free(tmp_path, monkeypatch):
     free_bytes = 1000
     monkeypatch.setattr(disk_cache, "spare_bytes", lambda _: free_bytes - on_disk(tmp_path))
     cache = filled(DiskCache(tmp_path, 10_000))

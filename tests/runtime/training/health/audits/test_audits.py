@@ -96,7 +96,7 @@ def test_gradients_that_are_not_finite_are_found_however_they_are_summed(agent, 
     ("strategy", "workers"), [("data_parallel", 1), ("data_parallel", 2), ("zero", 2), ("fsdp", 2)]
 )
 @pytest.mark.parametrize("is_exact", [True, False])
-def test_they_are_found_on_gpus(gpu_agent, strategy, workers, is_exact):
+def test_non_finite_gradients_are_found_on_gpus(gpu_agent, strategy, workers, is_exact):
     resources = {"gpus_per_worker": 1, "deterministic_kernels": is_exact}
     fields = {"strategy": strategy, "workers": workers, "resources": resources}
     played = play(gpu_agent, erring("Plain", "gradient 0 3 1", **fields))

@@ -29,7 +29,7 @@ def epochs_of(source):
 
 @pytest.mark.integration("Streamed")
 @pytest.mark.parametrize("source", SOURCES)
-def test_it_gives_the_bits_of_a_plain_loop(agent, source):
+def test_skip_steps_matches_a_plain_loop_bit_for_bit(agent, source):
     spec = job(
         workers=1,
         entrypoint=f"{ADAPTERS}:{source}",

@@ -132,7 +132,7 @@ def test_the_interval_can_be_set(agent: AgentStub, name: str) -> None:
     assert ran.digests == {undisturbed(agent, small(name, **UNSAVED)).digest}
 
 
-def test_it_can_be_turned_off(agent: AgentStub) -> None:
+def test_holder_comparison_can_be_disabled(agent: AgentStub) -> None:
     ran = run(agent, small(health={"compare_every_n_steps": 0}), Flip(1, 3))
     assert (ran.anomalies, len(ran.digests)) == ([], 2)
 
@@ -152,7 +152,7 @@ def test_a_difference_that_comes_again_is_left_to_the_code(agent: AgentStub, wor
     assert len(ran.digests) == 2
 
 
-def test_it_stays_the_codes_own_after_a_kill(agent: AgentStub) -> None:
+def test_difference_stays_attributed_to_user_code_after_a_kill(agent: AgentStub) -> None:
     ran = run(agent, small(workers=3), Flip(1, 2, "in", always=True), Death(2, 8))
     assert ran.remedies == [BACK, NONE]
 
@@ -247,6 +247,8 @@ def test_alignment_does_not_spread_a_flip_of_rank_0(agent: AgentStub, nodes: str
 
 
 @pytest.mark.parametrize("name", ["data_parallel", "zero", "fsdp", "pipeline"])
-def test_on_gpus(agent: AgentStub, gpu_agent: AgentStub, name: str) -> None:
+def test_bit_flip_is_attributed_and_undone_on_gpus(
+    agent: AgentStub, gpu_agent: AgentStub, name: str
+) -> None:
     ran = run(gpu_agent, small(name, resources={"gpus_per_worker": 1}), Flip(1, 7))
     assert (culprits(ran), ran.digests) == ([1], {undisturbed(agent, small(name)).digest})

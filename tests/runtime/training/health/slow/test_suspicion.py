@@ -68,7 +68,7 @@ def test_waiting_for_the_same_cpus_makes_nobody_late(queued_s, shard_s):
     assert not late_ranks(step(own_s, queued_s, is_shared=True), FOUR)
 
 
-def test_waiting_for_the_cpus_of_a_crowded_host_does():
+def test_waiting_for_the_cpus_of_a_crowded_host_makes_a_rank_late():
     assert late_ranks(step([0.1, 0.1, 0.3, 0.1], [0, 0, 0.2, 0]), FOUR) == {2}
 
 

@@ -95,7 +95,7 @@ class FreezesLater(Plain):
         return super().train_step(state, batch, dist)
 
 
-def test_who_comes_later_freezes_what_was_frozen_meanwhile() -> None:
+def test_new_worker_freezes_layers_that_were_frozen_during_training() -> None:
     (whole,), (first,), (second,) = (ranks_of(FreezesLater) for _ in range(3))
     train([whole])
     train([first], 6)

@@ -68,7 +68,7 @@ class Scripted(kinds.Base):
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("kind", [ResetsLate, LogsInHooks, KeepsDist, Scripted])
-def test_it_trains_as_a_plain_loop(kind: Any) -> None:
+def test_harmless_state_changes_train_as_in_a_plain_loop(kind: Any) -> None:
     trained = train(kind, 2, steps=STEPS, hyperparameters={"accumulate": 2})
     assert_as_plain(kind, trained.state.tensors)
 

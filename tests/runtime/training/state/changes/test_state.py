@@ -51,7 +51,7 @@ def assert_as_plain(kind: Any, tensors: dict[str, Tensor]) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("strategy", "name"), RIGHT)
-def test_it_is_as_in_a_plain_loop_and_has_the_same_bits_on_fewer_ranks_after_a_resume(
+def test_state_matches_a_plain_loop_and_resumes_exactly_on_fewer_ranks(
     name: str, strategy: str
 ) -> None:
     kind = getattr(kinds, name)
@@ -141,7 +141,7 @@ def test_what_no_rule_covers_gets_one_warning_whose_declaration_keeps_the_result
 
 @pytest.mark.usefixtures("strict_job")
 @pytest.mark.parametrize(("kind", "path", "rule"), WITHOUT_RULE)
-def test_a_strict_job_fails_for_it(kind: Any, path: str, rule: str) -> None:
+def test_strict_job_fails_for_state_without_a_rule(kind: Any, path: str, rule: str) -> None:
     with pytest.raises(DistroMLError, match=f"'{path}'.*sets strict.*{rule}"):
         train(kind, 2, steps=2)
 

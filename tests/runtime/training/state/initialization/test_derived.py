@@ -334,7 +334,7 @@ def test_copies_constants_and_parametrizations_survive_the_meta_device(strategy:
     assert_close(length, direction.norm(dim=1, keepdim=True))
 
 
-def test_an_average_that_is_made_on_it_can_be_updated() -> None:
+def test_averaged_model_created_on_the_meta_device_can_be_updated() -> None:
     def average(_: Any, model: nn.Module) -> Any:
         with torch.device("meta"):
             return AveragedModel(model)
@@ -345,7 +345,7 @@ def test_an_average_that_is_made_on_it_can_be_updated() -> None:
     assert_close(adapter.kept(torch.eye(4)), model(torch.eye(4)))
 
 
-def test_hooks_and_attributes_survive_it() -> None:
+def test_parameter_hooks_and_attributes_survive_the_meta_device() -> None:
     seen: list[float] = []
 
     def hook(_: Any, model: Any) -> Any:

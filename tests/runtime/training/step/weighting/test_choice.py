@@ -159,7 +159,7 @@ def test_a_strict_job_fails_for_a_count_that_is_a_metric(strict_job):
         train(program(whole, 0, METRICS["right answers"]))
 
 
-def test_an_older_job_is_not_refused_either(second_arithmetic, capfd):
+def test_older_job_with_differently_counted_terms_only_gets_a_warning(second_arithmetic, capfd):
     def loss_of(x, y, kept, dist):
         return whole(x, y, kept, dist) + x[kept].square().mean() * kept.float().mean()
 

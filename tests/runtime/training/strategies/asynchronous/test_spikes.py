@@ -17,7 +17,7 @@ LONGER = {"steps": 32, "checkpointing": {"enabled": False}}
 
 @pytest.mark.parametrize("strategy", DECOUPLED)
 @pytest.mark.parametrize(("name", "value"), [("on_divergence", "skip"), ("skip_steps", [3])])
-def test_nodes_that_would_ignore_them_are_not_given_such_a_job(strategy, name, value):
+def test_spike_options_of_asynchronous_strategies_need_level_16(strategy, name, value):
     spec = job(strategy, health={name: value})
     assert (levels.beyond(15, spec), levels.beyond(16, spec)) == (f"health.{name}", None)
 

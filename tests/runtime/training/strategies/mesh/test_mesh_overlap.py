@@ -44,14 +44,16 @@ def logs(agent: AgentStub, played: Played) -> str:
         ),
     ],
 )
-def test_on_cpus(agent: AgentStub, adapter: str, fields: dict[str, Any]) -> None:
+def test_communication_overlaps_on_cpus_and_changes_no_bit(
+    agent: AgentStub, adapter: str, fields: dict[str, Any]
+) -> None:
     played = play(agent, job_of(adapter, **fields))
     assert PROOF in logs(agent, played)
     assert played.digest == undisturbed(agent, job_of("Plain", **fields)).digest
 
 
 @pytest.mark.parametrize(("fields", "nodes"), [({}, "ab"), (HYBRID, "aabb")])
-def test_on_gpus(
+def test_communication_overlaps_on_gpus_and_changes_no_bit(
     agent: AgentStub, gpu_agent: AgentStub, fields: dict[str, Any], nodes: str
 ) -> None:
     played = play(gpu_agent, job_of("Summing", **fields, **GPUS), nodes=nodes)

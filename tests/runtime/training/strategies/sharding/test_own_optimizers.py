@@ -49,7 +49,7 @@ def check_as_plain(kind: Any, trained: Trained, clip_norm: float | None = None) 
 @pytest.mark.integration
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("make", [own.Knowing, own.Careless, own.Lookahead, own.LookaheadWithState])
-def test_it_gives_the_weights_of_a_plain_loop_and_the_same_bits_on_other_ranks(
+def test_custom_optimizer_matches_a_plain_loop_and_resumes_on_fewer_ranks(
     make: Any, strategy: str
 ) -> None:
     kind = job_with(make)
@@ -66,7 +66,7 @@ def test_it_gives_the_weights_of_a_plain_loop_and_the_same_bits_on_other_ranks(
 @pytest.mark.parametrize(
     "kind", [job_with(own.Trusting), job_with(own.Stacking), job_with(own.Counting), own.Relative]
 )
-def test_it_may_look_at_whole_parameters_and_count_them(kind: Any, strategy: str) -> None:
+def test_custom_optimizer_may_inspect_and_count_whole_parameters(kind: Any, strategy: str) -> None:
     run = partial(train, kind, 2, distributed=STRATEGIES[strategy])
     check_as_plain(kind, run(steps=STEPS, before=run(steps=2)))
 

@@ -78,7 +78,7 @@ def test_exactly_the_fields_without_effect_are_named(
 
 
 @pytest.mark.parametrize(("adapter", "count"), [("OfJax", 0), ("Optax", 2)])
-def test_so_are_those_that_an_optimizer_of_jax_does_not_read(adapter: str, count: int) -> None:
+def test_fields_that_a_jax_optimizer_ignores_are_named(adapter: str, count: int) -> None:
     document = {"framework": "jax", "entrypoint": f"forgetful:{adapter}"}
     user = entry_object(document["entrypoint"], None)()
     user.spec = convert_spec(with_fields(document, OPTIMIZER))

@@ -47,7 +47,7 @@ def test_workers_share_a_forkserver_only_if_they_share_mounts_and_limits(plan: W
     assert shares(replace(plan, cgroups=("limited",)), Stack()) == [False, False]
 
 
-def test_one_is_launched_only_if_none_lives_and_the_dead_leave_no_files(tmp_path: Path) -> None:
+def test_forkserver_is_launched_only_if_none_lives_and_stale_files_go(tmp_path: Path) -> None:
     directory, launched, living = tmp_path / ("long" * 40), [], contextlib.ExitStack()
 
     def launch(listener: socket.socket, log: BinaryIO) -> None:
@@ -63,7 +63,7 @@ def test_one_is_launched_only_if_none_lives_and_the_dead_leave_no_files(tmp_path
     assert sorted(os.listdir(directory)) == ["a.log", "a.sock", "lock"]
 
 
-def test_only_those_that_were_used_last_may_stay_idle(tmp_path: Path) -> None:
+def test_only_recently_used_forkservers_may_stay_idle(tmp_path: Path) -> None:
     entries = [Entry(tmp_path / str(number)) for number in range(MAX_IDLE + 1)]
     for entry in entries:
         entry.set_idle(True)
@@ -86,7 +86,7 @@ def test_a_version_that_was_installed_over_the_node_gives_no_worker(
 
 
 @pytest.mark.slow
-async def test_it_ends_when_its_idle_time_is_over(
+async def test_forkserver_exits_after_its_idle_timeout(
     plan: WorkerPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "RUN_IDLE_S", 0.1)

@@ -100,7 +100,7 @@ async def test_below_its_level_a_cluster_hears_nothing_of_chunks(world, proxy):
     assert messages == []
 
 
-def test_of_nodes_that_look_at_once_one_stays_and_each_as_often():
+def test_one_of_several_concurrent_fetchers_is_chosen_evenly():
     stayed = []
     for digest in (number.to_bytes(16) for number in range(600)):
         [one] = [

@@ -39,7 +39,7 @@ def base_with(files: dict[str, str], folder: Path) -> Path:
     return folder
 
 
-def test_they_come_from_the_checkpoint(start: Start, tmp_path: Path) -> None:
+def test_exported_base_files_come_from_the_checkpoint(start: Start, tmp_path: Path) -> None:
     base = base_with(FILES | {"chat_template.jinja": PLAIN}, tmp_path / "base")
     _, request = changed(start(SAMPLES, base, lora={}), tmp_path)
     shutil.rmtree(base)
@@ -50,7 +50,7 @@ def test_they_come_from_the_checkpoint(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["chat_template_path", "chat_template"])
-def test_they_do_not_override_the_template_and_tokens_of_the_job(
+def test_base_files_do_not_override_the_jobs_template_and_tokens(
     start: Start, tmp_path: Path, key: str
 ) -> None:
     names = ("chat_template.json", "processor_config.json", "tekken.json")
@@ -81,7 +81,7 @@ def test_the_list_of_added_tokens_has_those_of_the_job(start: Start, tmp_path: P
     )
 
 
-def test_a_state_without_them_is_continued_as_it_is(
+def test_state_without_base_files_is_continued_unchanged(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base = base_with({"preprocessor_config.json": "{}"}, tmp_path)

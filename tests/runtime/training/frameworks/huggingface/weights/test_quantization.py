@@ -86,7 +86,7 @@ def losses(model: Any, batch: Any) -> list[float]:
         pytest.param(llama, INT8, {}, True, id="stored-int8"),
     ],
 )  # fmt: skip
-def test_it_trains_and_is_exported_as_with_the_libraries(
+def test_quantized_lora_trains_and_exports_as_with_transformers_and_peft(
     start: Start, tmp_path: Path, make: Any, settings: Any, lora: Any, is_stored: bool
 ) -> None:
     base = make(tmp_path / "base")

@@ -44,7 +44,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("name", BY_ROWS | OTHERS)
-def test_it_has_the_bits_of_a_table_that_is_exchanged_whole(
+def test_merging_by_rows_matches_exchanging_the_whole_table(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kind = program(tmp_path, **{"init": BUFFER} | (BY_ROWS | OTHERS)[name])

@@ -224,7 +224,7 @@ def test_a_change_that_the_source_hides_gets_a_warning_whose_declaration_ends_it
     trained(partial(declaring, make=Tally), 2)
 
 
-def test_a_strict_job_fails_instead(strict_job):
+def test_strict_job_fails_for_a_variable_that_could_be_lost(strict_job):
     with pytest.raises(DistroMLError, match="numbers' holds a count"):
         train(ranks_of(keeping(kinds.iterator)), 2)
 

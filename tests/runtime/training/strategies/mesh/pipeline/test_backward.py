@@ -23,7 +23,7 @@ STAGES: dict[str, Callable[..., list[Tensor]]] = {
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_two_halves(stage: str) -> None:
+def test_split_backward_computes_input_then_weight_gradients(stage: str) -> None:
     leaves = [torch.randn(3, 3, requires_grad=True) for _ in range(4)]
     outputs = STAGES[stage](*leaves)
     gradients = [torch.randn(3, 3) for _ in outputs]
