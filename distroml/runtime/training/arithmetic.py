@@ -1,7 +1,7 @@
 """The arithmetic version of this worker, which selects behavior that affects exact results.
 
 A job keeps the version that it started with, so an upgrade neither changes its result nor rejects code that used to
-run. Code that would change such a job's results checks a flag in ``state.arithmetic_flags``. ``docs/upgrades.md`` lists
+run. Code that would change such a job's results checks a flag in ``state.arithmetic_flags``. ``docs/reference/behavior/upgrades.md`` lists
 the differences.
 """
 

@@ -102,7 +102,7 @@ class FrameworkAdapter:
         and collates only its own. If that is too slow, return one stream per shard from ``build_dataloader``.
         """
         raise NotImplementedError(
-            _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, rank, world)")
+            _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, shard, shards)")
         )
 
     def build_dataloader(self, spec: JobSpec, shard: int, shards: int) -> Iterable[Any] | None:
