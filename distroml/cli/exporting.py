@@ -17,7 +17,7 @@ from distroml.errors import InvalidRequest
 from distroml.spec.frameworks.exports import EXPORTERS, FOLDER, Export
 
 MARK: Final = ".distroml-export"
-"""The marker file in every exported folder. ``--force`` never replaces a folder of other files."""
+"""The marker file in every exported folder. ``--force`` replaces a non-empty folder only if it has one."""
 
 
 def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[Export], None]:

@@ -28,7 +28,10 @@ EXIT_USAGE = 2
 EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
 _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
-"""Errors from writing the output; commands handle these themselves for any other call."""
+"""The error codes that are treated as a failure to write the output.
+
+Commands must handle these errors themselves when they come from any other operation.
+"""
 _NOT_ON_WINDOWS = frozenset({"up", "down", "slurm", "replay", "drill"})
 
 EPILOGUE = """Exit codes:
@@ -164,13 +167,13 @@ _WITH_COMMANDS = frozenset(
 def _add_commands() -> None:
     for position, (heading, commands) in enumerate(_GROUPS.items()):
         group = Group(heading, sort_key=position)
-        for place, (target, text) in enumerate(commands.items()):
+        for order, (target, text) in enumerate(commands.items()):
             app.command(
                 f"distroml.cli.commands.{target}",
                 name=target.partition(":")[2],
                 help=text,
                 group=group,
-                sort_key=place,
+                sort_key=order,
                 **({} if target in _WITH_COMMANDS else {"help_epilogue": ""}),
             )
     for flag in ("--help", "--version"):

@@ -90,7 +90,7 @@ class JobProgress:
             return
         self._reached_in = event["generation"]
         self.job["step"], self.job["epoch"] = event["step"], event["epoch"]
-        # Only the metrics of an event are floats or null.
+        # In an event, only the metrics have float or null values.
         values = {n: value for n, value in event.items() if isinstance(value, float | None)}
         self.metrics.update(numbers(values, event.get(NOT_FINITE)))
 

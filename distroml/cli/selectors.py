@@ -61,6 +61,6 @@ EVERY_JOB = JobFilter()
 
 
 def check_limit(limit: int, most: int) -> None:
-    """Raise InvalidRequest unless ``--limit`` is 1 to ``most``."""
+    """Raise ``InvalidRequest`` unless ``--limit`` is between 1 and ``most``."""
     if not 1 <= limit <= most:
         raise InvalidRequest(f"--limit must be 1 to {most}, not {limit}.", field="--limit")

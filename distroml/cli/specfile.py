@@ -110,7 +110,11 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
 
 
 def _types(*, has_program: bool) -> Types:
-    """Return the field types by dotted path. Variables, tags and labels stay strings: 1.10 is not 1.1."""
+    """Return the field types by dotted path.
+
+    Variables, tags and labels stay strings, so that 1.10 does not become 1.1. ``has_program`` is true for a job that
+    runs the user's own code rather than a built-in model.
+    """
     return value_types(JobSpec, has_program=has_program) | {
         "env.*": str,
         "tags": str,

@@ -1,8 +1,8 @@
 """The asynchronous client of the HTTP API, built on aiohttp. Its methods are defined in ``calls``.
 
 Any node can serve a request, so a call fails over to the next node when one is unreachable, times out or has no leader
-(see ``transport.failover``). Every write carries an ``Idempotency-Key`` that stays the same across retries, so it takes
-effect once.
+(see ``transport.failover``). A write that is not safe to repeat carries an ``Idempotency-Key`` that stays the same
+across retries, so it takes effect once. Methods with a ``key`` parameter accept the caller's own key.
 
 Responses are the API's JSON documents as dictionaries, and errors are raised as the exceptions of ``distroml.errors``.
 This module must not import torch.

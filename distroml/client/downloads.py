@@ -61,7 +61,7 @@ async def download(
 
     Raises:
         NotFound: the job has no such file.
-        InvalidRequest: a file is in the way, and ``force`` is not given; nothing was written.
+        InvalidRequest: a destination is unsafe, or exists and ``force`` is not set; nothing was written.
         StoreError: ``to`` cannot be written.
     """
     files, fetch = partial(client.files, job_id), partial(client.download_file, job_id)
@@ -88,8 +88,8 @@ async def _download(
     links = [file["path"] for file in files if file["type"] == "link" and sys.platform == "win32"]
     files = [file for file in files if file["path"] not in links]
     try:
-        target, places = _places(files, path, os.fspath(to), force=force)
-        sizes = [await _fetch(origin, file, place) for place, file in places.items()]
+        target, destinations = _places(files, path, os.fspath(to), force=force)
+        sizes = [await _fetch(origin, file, place) for place, file in destinations.items()]
     except OSError as error:
         raise StoreError(f"{to} cannot be written: {error.strerror or error}.") from None
     return Downloaded(
@@ -98,7 +98,10 @@ async def _download(
 
 
 async def _listed(origin: _Source, path: str) -> list[Json]:
-    """List the files at or below ``path``, following it if it is a symlink such as ``last.ckpt``."""
+    """List the files at or below ``path``, following it if it is a symlink such as ``last.ckpt``.
+
+    Each entry gains the key ``below``, its path relative to the listed file or directory.
+    """
     files = (await origin.files(path or None))["files"]
     source = path
     if files and files[0]["path"] == path and files[0]["type"] == "link":
@@ -111,15 +114,18 @@ async def _listed(origin: _Source, path: str) -> list[Json]:
 
 
 def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:
-    """Validate the local destinations, and return the download's root and its files by local path."""
+    """Validate the local destinations, and return the download's root and its files by local path.
+
+    ``path`` is the remote path that ``files`` were listed from, and ``to`` the requested destination.
+    """
     target = Path(to).expanduser()
     if target.is_dir() or to.endswith(("/", os.sep)):
         _check_names([posixpath.basename(path)])
         target /= posixpath.basename(path)
     _check_names([file["below"] for file in files])
-    places = {target / file["below"]: file for file in files}
-    links = {place for place, file in places.items() if file["type"] == "link"}
-    for place, file in places.items():
+    destinations = {target / file["below"]: file for file in files}
+    links = {place for place, file in destinations.items() if file["type"] == "link"}
+    for place, file in destinations.items():
         above = [parent for parent in place.parents if target in parent.parents]
         if (file["below"] and path_problem(file["below"])) or any(
             parent in links or parent.is_symlink() for parent in above
@@ -131,7 +137,7 @@ def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path
             raise InvalidRequest(
                 f"{place} exists; name another destination, or replace it with --force (in Python, force=True)."
             )
-    return target, places
+    return target, destinations
 
 
 def _check_names(paths: list[str]) -> None:

@@ -57,7 +57,7 @@ def shown_tags(job: types.JobView | types.RunView) -> str:
 
 
 def unfinished_trackers(job: Mapping[str, Any]) -> list[str]:
-    """Return the names of a job's experiment trackers that have not yet received all its data."""
+    """Return the names of a job's experiment trackers whose status is not yet final."""
     trackers = job.get("trackers", {})
     return [
         name

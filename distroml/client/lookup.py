@@ -139,7 +139,10 @@ def _listed(jobs: Sequence[types.JobView]) -> str:
 async def find_job(
     client: AsyncClient, reference: str, use: Use, project: str | None, tell: Tell
 ) -> types.JobView:
-    """Resolve a job's id, id prefix or name, and return the job's current state. Evicted jobs are searched last."""
+    """Resolve a job's id, id prefix or name, and return the job's current state.
+
+    Jobs that were evicted at the cluster's job limit are searched last. See ``choose`` for the other arguments.
+    """
     if not reference:
         raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
     try:
@@ -162,15 +165,15 @@ async def _evicted(client: AsyncClient, reference: str) -> list[types.JobView]:
     name = None if reference.startswith(("job-", "run-")) else reference
     try:
         return await _jobs(client, name, evicted=True)
-    except InvalidRequest:  # it cannot be a name, or the node is of an earlier version
+    except InvalidRequest:  # not a valid name, or the node is too old for this query
         return []
 
 
 async def find_removed(client: AsyncClient, reference: str, project: str | None) -> str | None:
-    """Return the id of the removed job with files that has this id or name, or None if there is none.
+    """Return the id of the deleted job with this id or name, or ``None`` if no such job left files.
 
     Raises:
-        InvalidRequest: several have the name.
+        InvalidRequest: several such jobs have this name.
     """
     try:
         listed = (await client.leftovers())["leftovers"]

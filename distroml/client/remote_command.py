@@ -120,7 +120,7 @@ class RemoteCommand:
 
 def _write(sink: Sink, data: bytes) -> None:
     while data:
-        written = sink.write(data)  # an unbuffered file may take a part
+        written = sink.write(data)  # an unbuffered file may write only a part
         data = b"" if written is None else data[written:]
     sink.flush()
 

@@ -62,6 +62,7 @@ def prepare_again(described: Mapping[str, Any], how_same_code: str) -> Submissio
     """Prepare a resubmission as ``prepare`` does, adding a note on which command and code will run.
 
     Args:
+        described: the specification of the new job.
         how_same_code: the option that keeps the old job's code, as messages should spell it.
     """
     try:
@@ -139,7 +140,7 @@ def _fields_set_by(command: str, workers: int) -> Json:
     command_of(command)
     with contextlib.suppress(InvalidSpec):
         return without_launcher({"script": command})[0]
-    with contextlib.suppress(InvalidSpec):  # it leaves the number of workers to the job
+    with contextlib.suppress(InvalidSpec):  # the launcher may need the job's worker count
         fields = without_launcher({"script": command, "resources": {"workers": workers}})[0]
         del fields["resources"]["workers"]
         return fields

@@ -161,10 +161,10 @@ def prepare(
         document.setdefault("project", project)
     if not document.get("script"):
         return _with_code(document, beside, package, [])
-    from distroml.client.code import launcher_notes  # most commands have no need of these
+    from distroml.client.code import launcher_notes  # imported late: rarely needed
     from distroml.spec.frameworks.launchers import is_wrapped, without_launcher
 
-    # in_place needs several workers, which only the launcher may name.
+    # in_place requires several workers, but their number may appear only in the launcher's options.
     validated(document | {"in_place": False})
     typed = command_of(document["script"])
     translated, notes = without_launcher(document, os.environ, validate=validated)
@@ -173,7 +173,8 @@ def prepare(
     except InvalidSpec as error:
         if not is_wrapped(typed):
             raise
-        # A wrapper may find files where we do not. The node translates the command again, without looking for them.
+        # A wrapper command may resolve paths differently, so submit the command untranslated. The node translates it
+        # without checking for the files.
         if defaults := {
             name: value for name, value in os.environ.items() if name.startswith("PET_")
         }:
@@ -186,7 +187,10 @@ def prepare(
 def _with_code(
     document: Json, beside: Path, package: Package | None, notes: list[str]
 ) -> Submission:
-    """Pack a job's code, and rewrite its paths to point into the package."""
+    """Pack a job's code, and rewrite its paths to point into the package.
+
+    ``beside`` is the directory of the specification file.
+    """
     spec = validated(document)
     words = command_of(spec.script or "")
     at = _script_index(words)
@@ -195,7 +199,7 @@ def _with_code(
     if spec.code is not None and is_name(spec.code):
         return Submission(document, None, notes)
     package = package or _packed(document, beside, "." if at is None else words[at])
-    document.pop("code", None)  # its name is known once it is sent
+    document.pop("code", None)  # the code's name is known only after the upload
     if at is not None:
         words[at] = _on_nodes(words[at], package, "script", is_program=at == 0)
         document["script"] = shlex.join(words)
@@ -206,7 +210,7 @@ def _with_code(
     if spec.environment:
         document["environment"] = _on_nodes(spec.environment, package, "environment")
     if package and package.root.is_absolute():
-        from distroml.client.code.paths import redirected  # most commands have no need of it
+        from distroml.client.code.paths import redirected  # imported late: rarely needed
 
         document, on_paths = redirected(document, package)
         notes += on_paths
@@ -271,7 +275,10 @@ def _script_index(words: Sequence[str]) -> int | None:
 
 
 def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bool = False) -> str:
-    """Return the path by which ranks find a file. It is relative if the file is uploaded, so they use that copy."""
+    """Convert the path that the user ``typed`` to the path by which ranks find the file.
+
+    The result is relative if the file is uploaded, so that the ranks use that copy.
+    """
     is_absolute = typed.startswith("/")
     if package is None:
         windows.check_not_on_a_drive(typed, field)
@@ -284,10 +291,10 @@ def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bo
         )
     if windows.is_here() and not package.has(package.path_of(typed) or ""):
         windows.check_not_on_a_drive(typed, field)
-        if is_absolute:  # here it would be looked for on the current drive
+        if is_absolute:  # Windows would resolve it against the current drive
             return typed
     file = package.root / windows.with_slashes(typed)
-    # Through a link, what is outside may be part of the code, and what is inside may have another path.
+    # Try the resolved path too: with symlinks, only one of the two may be in the package.
     spellings = (file, Path(os.path.realpath(file.parent), file.name))
     paths = [Path(os.path.relpath(spelling, package.root)).as_posix() for spelling in spellings]
     for path in paths:

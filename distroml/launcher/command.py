@@ -84,7 +84,7 @@ def _cluster_for(line: Line, host: Host, after: RendezvousRestart | None) -> Clu
     cannot_be_found = line.standalone or line.rdzv_endpoint.endswith(":0")
     if most == 1 or (fewest == 1 and cannot_be_found):
         return one_host.cluster_for(line)
-    from distroml.launcher.rendezvous import meet  # a single host starts sooner without it
+    from distroml.launcher.rendezvous import meet  # imported late: not needed on one host
 
     return meet(line, host, after)
 

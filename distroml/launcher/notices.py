@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView
 
 SETTLED_S: Final = 5.0
-"""Time that a condition, such as waiting or being unprotected, must persist before it is reported."""
+"""Time that a condition, such as a queued job or a suspended rank, must persist before it is reported."""
 STALL_S: Final = 60.0
 STALL_FACTOR: Final = 3
 """The factor by which a pause must exceed the longest earlier one to be reported as a stall.
@@ -102,7 +102,7 @@ def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tup
 
 
 def _condition_of(job: JobView) -> str:
-    """Describe why a job is waiting or is unprotected despite ``--in-place``, or return an empty string."""
+    """Describe why a job is waiting or could lose steps despite ``--in-place``, or return an empty string."""
     if job["status"] in _WAITING:
         return f"the run is {job['status'].lower()}: {job['reason']}"
     protection = job.get("protection")

@@ -74,7 +74,7 @@ def check_program(line: Line) -> None:
 
 
 def node_settings(line: Line, ranks: int) -> dict[str, Any]:
-    """Return the settings with which a node runs this line's script in the current folder."""
+    """Return the settings with which a node runs the command line's script in the current folder."""
     return {
         "slots": ranks,
         "scripts_only": True,

@@ -124,7 +124,7 @@ class LocalNode:
                 if not entry.name.isdecimal():
                     continue
                 if sockets & set((entry / "cmdline").read_bytes().split(b"\0")):
-                    os.kill(int(entry.name), signal.SIGKILL)  # the kernel ends the workers with it
+                    os.kill(int(entry.name), signal.SIGKILL)  # workers die with their fork server
 
     async def stop(self) -> int | None:
         """Stop the node with SIGTERM, and return its exit code.

@@ -1,3 +1,4 @@
-"""The Python API that runs in users' own processes: job submission, datasets and external workers. It does not need
-torch.
+"""The Python API that runs in users' own processes: job submission, datasets and external workers.
+
+This package does not need torch.
 """

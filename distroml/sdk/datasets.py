@@ -214,9 +214,12 @@ def _through_client(reference: str, url: str | None, project: str | None) -> Mem
 
 
 def _open_path(place: Place, how: Parsing, *, pin: bool) -> Member:
-    """Index the files at a path or URL, and warn about any problems found."""
+    """Index the files at a path or URL with the parsing options ``how``, and warn about any problems.
+
+    With ``pin``, a restarted job reads the same files that it found there before.
+    """
     link = NodeLink.of_environment() if pin else None
-    # After an installation over a running node, its workers may have loaded an Address without this field.
+    # If DistroML was upgraded under a running node, its workers may have an older Address without this field.
     if link and getattr(link.address, "run_dir", None):
         member = paths.pinned(absolute(place), how, link)
     else:

@@ -106,7 +106,7 @@ class TrainingOrchestrator:
         self._ip, self._port = "", 0
         self._round = 0
         self._committed_path = ""
-        """The file last saved or loaded. The next save does not delete it, so that the group can fall back to it."""
+        """The file last saved or loaded. Unless ``keep_last`` is 1, the next save retains it as a fallback."""
         self._in_round, self._saving = asyncio.Lock(), asyncio.Lock()
         self._beating: asyncio.Task[None] | None = None
         atexit.register(self._close)
@@ -130,8 +130,9 @@ class TrainingOrchestrator:
         return await self._run(lambda client: client.heartbeat(self._worker))
 
     async def workers(self) -> list[types.ExternalWorkerView]:
-        """Return the current generation's workers with their addresses, in rank order. After a barrier the list is
-        complete.
+        """Return the current generation's workers with their addresses, in rank order.
+
+        Only workers that have registered are listed, so call ``barrier`` first to get all of them.
         """
         return [worker for worker in (await self._describe())["workers"] if worker["member"]]
 
@@ -170,8 +171,10 @@ class TrainingOrchestrator:
         shuffle: bool = True,
         dataset: str = "",
     ) -> list[DataShard]:
-        """Return this rank's data shards for an epoch, in order, without contacting the cluster. Each sample goes to
-        exactly one rank.
+        """Return this rank's data shards for an epoch, in order, without contacting the cluster.
+
+        The ``samples`` samples are split into shards of ``shard_size``, and each goes to exactly one rank. The name
+        ``dataset`` only varies the shuffle.
         """
         arguments = {
             "samples": samples, "shard_size": shard_size, "epoch": epoch, "seed": seed,
@@ -312,7 +315,11 @@ class TrainingOrchestrator:
     async def _roll_back(
         self, place: str | Path, group: types.WorkerGroupView, damage: StoreError
     ) -> LoadedBytes:
-        """Roll the group back to its previous checkpoint. That is read first, so a wrong ``place`` discards nothing."""
+        """Roll the group back to its previous checkpoint, or raise ``damage`` if that is impossible.
+
+        The previous checkpoint is read first, so that a wrong store location (``place``) discards nothing. A single
+        worker gets its data. In a larger group, ``WorkerLost`` is raised so that all ranks resume together.
+        """
         newest, previous = group["checkpoint"], group["previous_checkpoint"]
         if newest is None or previous is None or previous["world_size"] != newest["world_size"]:
             raise damage

@@ -30,11 +30,12 @@ def placement(
     rank: int | None = None,
     world_size: int | None = None,
 ) -> Placement:
-    """Return the placement from the arguments, filling in missing ones from ``environ``. Without a launcher it is rank
-    0 of 1.
+    """Return a process's group, rank and world size, filling in missing arguments from ``environ``.
+
+    Without arguments or a launcher, the process is rank 0 of 1.
 
     Raises:
-        ConfigError: something is missing or out of range.
+        ConfigError: the rank or world size is missing or out of range, or the group's name is invalid.
     """
     if rank is None:
         rank = _number(environ, RANK_VARIABLES)

@@ -124,7 +124,10 @@ class DatasetRegistry:
 
 
 def groups_of(samples: Sequence[int], shard_size: int | None) -> list[range]:
-    """Split the files into consecutive ranges of at least ``shard_size`` samples. The remainder joins the last range."""
+    """Split file indexes into consecutive ranges of at least ``shard_size`` samples.
+
+    ``samples`` is the sample count of each file. Leftover files join the last range, or form the only one.
+    """
     starts, filled = [0], 0
     for file, count in enumerate(samples):
         filled += count
@@ -152,8 +155,9 @@ def _of_rank(groups: int, rank: int, ranks: int, counted_by: str) -> list[int]:
 
 
 def _of_host(client: Client, version: types.DatasetDetails, groups: int, rank: int) -> list[int]:
-    """Return the file groups of the host with index ``rank``. The cluster's own placement applies only to ungrouped
-    files.
+    """Return the indexes of the file groups that the host with index ``rank`` reads.
+
+    ``groups`` is the number of groups. The cluster's own file placement is used only if each group is a single file.
     """
     reference, project = version["reference"], version["project"]
     hosts = client.dataset_placement(reference, project=project)["hosts"]

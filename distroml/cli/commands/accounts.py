@@ -60,14 +60,16 @@ def _roles(role: Role, projects: tuple[str, ...], all_projects: bool) -> dict[st
     """Build a token's roles by project from ``--role``, ``--project`` and ``--all-projects``."""
     roles: dict[str, str] = {ALL_PROJECTS: role} if all_projects else {}
     for text in (part for argument in projects for part in argument.split(",")):
-        name, has_own, own = (part.strip() for part in text.replace(":", "=").partition("="))
-        if not name or (has_own and own not in tuple(Role)):
+        name, has_role, project_role = (
+            part.strip() for part in text.replace(":", "=").partition("=")
+        )
+        if not name or (has_role and project_role not in tuple(Role)):
             raise InvalidRequest(
                 f"--project '{text}' must be PROJECT or PROJECT=ROLE; the roles are {', '.join(Role)}."
             )
         if name in roles:
             raise InvalidRequest(f"--project names '{name}' twice.")
-        roles[name] = own or role
+        roles[name] = project_role or role
     if not roles:
         raise InvalidRequest(
             "Specify where the token has its role: --project NAME (such as 'default'), or --all-projects."

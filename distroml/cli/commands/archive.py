@@ -76,7 +76,7 @@ def metrics(run_id: RunId, /, *, name: str | None = None, max_points: int = 20, 
 
     Args:
         name: only this metric.
-        max_points: maximum points per metric, 1 to 10000; its lowest and highest values are kept.
+        max_points: maximum points per metric, 1 to 10000; with 4 or more, its lowest and highest values are kept.
     """
     return _fetch_and_show(
         ctx,
@@ -114,13 +114,13 @@ def erase(run_id: RunId, /, *, ctx: Ctx) -> int:
 
 
 def _fetch_and_show(
-    ctx: Context, work: Callable[[AsyncClient], Awaitable[_T]], for_people: Callable[[_T], None]
+    ctx: Context, work: Callable[[AsyncClient], Awaitable[_T]], print_text: Callable[[_T], None]
 ) -> int:
     document = ctx.run(work)
     if ctx.json:
         print_json(document)
     else:
-        for_people(document)
+        print_text(document)
     return 0
 
 

@@ -56,7 +56,7 @@ def backup(
 
 
 def restore(what: Literal["confirm"] | None = None, /, *, yes: bool = False, ctx: Ctx) -> int:
-    """Show what a restored cluster holds back, or confirm the restore.
+    """Show the actions that await confirmation of a restore, or confirm it.
 
     After "distroml-node --restore FILE" jobs run, but the cluster leaves pools, old files in shared stores, webhooks,
     trackers and the archive alone, since the original cluster may still use them. Never confirm a drill.

@@ -96,8 +96,8 @@ def cluster(*nodes: str, dir: Dir, host: Host = None, cluster: str = "distroml",
         raise ConfigError("name the nodes, as in 'distroml certs cluster --dir pki gpu-a gpu-b'.")
     hosts: dict[str, list[str]] = {}
     for entry in nodes:
-        name, _, own = entry.partition("=")
-        hosts.setdefault(name, []).extend([*(own or name).split(","), *(host or ())])
+        name, _, node_hosts = entry.partition("=")
+        hosts.setdefault(name, []).extend([*(node_hosts or name).split(","), *(host or ())])
     files = bootstrap(dir, hosts, cluster=cluster)
     if ctx.json:
         print_json(msgspec.to_builtins(files, enc_hook=str))

@@ -490,18 +490,23 @@ def _newest_step(job_id: str, page: types.CheckpointList) -> int:
 
 
 def _step_to_export(job_id: str, page: types.CheckpointList) -> int:
-    """Return the step of the best or newest checkpoint, as the job specifies, and note the choice."""
-    newest, best, by = _newest_step(job_id, page), page.get("best_step"), page.get("best_by")
+    """Return the step of the best or the newest checkpoint, whichever the job asks to export.
+
+    Unless the choice is obvious, it is explained on standard error.
+    """
+    newest, best, criterion = _newest_step(job_id, page), page.get("best_step"), page.get("best_by")
     if page.get("export_best") and best is not None:
         other = "" if best == newest else f" For the newest, add --step {newest}."
-        note(f"Exporting the best checkpoint: step {best} has the {by}.{other}")
+        note(f"Exporting the best checkpoint: step {best} has the {criterion}.{other}")
         return best
     if page.get("export_best"):
         note(
-            f"Exporting the newest checkpoint: the job asks for the {by}, but none has a finite value of it."
+            f"Exporting the newest checkpoint: the job asks for the {criterion}, but none has a finite value of it."
         )
     elif best not in (None, newest):
-        note(f"Exporting the newest checkpoint. For the one with the {by}, add --step {best}.")
+        note(
+            f"Exporting the newest checkpoint. For the one with the {criterion}, add --step {best}."
+        )
     return newest
 
 

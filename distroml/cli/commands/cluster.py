@@ -167,10 +167,10 @@ def _ranks_at(row: types.NodeView) -> str | None:
 
     Older nodes do not report the address.
     """
-    at, apart = row.get("ranks_at"), row.get("apart_from")
-    if not apart:
-        return at
-    return f"{at}, cut off from {'all others' if apart == ['*'] else ', '.join(apart)}"
+    address, unreachable = row.get("ranks_at"), row.get("apart_from")
+    if not unreachable:
+        return address
+    return f"{address}, cut off from {'all others' if unreachable == ['*'] else ', '.join(unreachable)}"
 
 
 def _labels(row: types.NodeView) -> str | None:

@@ -35,7 +35,7 @@ def _dataset(dataset: types.DatasetRead) -> str:
 
 
 def show_places(checkpoint: types.CheckpointDetail) -> None:
-    """Print what each logical shard reads next, if that is known."""
+    """Print the next sample of each logical shard, if the job reads a registered dataset."""
     if not (data := checkpoint.get("data")):
         return
     positions = data["places"]

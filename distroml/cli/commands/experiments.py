@@ -81,7 +81,8 @@ def _columns(
 ) -> list[str]:
     """Choose the parameters or metrics to show as columns.
 
-    Names that appear in ``asked`` (the filter and sort order) come first, then those that most runs have.
+    Names that appear in ``asked`` (the filter and sort order) come first, then those that most runs have. Other
+    parameters are shown only if they differ between the runs.
     """
     counts = Counter(name for run in runs for name in run[kind])
     names = sorted(counts, key=lambda name: (-counts[name], "loss" not in name, name))

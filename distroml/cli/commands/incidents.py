@@ -54,7 +54,10 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
 
 
 def print_incidents(rows: Iterable[types.IncidentView], job: types.JobView | None = None) -> None:
-    """Print the table of a job's incidents. An unfinished recovery shows ``-``."""
+    """Print the table of a job's incidents. An unfinished recovery shows ``-``.
+
+    If ``job`` is given and its loss or newest checkpoint is not finite, a line below the table says so.
+    """
     trouble = _not_finite_text(job) if job else ""
     print_table(
         COLUMNS,

@@ -107,7 +107,7 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 
 def show_job(found: types.JobView) -> None:
-    """Print a job's details in human-readable form."""
+    """Print the details of the job ``found`` in human-readable form."""
     shown = {**found, "status": shown_status(found)}
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
@@ -205,7 +205,7 @@ def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
         return
     is_script = job.get("spec", {}).get("script")
     for name, value in result.items():
-        if is_script and not value:  # it has neither digests nor checkpoints
+        if is_script and not value:  # a script has neither digests nor checkpoints
             continue
         if name == "metrics":
             shown = format_metrics(result, ".6g").items()
@@ -248,7 +248,10 @@ def _write(
     use: Use = Use.STEER,
     without_checkpoints: str = "",
 ) -> int:
-    """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
+    """Apply ``action`` to a job, and print a confirmation that ends with ``done``.
+
+    ``without_checkpoints`` replaces ``done`` if the job has checkpoints disabled.
+    """
 
     async def work(client: AsyncClient) -> tuple[types.JobView, Mapping[str, object]]:
         job_view = await find_job(client, reference, use)

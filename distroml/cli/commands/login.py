@@ -201,7 +201,7 @@ def _welcome(caller: types.CallerView, new_login: Login) -> str:
 
 
 def warn_of_variables(made: Login) -> None:
-    """Warn if environment variables would prevent later commands from using this login."""
+    """Warn if environment variables would prevent later commands from using the new login ``made``."""
     try:
         used = find_target()
     except ConfigError as error:

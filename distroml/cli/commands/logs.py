@@ -165,7 +165,7 @@ async def follow_logs(
 async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
     """Print a job's output from its first line until it finishes, and return the exit code.
 
-    Status changes are printed to standard error.
+    Status changes go to standard error. With ``as_json``, every event goes to standard output instead.
     """
     job_id, shown = job["job_id"], ""
     status: str = job["status"]
@@ -210,7 +210,7 @@ def _show(event: types.StreamMessage, rank: int | None, as_json: bool) -> None:
 
 
 def _print_line(entry: types.LogLineView, rank: int | None) -> None:
-    """Print a worker's line; on a terminal, without control sequences."""
+    """Print a worker's log line. On a terminal, all control sequences except colours are removed."""
     prefix, line = "" if rank is not None else f"[{entry['rank']}] ", entry["line"]
     if sys.stdout.isatty():
         sys.stdout.write(f"{prefix}{log_line(line, colours=has_colours())}\n")

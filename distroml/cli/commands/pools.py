@@ -206,7 +206,7 @@ def _show(view: types.PoolView, ctx: Ctx) -> int:
         ),
         empty="It has no host.",
     )
-    # Nodes of earlier releases send only the strays.
+    # Nodes of earlier releases report no problems, only strays (hosts unknown to the pool).
     problems = view.get("problems", [])
     for problem in problems:
         where = f"{problem['host']}: " if problem["host"] else ""

@@ -50,7 +50,7 @@ def replay(
         dataset: NAME=PATH or NAME=URL, where a registered dataset's files are for this machine. May be repeated.
         trust: run the code of a job that somebody else has submitted.
     """
-    wanted = ReplayOptions(step, from_step, code, dataset or ())
+    options = ReplayOptions(step, from_step, code, dataset or ())
 
     async def fetch(client: AsyncClient) -> tuple[types.JobView, dict[str, str]]:
         job = await find_job(client, job_id)
@@ -60,7 +60,7 @@ def replay(
             choosing.check_trust(job, (await client.whoami())["name"])
         secrets = choosing.secrets_from(os.environ, job["spec"].get("secrets", ()))
         try:
-            await Fetcher(client, job, wanted, directory, note).write_order()
+            await Fetcher(client, job, options, directory, note).write_order()
         except OSError as error:
             raise StoreError(
                 f"{directory} cannot be written: {error.strerror or error}. Set TMPDIR to a place with room for the job's checkpoints."

@@ -35,7 +35,7 @@ def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 
 def print_stacks(taken: types.Stacks | types.StacksView, nodes: Sequence[str] = ()) -> None:
-    """Print stack traces, grouped by the ranks that share them.
+    """Print the stack traces in ``taken``, grouped by the ranks that share them.
 
     ``nodes`` holds the node of each rank, or is empty if they are unknown.
     """

@@ -1,4 +1,7 @@
-"""``distroml storage``: list stored data, and download, replicate or delete loose files."""
+"""``distroml storage``: list stored data, and download, replicate or delete loose files.
+
+Loose files are files on a node's disk that no checkpoint or commit covers.
+"""
 
 from __future__ import annotations
 

@@ -189,7 +189,10 @@ def submit(
 
 
 def send(submission: Submission, options: Options, ctx: Context, *, is_command: bool) -> int:
-    """Submit a job, follow it if the options call for that, and return the exit code."""
+    """Submit a job, follow it if the options call for that, and return the exit code.
+
+    A job given as a command (``is_command``) is followed by default. A dry run only prints the specification.
+    """
     for line in submission.notes:
         note(line)
     if options.dry_run:

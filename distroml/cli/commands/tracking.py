@@ -23,7 +23,7 @@ POLL_S = 0.25
 
 
 def tracking_fields(given: Sequence[str]) -> Json:
-    """Convert ``--track`` arguments to specification fields, keyed by dotted path."""
+    """Convert the ``given`` values of ``--track`` to specification fields, keyed by dotted path."""
     fields: Json = {}
     for text in given:
         tracker, _, destination = (part.strip() for part in text.partition("="))

@@ -23,7 +23,7 @@ def export(files: Mapping[str, bytes], folder: Path) -> None:
     """Write ``files`` below ``folder``, in their order, and remove what is left of an earlier export.
 
     Raises:
-        InvalidRequest: a file of somebody else is in the way; nothing was written.
+        InvalidRequest: a destination holds a file that no export wrote, or that was edited; nothing was written.
         StoreError: the folder cannot be written.
     """
     try:

@@ -26,13 +26,20 @@ class ArchiveCalls(Calls):
         limit: int | None = None,
         cursor: int | None = None,
     ) -> types.ArchivedRunList:
-        """Return one page of archived runs, newest first, including runs whose jobs were deleted."""
+        """Return one page of archived runs, newest first, including runs whose jobs were deleted.
+
+        Args:
+            forgotten: if true, list only runs whose jobs were deleted from the cluster; if false, only the others.
+        """
         params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
         params["forgotten"] = None if forgotten is None else str(forgotten).lower()
         return await self._call("GET", _RUNS, params=params)
 
     async def archived_run(self, run_id: str) -> types.ArchivedRunView:
-        """Return the last known state of an archived run, in the format of ``job`` plus ``forgotten_at``."""
+        """Return the last known state of an archived run.
+
+        The result has the fields that ``job`` returns, plus ``forgotten_at``, the time at which the job was deleted.
+        """
         return await self._call("GET", _path(run_id))
 
     async def archived_metrics(

@@ -82,7 +82,7 @@ def _vacated(name: Path, successor: Path) -> Path:
 def _keep(backup: Path, name: Path, *, draft: Path) -> None:
     """Hard-link ``backup`` as ``name``, so that a file exists at its original path at all times.
 
-    Without hard links, the backup is renamed instead.
+    The link is created at the temporary path ``draft``. Without hard links, the backup is renamed instead.
     """
     try:
         draft.hardlink_to(backup)

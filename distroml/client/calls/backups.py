@@ -64,7 +64,11 @@ class WrittenBackup(BackupDescription):
 
 
 def verify_backup(path: str | os.PathLike[str]) -> BackupDescription:
-    """Read and verify a whole backup, and return its description. Raises ``StoreError`` if it is incomplete."""
+    """Read and verify a whole backup file, and return its description.
+
+    Raises:
+        StoreError: the file is unreadable, truncated, corrupt, or from a newer version.
+    """
     from distroml.model import backup_file  # imported late: loads tarfile
 
     return _described(backup_file.read(Path(path).expanduser()))
@@ -80,13 +84,18 @@ class BackupCalls(Calls):
 
         The file appears at ``path`` only once it is verified and durable.
 
+        If replacing a backup at ``path`` would lose data, both are kept. When the loss may be intended, as with a new
+        backup made without ``files``, the old one moves to ``<path>.previous``. Otherwise an intact old backup stays,
+        and the new one goes to ``<path>.rejected``. The result's ``path`` and ``previous`` give the final locations.
+
         Args:
             files: include the files on the nodes' disks. The result's ``missing`` lists any that no node provided.
-            force: replace an existing file. An existing backup that contains more than the new one is kept; see
-                ``path`` and ``previous`` in the result.
+            force: allow ``path`` to exist already.
 
         Raises:
-            StoreError: the file cannot be written, or ``path`` holds a backup of another cluster or of a later state.
+            InvalidRequest: ``path`` exists and ``force`` is not set, or ``path`` is not a regular file.
+            StoreError: the file cannot be written, or the new backup has no missing files but was rejected, because
+                ``path`` holds a backup of another cluster or of a later state.
         """
         from distroml.client.calls.backup_replacement import publish  # imported late: loads tarfile
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from distroml.client.transport.session import Params, Transport
 
 LONG_TIMEOUT_S = 4 * 3600.0
-"""Timeout of calls that read whole checkpoints; a silent node is abandoned much earlier."""
+"""Timeout for long transfers, such as of whole checkpoints. An unresponsive node is abandoned much earlier."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -39,7 +39,8 @@ class Calls:
     ) -> _Response:
         """Send a request, and cast the response to the type that the caller declares.
 
-        The response is not validated, because nodes may be older or newer than the client.
+        ``key`` is the idempotency key of a write. The response is not validated, because nodes may be older or newer
+        than the client.
         """
         response = await self._transport.call(
             method, path, params=params, body=body, key=key, timeout_s=timeout_s

@@ -75,10 +75,10 @@ class CheckpointCalls(JobCalls):
         )
 
     async def remove_checkpoint(self, job_id: str, step: int, *, key: str | None = None) -> None:
-        """Remove a checkpoint; its files are deleted soon.
+        """Remove a job's checkpoint at ``step``. Its files are deleted in the background.
 
         Raises:
-            Conflict: it is the newest of an active job, or another checkpoint or job needs it.
+            Conflict: the checkpoint is an active job's newest, or another checkpoint or job needs it.
         """
         path = job_path(job_id, "checkpoints", str(step))
         await self._transport.call("DELETE", path, key=key or new_key())

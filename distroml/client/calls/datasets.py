@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 RUNNING, DONE = "running", "done"
-"""Statuses of a task; the third is ``failed``."""
+"""Statuses of a dataset task. The only other status is ``failed``."""
 FILES_PER_PAGE = 1000
 _PATH = "/api/datasets"
 
@@ -229,7 +229,7 @@ class DatasetCalls(Calls):
             "eos": inputs.eos if eos is None else eos,
             "chat": inputs.chat,
             "chat_date": chat_date,
-            # Nodes of an older version refuse these even where they are false.
+            # Older nodes reject these fields even if they are false.
             "split_turns": split_turns or None,
             "isolate": isolate or None,
             "too_long": too_long,

@@ -89,7 +89,8 @@ async def _ask_each(
 def _best(diagnoses: _Diagnoses) -> types.Diagnosis | None:
     """Return the diagnosis of the best-informed node, or ``None`` if no node returned one.
 
-    If there is none because of the caller's credentials or configuration, that error is raised.
+    Nodes that know a leader are preferred, then those with reports from the most nodes. If there is no diagnosis
+    because of the caller's credentials or configuration, that error is raised.
     """
     received = [result for result in diagnoses.values() if not isinstance(result, DistroMLError)]
     for error in () if received else diagnoses.values():
@@ -104,7 +105,7 @@ def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Findin
     for url, health in healths.items():
         name = names.get(url)
         if isinstance(health, DistroMLError):
-            if name is None or name in diagnosis["heard"]:  # else it is known to be down
+            if name is None or name in diagnosis["heard"]:  # others are known to be down
                 advice = "Clients here cannot use it. If they should, check its --http-url and the firewall."
                 yield _finding("warning", name, health.detail, advice)
         elif name is not None and health["node"] != name:

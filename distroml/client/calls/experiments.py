@@ -106,6 +106,9 @@ class ExperimentCalls(Calls):
         """Compare runs, given by their run ids or job ids.
 
         The result has the parameters that differ, and each metric's final value, best value and curve.
+
+        Args:
+            best_is: whether the lowest ("min") or the highest ("max") value is the best, by metric name.
         """
         names = [metrics] if isinstance(metrics, str) else metrics
         curves = {"max_points": max_points, "from_step": from_step, "to_step": to_step}

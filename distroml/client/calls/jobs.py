@@ -135,7 +135,10 @@ class JobCalls(Calls):
         )
 
     async def _delete(self, job_id: str, only: str, key: str | None) -> NoContent | types.JobView:
-        """Send a DELETE that may only cancel or only remove the job. A plain one would depend on its state."""
+        """Send a DELETE for a job, restricted by ``only`` to "cancel" or "remove".
+
+        An unrestricted DELETE would cancel an active job but remove a finished one.
+        """
         return await self._call(
             "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )

@@ -30,7 +30,7 @@ class RecordCalls(Calls):
     ) -> types.MetricsView:
         """Return a job's metric series, downsampled to ``max_points``.
 
-        With ``rank``, return the values that this rank reported.
+        With ``rank``, return the values that this rank reported. With ``times``, include the time of each point.
         """
         params = {
             "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,

@@ -1,4 +1,4 @@
-"""Client methods for the storage inventory and loose files."""
+"""Client methods for the storage inventory and for loose files, which no checkpoint or commit covers."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ class StorageCalls(Calls):
         """List stored data and its owners, with unreplicated items first and the rest by size.
 
         Args:
-            node: only the loose files of this node.
-            loose: only loose files.
+            node: list only the loose files of this node.
+            loose: list only loose files, which are files on a node that no checkpoint or commit covers.
         """
         params = {
             "project": project,
@@ -70,7 +70,7 @@ class StorageCalls(Calls):
         return view
 
     async def discard_loose(self, loose_id: str) -> None:
-        """Delete loose files permanently."""
+        """Permanently delete a set of loose files, which no checkpoint or commit covers."""
         await self._call("DELETE", _path(loose_id))
 
     async def loose_files(self, loose_id: str, path: str | None = None) -> types.JobFileList:

@@ -141,7 +141,10 @@ class WorkerGroupCalls(Calls):
         size_bytes: int,
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> types.WaitView:
-        """Report this rank's durable checkpoint file, and wait until all ranks have and the step is committed."""
+        """Report this rank's durable checkpoint file, and wait until the step is committed.
+
+        The step is committed once all ranks have reported a file. ``timeout_s`` works as in ``barrier``.
+        """
         file = {"path": path, "sha256": sha256, "size_bytes": size_bytes}
         return await self._until_done(worker, "checkpoint", timeout_s, step=step, **file)
 

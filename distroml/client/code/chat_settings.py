@@ -28,7 +28,7 @@ def chat_settings(directory: Path, chosen: str | os.PathLike[str] | None) -> byt
         InvalidSpec: there is no such template, or a file cannot be read.
     """
     config = _document(directory / "tokenizer_config.json")
-    if _ADDED not in config:  # older versions
+    if _ADDED not in config:  # saved by an older version of Transformers
         config |= _document(directory / "special_tokens_map.json")
     if isinstance(extra := config.get("extra_special_tokens"), dict):
         config |= extra
@@ -43,7 +43,10 @@ def chat_settings(directory: Path, chosen: str | os.PathLike[str] | None) -> byt
 def _chosen(
     directory: Path, config: dict[str, Any], chosen: str | os.PathLike[str] | None
 ) -> dict[str, str]:
-    """Return the chat templates to use by name, including one named "default"."""
+    """Return the sources of the selected chat templates by name. One of them is named "default".
+
+    ``chosen`` is the template file or name that the user gave, if any.
+    """
     if chosen is not None and (path := Path(chosen).expanduser()).is_file():
         if path.suffix != ".json":
             return {"default": _text(path)}

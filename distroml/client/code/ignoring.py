@@ -36,7 +36,7 @@ class Patterns:
     """
 
     def __init__(self, file: Path) -> None:
-        # Imported here since it takes as long as packing a small directory, and most need no patterns.
+        # Imported late: the import takes as long as packing a small directory, and is often unnecessary.
         from pathspec import GitIgnoreSpec
 
         lines = _composed(_text_of(file)).splitlines()
@@ -58,8 +58,9 @@ class Patterns:
         """Whether a pattern explicitly excludes ``.git``. A catch-all such as ``*`` does not count."""
 
     def ignores(self, path: str) -> bool | None:
-        """Return ``True`` if a path is ignored, ``False`` if a ``!`` line re-includes it, or ``None`` if nothing
-        matches.
+        """Return whether ``path`` is ignored, or ``None`` if no pattern matches it.
+
+        ``False`` means that a ``!`` line re-includes the path.
         """
         return self._spec.check_file(_composed(path)).include
 
@@ -72,7 +73,7 @@ class Patterns:
 
 
 def _counts_for_git(line: str) -> bool:
-    """Return whether a pattern has a say in uploading ``.git``.
+    """Return whether a pattern affects the decision to upload ``.git``.
 
     A catch-all does not, since it only starts an allowlist of files. A ``!`` line does only if it mentions ``.git``.
     """
@@ -115,7 +116,7 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
     if "./" in names:
         return None
     ignored = {_composed(prefix + name).rstrip("/") for name in names if name}
-    # A directory that only has ignored things in it is listed along with them, and is not ignored itself.
+    # Git also lists a directory whose entries are all ignored, although it is not ignored itself.
     ignored -= {path.rpartition("/")[0] for path in ignored}
     return lambda path: _composed(path).rstrip("/") in ignored
 
@@ -139,9 +140,9 @@ def ignored_from_above(directory: Path) -> Ignored:
 
     This is the fallback for when git cannot be queried.
     """
-    around = [directory, *directory.parents]
-    top = next((depth for depth, folder in enumerate(around) if (folder / ".git").exists()), 0)
-    files = (folder / ".gitignore" for folder in around[1 : top + 1])
+    ancestors = [directory, *directory.parents]
+    top = next((depth for depth, folder in enumerate(ancestors) if (folder / ".git").exists()), 0)
+    files = (folder / ".gitignore" for folder in ancestors[1 : top + 1])
     rules = [Patterns(file) for file in files if file.is_file()]
 
     def ignored(path: str) -> bool:

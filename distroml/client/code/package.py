@@ -101,7 +101,7 @@ class Package:
         lines = [f"Code: {files_and_size(len(sizes), sum(sizes))}, from {self.root}"]
         for reason in Reason:
             paths = [path for path, why in self.left_out.items() if why is reason]
-            # Directories near the top first: that is where data is, which a script may miss.
+            # List top-level directories first: they are the most likely to hold data that the script needs.
             paths.sort(key=lambda path: (path.rstrip("/").count("/"), not path.endswith("/")))
             if paths:
                 lines.append(

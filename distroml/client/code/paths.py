@@ -29,7 +29,8 @@ def redirected(document: dict[str, Any], package: Package) -> tuple[dict[str, An
     """Redirect a valid job's local paths to the uploaded files. Returns the new document and notes for the user.
 
     Raises:
-        InvalidSpec: what is written to a path would be lost, or an editable install cannot be replaced.
+        InvalidSpec: a relative path leaves the working directory, a Windows drive path is not uploaded, or the uploaded
+            files cannot shadow an editable install.
     """
     changed, paths = dict(document), _Paths(package)
     for field in ("script", "on_restart"):
@@ -100,7 +101,7 @@ class _Paths:
         above = re.fullmatch(
             r"(?:\.\./)+([^\s/]\S*)", posixpath.normpath(windows.with_slashes(value))
         )
-        # A script that changes into a directory of its code reaches the others this way.
+        # Allow "../name" if the package has "name": the script may first change into a subdirectory.
         if above and not self._package.has(above[1].partition("/")[0]):
             raise InvalidSpec(
                 f"{field}: {value} leads out of the job's working directory. Nothing is there on the nodes, and what is "
@@ -132,7 +133,10 @@ class _Paths:
         return value
 
     def _with_slashes(self, value: str) -> str:
-        """Convert backslashes to slashes if ``value`` names an uploaded path. Anything else may be a pattern."""
+        """Convert backslashes to slashes if ``value`` names an uploaded path.
+
+        Any other value is left unchanged, since it may be a regular expression.
+        """
         path = windows.with_slashes(value)
         if self._package.has(posixpath.normpath(path)):
             self.notes.append(f"{value} becomes {path}.")

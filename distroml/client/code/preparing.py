@@ -46,10 +46,11 @@ def packed(
 ) -> PreparationInputs:
     """Pack the tokenizer, chat settings and transform code for a dataset preparation.
 
-    A transform whose module is not in the current directory is assumed to be installed on the nodes.
+    ``to`` is the output directory, which is excluded from the code. Unless ``code`` is given, a transform whose module
+    is not in the current directory is assumed to be installed on the nodes.
 
     Raises:
-        InvalidSpec: a file cannot be read, or the code is over a limit.
+        InvalidSpec: the options conflict, a file cannot be read, or the code is over a limit.
     """
     if code is not None and transform is None:
         raise InvalidSpec("code has no effect without a transform.", field="code")

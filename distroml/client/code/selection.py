@@ -124,8 +124,8 @@ class _Walk:
     def __init__(self, root: Path, max_entries: int) -> None:
         self._root = root
         self._max_entries = max_entries
-        own = root / IGNORE_FILE
-        self._patterns = Patterns(own) if own.exists() else None
+        ignore_file = root / IGNORE_FILE
+        self._patterns = Patterns(ignore_file) if ignore_file.exists() else None
         self.found = Selection([], [], {}, [], self._patterns)
         logins = CredentialsFile.of_user().path  # notebooks often run in the home directory
         self._logins = logins.stat() if os.path.exists(logins) else None
@@ -135,8 +135,12 @@ class _Walk:
             return
         with os.scandir(self._root / prefix) as listing:
             children = {child.name: child for child in listing}
-        for mark, reason in _MARKS.items():
-            if prefix and mark.split("/")[0] in children and (self._root / prefix / mark).exists():
+        for marker, reason in _MARKS.items():
+            if (
+                prefix
+                and marker.split("/")[0] in children
+                and (self._root / prefix / marker).exists()
+            ):
                 self.found.left_out[prefix] = reason
                 return
         scope = self._with_rules_of(prefix, scope, set(children))

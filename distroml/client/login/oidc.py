@@ -145,7 +145,7 @@ async def _by_browser(
     endpoints: Endpoints, renewal: Renewal, params: dict[str, str], show: Show, port: int
 ) -> Tokens:
     from distroml.client.login import (
-        loopback,  # aiohttp costs more than the rest of the command line
+        loopback,  # imported late: aiohttp is slow to import
     )
 
     if not code_flow.is_offered(endpoints):

@@ -26,7 +26,10 @@ BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 2.0
 _URL = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+)(:\d{1,5})?(/[^\s?#]*)?\Z")
 UNREACHED_ROUNDS = 4
-"""Number of rounds (about a second) after which a call fails early if no node accepted a connection."""
+"""Number of rounds through all nodes after which a call fails early if none accepted a connection.
+
+These rounds take about a second.
+"""
 
 
 def parse_urls(text: str) -> tuple[str, ...]:

@@ -116,7 +116,7 @@ class Transport:
 
         Args:
             params: query parameters; those that are None are omitted.
-            key: the ``Idempotency-Key`` to send with every attempt; required for a write.
+            key: the ``Idempotency-Key`` to send with every attempt, for a write that is not safe to repeat.
             timeout_s: overrides the client's timeout, for slow operations.
         """
         headers = {} if key is None else {"Idempotency-Key": key}
@@ -189,12 +189,12 @@ class Transport:
     async def download(
         self, path: str, target: Path, *, params: Params | None = None, timeout_s: float
     ) -> int:
-        """Fetch a file, restarting on another node if one fails midway. Returns its size in bytes.
+        """Download a file atomically to ``target``, and return its size in bytes.
 
-        ``target`` appears atomically.
+        If a node fails midway, the download restarts on another one.
 
         Raises:
-            OSError: it cannot be written.
+            OSError: ``target`` cannot be written.
         """
         failover = self._failover(timeout_s=timeout_s)
         part = target.with_name(f".{target.name[:48]}.{secrets.token_hex(4)}.part")
@@ -311,7 +311,7 @@ class Transport:
             except (aiohttp.ClientError, OSError) as error:
                 why = causes.of_error(error, attempt.url)
             if delivered or _now() - opened_s >= STREAM_HELD_S:
-                # Counted from the break, since a job may have been quiet for hours.
+                # Restart the timeout at the disconnect, since the job's last event may be hours old.
                 failover.renew(_now() + self.timeout_s)
             failover.failed(why, reached=True)
             await asyncio.sleep(RESUME_PAUSE_S)

@@ -67,7 +67,10 @@ async def websocket_events(
 async def plain_events(
     session: aiohttp.ClientSession, url: str, query: Mapping[str, str]
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield ``OPENED`` and then the events of a Server-Sent Events stream, which any proxy forwards."""
+    """Yield ``OPENED`` and then the events of a Server-Sent Events stream.
+
+    This is the fallback for proxies that do not forward WebSockets.
+    """
     aiohttp = import_aiohttp()
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S)
     headers = {"Accept": EVENT_STREAM_TYPE}

@@ -19,7 +19,7 @@ from distroml.security.trust import is_confidential, read_authorities
 
 
 class GivenToken(Struct, frozen=True):
-    """A token from an argument or a variable."""
+    """A fixed token from an argument or an environment variable. ``origin`` names the source in errors."""
 
     token: str
     origin: str

@@ -57,13 +57,16 @@ class Cloud(Protocol):
     """
 
     def read(self, key: str) -> bytes:
-        """Return the contents of a file in the setup bucket."""
+        """Return the contents of a file in the bucket where Terraform stores the cluster's setup."""
 
     def hosts(self) -> list[CloudHost]:
         """List all of the pool's machines. Raise rather than return a partial list."""
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
-        """Create a machine. Idempotent, even while an earlier request is in progress."""
+        """Create the host ``name`` from the pool's ``machine`` description, with a startup ``script``.
+
+        This is idempotent, even while an earlier request is in progress.
+        """
 
     def terminate(self, host: CloudHost) -> HostAnswer:
         """Delete a machine together with its disk and IP address."""
@@ -139,6 +142,7 @@ def host_in(tags: dict[str, str], cluster_id: str, pool: str) -> str:
 
 
 def refusal(name: str, code: str, message: str, *, is_shortage: bool = False) -> HostAnswer:
+    """Return the outcome for a host whose creation or termination the cloud has rejected."""
     text = f"{code}: {message}"[:MAX_MESSAGE_CHARACTERS]
     return HostAnswer(name=name, state="no_capacity" if is_shortage else "failed", message=text)
 

@@ -51,6 +51,7 @@ class Response(Struct, frozen=True):
         return error if isinstance(error, dict) else {"message": self._text()}
 
     def unanswered(self) -> CloudRequestFailed:
+        """Return the retryable ``CloudRequestFailed`` error that describes this response."""
         return CloudRequestFailed(f"{self.request}: HTTP {self.status}: {self._text()}")
 
     def _text(self) -> str:

@@ -61,7 +61,10 @@ class Kubernetes:
         return await self._request("GET", path)
 
     async def patch(self, path: str, seen: Mapping[str, Any], change: Json) -> None:
-        """Merge ``change`` into an object. Raise Conflict if its version is no longer that of ``seen``."""
+        """Merge ``change`` into the object at ``path``, unless the object was modified concurrently.
+
+        ``seen`` is the object as it was last read. Raise Conflict if its resource version is stale.
+        """
         fence = {"metadata": {"resourceVersion": seen["metadata"]["resourceVersion"]}}
         await self._request("PATCH", path, change | fence)
 

@@ -77,7 +77,7 @@ class Autoscaler:
         except NotFound:
             return await self._needed_by_demand(replicas, nodes, with_workers)
         [learner_pool] = (pool for pool in forecast["pools"] if pool["name"] == _PREFIX)
-        # Only a learner that runs can report that a secret or a label has been added.
+        # Keep one learner while a job cannot run on learners: only a running one can report a new secret or label.
         for_jobs = max(learner_pool["hosts"], min(1, learner_pool["unsuited"]))
         return scaling.replicas_for(bounds, replicas, for_jobs, nodes, with_workers)
 

@@ -52,7 +52,7 @@ class Controller:
         if body.meta["generation"] == memory.generation and time.monotonic() < memory.due_s:
             return
         async with memory.lock, self._places:
-            resource = dict(body)  # kopf replaces what is in the body while we wait
+            resource = dict(body)  # copy, since kopf updates the body during awaits
             # Without the finalizer, a deletion could leave the job behind.
             if FINALIZER in body.meta.get("finalizers", ()) and not body.meta.deletion_timestamp:
                 await self._reconcile(resource, memory)
@@ -75,7 +75,7 @@ class Controller:
             new = status.of_job(resource, await self._jobs.ensure(resource), now)
             memory.backoff_intervals = 0
         except DistroMLError as error:
-            # Refusals are tried again too: the token, the quota or the code may be there later.
+            # Rejections are retried too, since a missing token, quota or code package may appear later.
             new = status.of_error(resource, error, now)
             memory.backoff_intervals = min(2 * memory.backoff_intervals or 1, MAX_BACKOFF_INTERVALS)
         memory.generation = resource["metadata"]["generation"]
@@ -95,7 +95,7 @@ class Controller:
         try:
             await self._kubernetes.patch(f"{path}/status", resource, change)
         except (Conflict, NotFound):
-            return  # the next call sees what became of it
+            return  # the next reconciliation sees the change
         except DistroMLError as error:
             raise kopf.TemporaryError(error.detail, delay=self._interval_s) from None
         for event in status.events(old, new):
@@ -108,12 +108,12 @@ async def operate(
 ) -> None:
     """Run the operator until SIGTERM or SIGINT. Raise ConfigError if credentials cannot be read."""
     logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    for name in ("kopf.objects", "aiohttp.access"):  # a line for every timer and probe
+    for name in ("kopf.objects", "aiohttp.access"):  # these log every timer and probe
         logging.getLogger(name).setLevel("WARNING")
     settings = _settings()
     async with aiohttp.ClientSession() as session, Cluster() as cluster:
         kubernetes = Kubernetes(session, settings)
-        # Kopf looks for the definition only once, and would wait for ever without it.
+        # Kopf looks up the custom resource definition only once, and would wait forever without it.
         try:
             await kubernetes.get(f"/apis/{GROUP}/{VERSION}")
         except NotFound:

@@ -1,7 +1,8 @@
 """Pure decisions on the number of learners, and on scaling down without removing a busy one.
 
 A StatefulSet shrinks from its highest ordinal. Those learners are drained first, and removed only once they are both
-drained and idle, so no job can start on one in between. They also get time to hand over their loose files.
+drained and idle, so no job can start on one in between. They also get time to replicate the files that no other node
+has.
 """
 
 from __future__ import annotations
@@ -123,11 +124,12 @@ def replicas_for(
 ) -> int:
     """Return the replica count that provides ``for_jobs`` usable learners, within the bounds.
 
-    The count is raised as needed to keep every pod that is busy or has become a voter.
+    The count is raised, even above the maximum, to keep every pod that is busy or has become a voter.
 
     Args:
-        with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
-            but hold its state.
+        replicas: the current replica count.
+        with_workers: nodes that have worker processes. A recovering job's workers use no slot, but hold its state.
+        at_least: a lower bound on the number of replicas that jobs need.
     """
     for ordinal in sorted(
         node.ordinal for node in nodes if node.set_aside and node.ordinal is not None

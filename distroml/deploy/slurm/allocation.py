@@ -64,7 +64,7 @@ def addresses(allocation: Allocation) -> dict[str, str]:
 def gpus(allocation: Allocation) -> Gpus:
     """Return the GPU counts that Slurm granted, regardless of which option requested them."""
     lines = _call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
-    # The id of an array lists all of its tasks.
+    # For a job array's id, Slurm lists all of its tasks, so select the exact id.
     job_line = "".join(
         re.findall(rf"^JobId={re.escape(allocation.job_id)} .*", lines, re.MULTILINE)
     )
@@ -87,7 +87,7 @@ def live_state(job_id: str) -> str | None:
         if "Invalid job id" in error.detail:  # Slurm purges a job minutes after its end
             return None
         raise
-    # The id of an array lists all of its tasks.
+    # For a job array's id, Slurm lists all of its tasks, so select the exact id.
     states: list[str] = re.findall(rf"^{re.escape(job_id)} (\S+)", lines, re.MULTILINE)
     return next((state for state in states if state not in _WITHOUT_PROCESSES), None)
 

@@ -236,6 +236,7 @@ class Batch:
         return 0 if job["status"] == JobStatus.COMPLETED else 1
 
     async def _save(self, cluster: Cluster) -> None:
+        """Pause all jobs so that they save, giving up after ``save_timeout_s`` or when srun exits."""
         saving = asyncio.create_task(self._pause(cluster.client))
         await asyncio.wait(
             [saving, cluster.step.ended],

@@ -58,7 +58,7 @@ class Cluster:
             try:
                 views = await asyncio.wait_for(self._alive(), POLL_TIMEOUT_S)
             except (TimeoutError, Unavailable, Unauthorized):
-                views = []  # they are starting, or have yet to learn the token
+                views = []  # the nodes are starting, or do not know the token yet
             if to_train:
                 views = [view for view in views if _is_ready(view, needs_torch=needs_torch)]
             ready_names = {view["name"] for view in views}

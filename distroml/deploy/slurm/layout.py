@@ -59,16 +59,16 @@ def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
     offers = sorted(offers, key=lambda offer: offer.host)
     nodes = []
     for number in range(max(VOTERS, len(offers))):
-        earlier, index = divmod(number, len(offers))
+        nodes_on_host, index = divmod(number, len(offers))
         offer = offers[index]
         nodes.append(
             Node(
                 name=f"node-{number}",
                 host=offer.host,
                 address=addresses[offer.host],
-                peer_port=offer.ports[2 * earlier],
-                http_port=offer.ports[2 * earlier + 1],
-                slots=0 if earlier else offer.slots,
+                peer_port=offer.ports[2 * nodes_on_host],
+                http_port=offer.ports[2 * nodes_on_host + 1],
+                slots=0 if nodes_on_host else offer.slots,
             )
         )
     return nodes

@@ -89,7 +89,7 @@ async def _submit(arguments: Sequence[str], credentials: Path) -> tuple[Json, st
         env=environ | {FILE_VARIABLE: str(credentials)},
         stdin=DEVNULL,
         stdout=PIPE,
-        stderr=PIPE,  # our output file may be part of the code, and must not grow while that is sent
+        stderr=PIPE,  # Slurm's output file may be in the code, and must not grow during the upload
     )
     try:
         output, errors = await process.communicate()

@@ -97,7 +97,7 @@ async def keep_results(client: AsyncClient, job: Json, state: StateDirectory) ->
     """
     job_id: str = job["job_id"]
     folder = state.results / job_id
-    record = folder / "job.json"  # written last: with it, the folder is complete
+    record = folder / "job.json"  # written last, to mark the folder as complete
     if record.exists():
         return folder
     folder.mkdir(parents=True, exist_ok=True)

@@ -33,7 +33,7 @@ class Handover(Struct, frozen=True, kw_only=True):
 
     slurm_job_id: str = ""
     job_id: str = ""
-    """The job that this Slurm job was submitted for."""
+    """The id of the DistroML job that the Slurm job ``slurm_job_id`` runs."""
     paused: frozenset[str] = frozenset()
     """Jobs that were paused because the allocation ended, and not by their owner."""
 
@@ -53,11 +53,14 @@ class StateDirectory:
 
     @contextlib.contextmanager
     def held_by(self, allocation: Allocation, live_state: LiveState) -> Iterator[None]:
-        """Create the directory if it is new, and keep other allocations out.
+        """Create the directory if it is new, and hold it exclusively for ``allocation``.
+
+        Args:
+            live_state: returns a Slurm job's state if the job may still have processes, else None.
 
         Raises:
-            Conflict: another allocation uses it.
-            ConfigError: it cannot be used.
+            Conflict: another allocation uses the directory.
+            ConfigError: the directory is inaccessible, cannot be locked, or holds unrelated files.
         """
         with contextlib.ExitStack() as stack:
             try:
@@ -84,6 +87,7 @@ class StateDirectory:
             ) from None
 
     def hand_over(self, handover: Handover) -> None:
+        """Write the record that tells the next allocation which jobs to resume."""
         write_new(self._handover, msgspec.json.encode(handover), mode=0o600, force=True)
 
     def _create(self) -> None:

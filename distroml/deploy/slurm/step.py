@@ -92,10 +92,10 @@ class Step:
 async def running(
     state: StateDirectory, hosts: Collection[str], gpus: Gpus, say: Callable[[str], None]
 ) -> AsyncIterator[Step]:
-    """Start one task per host, and yield the step once all tasks have sent their offers.
+    """Start one task per host, and yield the Slurm job step once all have reported their slots and ports.
 
-    Several sets of srun options are tried until the tasks get all of the allocation's ``gpus``. On exit, the tasks and
-    their nodes are stopped.
+    Several sets of srun options are tried until the tasks get all of the allocation's ``gpus``. The last set is used
+    even if they get fewer. On exit, the tasks and their nodes are stopped.
 
     Raises:
         Unavailable: a host failed, or took too long.
@@ -106,7 +106,8 @@ async def running(
         # Override an inherited --gpus-per-task. This is only a fallback, because a step that requests GPUs inherits no
         # other generic resources.
         choices.append(["--overlap", f"--gpus-per-node={gpus.per_host}"])
-    # A step that overlaps does not get all of --gpus. Before 26.05.3 it also loses GPUs on sockets where the job has no CPU.
+    # With --overlap, a step does not get all GPUs requested by --gpus. Before Slurm 26.05.3 it also loses the GPUs on
+    # sockets where the job has no CPU.
     choices.append([f"--gpus={gpus.total}"])
     for options in choices:
         async with _started(state, hosts, options, say) as step:

@@ -1,6 +1,7 @@
 """The process that srun starts on each host: ``python -m distroml.slurm.task STATE_DIR``.
 
-It writes its offer to standard output, reads the plan from standard input, and runs its nodes until that input ends.
+It writes the host's slots and ports (an ``Offer``) to standard output, reads the nodes' flags (a ``Plan``) from
+standard input, and runs its nodes until that input closes.
 """
 
 from __future__ import annotations

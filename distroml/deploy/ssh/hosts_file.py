@@ -55,7 +55,7 @@ def read_hosts(path: Path) -> list[Host]:
 def _parse(text: str) -> list[Host]:
     entries: dict[str, tuple[int, Host]] = {}
     for number, line in enumerate(text.split("\n"), 1):
-        # Files that were joined have a byte-order mark in the middle.
+        # Concatenated files may have a byte-order mark in the middle.
         entry = line.partition("#")[0].lstrip("\ufeff")
         if not (words := re.sub(r"\s*=\s*", "=", entry).split()):
             continue
@@ -74,7 +74,7 @@ def _parse(text: str) -> list[Host]:
 
 def _entry(destination: str, *words: str) -> Host:
     user, _, host_port = unwrapped(destination).removeprefix("ssh://").rpartition("@")
-    if user and not _USER.fullmatch(user):  # not quoted, since it may hold a password
+    if user and not _USER.fullmatch(user):  # omitted from the error: it may hold a password
         raise ValueError("only a user's name goes before '@'; ssh logs in with your keys")
     with_port = re.fullmatch(r"(\[.*\]|[^:]*):([^:]*)", host_port)
     host = _host(with_port[1] if with_port else host_port)

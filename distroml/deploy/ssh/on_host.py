@@ -40,7 +40,7 @@ _FILE_NAMES = {
     "tls_key": "node.key",
     "admin_token_file": "admin-token",
 }
-# The host may have any version, and all of them have this name for the module.
+# The host may have any DistroML version, so this uses a module name that all of them provide.
 _CHECK = """
 import importlib.util, os, sys
 from distroml.config.checked import load
@@ -76,6 +76,11 @@ class Node:
         """Check that this host can run the node, without changing anything.
 
         Return the machine's identity, whether the node is running, and whether its directory exists.
+
+        Args:
+            authority: the cluster's CA certificate, which an existing node directory must match.
+            ports: the ports that must be free at the address ``listen``, by option name.
+            addresses: the peer addresses that must resolve on this host.
         """
         if platform.system() != "Linux":
             raise HostError(f"it runs {platform.system()}, and 'distroml up' needs Linux.")
@@ -94,7 +99,8 @@ class Node:
     def find_python(self, guesses: list[str] | None) -> str:
         """Return the path of an interpreter that can import DistroML.
 
-        If ``guesses`` is None, only the current interpreter is tried.
+        The candidates are the interpreter beside ``distroml-node``, the current one, and the paths in ``guesses``. If
+        ``guesses`` is None, only the current interpreter is tried.
         """
         pythons = [sys.executable]
         if guesses is not None:
@@ -137,8 +143,8 @@ class Node:
         python, complete = str(venv / "bin" / "python"), venv / ".complete"
         venv.parent.mkdir(parents=True, exist_ok=True)
         with open(f"{venv}.lock", "a") as lock:
-            fcntl.lockf(lock, fcntl.LOCK_EX)  # one of the hosts that share it does the work
-            os.utime(venv.parent)  # or NFS may answer from its cache that nothing is there
+            fcntl.lockf(lock, fcntl.LOCK_EX)  # hosts may share this directory
+            os.utime(venv.parent)  # invalidate NFS's cache of missing files
             if not complete.exists():
                 _run(sys.executable, "-m", "venv", "--clear", str(venv))
                 (venv / file_name).write_bytes(base64.b64decode(wheel))
@@ -204,7 +210,10 @@ class Node:
             time.sleep(READY_POLL_S)
 
     def stop(self, authority: str, delete: bool) -> bool:
-        """Stop the node, optionally delete its directory, and return whether it was running."""
+        """Stop the node, optionally delete its directory, and return whether it was running.
+
+        Raise HostError if the node's CA certificate is not ``authority``, since it then belongs to another cluster.
+        """
         self._check_authority(authority)
         running = self._pid() is not None
         if not (

@@ -80,9 +80,9 @@ class SavedCluster:
             return logins[0]
 
     async def forget(self) -> None:
-        """Remove the login, the plan and the keys."""
+        """Delete the cluster's saved login, configuration and keys."""
         if authority := self.authority():
             async with self._credentials.editing() as logins:
                 logins[:] = [login for login in logins if login.authorities != authority]
         self._file.unlink()
-        shutil.rmtree(self.directory, ignore_errors=True)  # NFS keeps the lock while it is held
+        shutil.rmtree(self.directory, ignore_errors=True)  # NFS cannot delete the open lock file

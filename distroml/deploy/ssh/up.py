@@ -45,11 +45,12 @@ def start_nodes(
 ) -> tuple[Cluster, list[str]]:
     """Check the hosts, install the release if there is one, and start the nodes that are down.
 
-    Return the updated cluster and the names of the nodes that were started.
+    ``before`` is the cluster's configuration before ``hosts`` are added. Return the updated cluster and the names of
+    the nodes that were started.
 
     Raises:
         ConfigError: a host did not pass its checks; no node was started.
-        Unavailable: a host failed after that.
+        Unavailable: a node could not be started after the checks.
     """
     addresses = _on_all(hosts, lambda host: host.address or address_of(before, host))
     hosts = [replace(host, address=addresses[host.name]) for host in hosts]
@@ -124,10 +125,10 @@ def _survey(cluster: Cluster, host: Host, hosts: Sequence[Host], authority: str)
 
 
 def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any]) -> dict[str, str]:
-    """Return an error message, by node name, for each host that conflicts with the cluster.
+    """Return an error message, by node name, for each host that conflicts with the saved cluster ``before``.
 
     Conflicts are two nodes on one machine, one node on two machines, and a voter whose address changes while nodes are
-    running.
+    running. ``facts`` holds each host's result of ``on_host.Node.survey``.
     """
     failures = {}
     machines: dict[str, str] = {}

@@ -27,7 +27,7 @@ def make() -> tuple[Path, int]:
     """Create a private directory, and return it with a locked descriptor that marks it as in use until closed."""
     parent = choose_parent(os.path.realpath(tempfile.gettempdir()))
     directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
-    lock = os.open(directory, os.O_RDONLY)  # systemd-tmpfiles, too, spares a locked directory
+    lock = os.open(directory, os.O_RDONLY)  # systemd-tmpfiles also skips locked directories
     with contextlib.suppress(OSError):  # without locks, it never looks abandoned
         if try_lock(lock):
             (directory / _mark_name()).touch()
@@ -35,9 +35,10 @@ def make() -> tuple[Path, int]:
 
 
 def choose_parent(wanted: str) -> str:
-    """Return the first temporary directory with enough free space, or else the one with the most.
+    """Return the first usable temporary directory with enough free space, or else the one with the most.
 
-    A node on a full disk starts no ranks.
+    ``wanted`` is tried first, and is also the result if none is writable and has a short enough path. Free space
+    matters because a node on a full disk starts no ranks.
     """
     usable = [
         parent
@@ -71,8 +72,9 @@ def remove_abandoned(parent: Path) -> None:
 
 
 def _mark_name() -> str:
-    """Return the name of the marker file that identifies the kernel holding a directory's lock.
+    """Return the marker file name for directories locked on this host since its last boot.
 
-    Hosts may share a temporary directory without sharing its locks.
+    The name contains the kernel's boot id. Hosts may share a temporary directory without seeing each other's locks, so
+    an unlocked directory counts as abandoned only if it has this marker.
     """
     return f"locked-by-{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}"

@@ -116,7 +116,7 @@ class PrivateNode:
 
 
 def _environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the node's variables, without the settings of any other node on this host."""
+    """Return the node's environment, without the ``DISTROML_*`` variables meant for other nodes or clusters."""
     inherited = {name: value for name, value in environ.items() if not name.startswith("DISTROML_")}
     path = [
         os.path.abspath(entry)

@@ -17,7 +17,7 @@ def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greet
     """Return the commands and environment with which the workers start this host's ranks.
 
     Raises:
-        InvalidSpec: ``--virtual-local-rank`` lacks a GPU for a rank.
+        InvalidSpec: ``--virtual-local-rank`` is set, and there are fewer visible GPUs than ranks.
     """
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if host.ranks > 1:

@@ -87,7 +87,8 @@ def _followed(line: Line, local_rank: int) -> int:
 def _make_root(line: Line, host: Host, run_id: str) -> Path:
     """Return the run's log folder, creating it if it must outlive the launcher.
 
-    Without ``--log-dir``, the logs are preserved only if they contain something that the console does not show.
+    Without ``--log-dir``, the logs are preserved only if they contain something that the console does not show, or if
+    filtered copies were requested.
     """
     if line.log_dir:
         try:

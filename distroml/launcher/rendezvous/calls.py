@@ -46,7 +46,10 @@ class StatusExchange:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.has_told_end = threading.Event()
-        """An event that is set once the run's end was reported to the endpoint, which then admits nobody to it."""
+        """An event that is set after the attempt to notify the endpoint that the run has finished.
+
+        A notified endpoint admits no more hosts to the run.
+        """
         self._servers: list[asyncio.Server] = []
         self._callers = 0
         self._warnings: set[str] = set()

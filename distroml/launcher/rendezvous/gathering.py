@@ -42,7 +42,7 @@ class Gathering:
             return ""
         for other in self._callers.values():
             is_rival = other.status.peer.node_rank == peer.node_rank and not other.status.run
-            # A rival that has not called since may be this launcher's dead predecessor.
+            # A caller with the same rank that has not called since may be this launcher's dead predecessor.
             if is_rival and other.first_s < caller.first_s < other.last_s:
                 del self._callers[peer.name]
                 return (
@@ -115,12 +115,17 @@ def _missing(peers: Sequence[Peer], options: Options) -> str:
 
 
 def _doubted(statuses: Sequence[Status], options: Options) -> str:
-    """Return what to wait for if a new run could duplicate a live or finished one, or else an empty string."""
+    """Return what to wait for if a new run could duplicate a live or finished one, or else an empty string.
+
+    A new run needs a freshly started launcher. It also waits while the unreachable voters of an earlier run could still
+    form a majority.
+    """
     fresh_hosts = Counter(status.peer.host for status in statuses if not status.has_lost_run)
     if not fresh_hosts:
         return "a lost host to return, or to be started again"
     for status in statuses:
-        # A saved note may be from a cancelled job whose hosts are gone, so a complete set of hosts overrides it.
+        # Voters read from the cache may belong to a cancelled job whose hosts are gone, so they are ignored once all
+        # hosts are present.
         if status.doubt and (status.has_lost_run or len(statuses) < options.most):
             silent = Counter(status.doubt.hosts) - fresh_hosts
             if silent.total() >= status.doubt.majority:

@@ -20,7 +20,7 @@ class RendezvousState:
     """One launcher's view of the rendezvous.
 
     Args:
-        former: an earlier run at this endpoint, which may still live.
+        former: an earlier run at this endpoint, which may still be active.
     """
 
     def __init__(self, options: Options, status: Status, former: Run | None) -> None:
@@ -47,7 +47,7 @@ class RendezvousState:
 
     @property
     def gone(self) -> list[str]:
-        """The hosts of those contacts that are known to have left."""
+        """The host names of the other voters that are known to have left the run."""
         return [peer.host for peer in self.contacts if peer.name in self._gone]
 
     @property
@@ -138,6 +138,7 @@ class RendezvousState:
         self._update(end=self.status.end or end)
 
     def _hear(self, other: Status, now_s: float) -> None:
+        """Update this state from another launcher's status, unless its ``--rdzv-id`` differs."""
         own = self.status
         if other.terms.get(RUN_ID) != own.terms[RUN_ID]:
             return
@@ -152,7 +153,7 @@ class RendezvousState:
 
     def _hear_as_outsider(self, other: Status) -> None:
         if other.end:
-            # For a process that was just started, this is the end of the previous command of a batch script.
+            # A freshly started launcher ignores the finished run, which belongs to an earlier command.
             if self.status.has_lost_run and _same(self._former, other.run):
                 self.end(other.end)
         elif other.run and other.run.voters and other.has_quorum:
@@ -177,6 +178,7 @@ class RendezvousState:
         self._update(run=run, peer=peer, doubt=None)
 
     def _renew_doubt(self) -> None:
+        """Record in the status which voters of the former run may still be alive, until a run is joined."""
         if self._former and not self.status.run:
             hosts = tuple(peer.host for peer in self.contacts if peer.name not in self._gone)
             self._update(doubt=Doubt(hosts, self._former.majority))

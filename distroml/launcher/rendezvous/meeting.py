@@ -44,7 +44,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
     access = access_of(line, host, options.endpoint.host)
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
-    note = VoterCache(cache_directory(host.environ), options)
+    voter_cache = VoterCache(cache_directory(host.environ), options)
     lost = after if isinstance(after, QuorumLost) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
@@ -60,14 +60,19 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             node_port=for_node.getsockname()[1],
         )
         status = Status(peer=peer, terms=options.terms, has_lost_run=bool(lost and lost.had_job))
-        knowledge = RendezvousState(options, status, lost.run if lost else note.read())
+        knowledge = RendezvousState(options, status, lost.run if lost else voter_cache.read())
         calls = stack.enter_context(
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
         peer, run = _admitted(calls, options)
         settings = _node_settings(peer, run, options, access) | _link_security(access, host)
         return Member(
-            settings, access.admin_token(run.cluster_id), options, calls, note, stack.pop_all()
+            settings,
+            access.admin_token(run.cluster_id),
+            options,
+            calls,
+            voter_cache,
+            stack.pop_all(),
         )
 
 

@@ -69,9 +69,10 @@ class Member(Cluster):
         self._for_node = Wait(CATCH_UP_S)
 
     def submit(self, client: Client, document: dict[str, Any]) -> str:
-        """Return the id of the run's job, submitting it once its initial hosts are up if it does not exist.
+        """Return the id of the run's job, submitting the job if it does not exist yet.
 
-        Every launcher may submit it. They share an idempotency key, so only one job is created.
+        Submission waits until the initial hosts are up, or until ``read_timeout`` has passed. Every launcher may submit
+        the job. They share an idempotency key, so only one is created.
         """
         run = self._run()
         resources = document.get("resources", {}) | {

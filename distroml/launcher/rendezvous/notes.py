@@ -36,7 +36,7 @@ class VoterCache:
     """The file that caches the latest run, with its voters, for one endpoint and ``--rdzv-id``."""
 
     def __init__(self, directory: Path, options: Options) -> None:
-        # Hosts may share the directory, and localhost is another endpoint on each.
+        # Hosts may share the directory, and a loopback endpoint is a different one on each host.
         host = options.endpoint.host
         where = socket.gethostname() if is_loopback(host) or is_wildcard(host) else ""
         name = hashlib.sha256(os.fsencode(f"{where} {options.endpoint} {options.terms[RUN_ID]}"))

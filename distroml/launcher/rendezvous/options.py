@@ -29,7 +29,7 @@ class Options:
     node_rank: int | None
     """The value of ``--node-rank``, or ``None`` with the c10d backend, which ignores it."""
     is_host: bool | None
-    """Whether this launcher listens at the endpoint; None if the address decides."""
+    """Whether this launcher listens at the endpoint. If None, it does so if the endpoint's address is local."""
     local_addr: str
     may_restart: bool
     terms: dict[str, str]
@@ -45,7 +45,7 @@ class Options:
 
     @property
     def pause_s(self) -> float:
-        """The interval between a launcher's calls, chosen so that none receives over 100 calls per second."""
+        """The interval between a launcher's calls, which limits the endpoint to about 100 calls per second."""
         return max(0.25, self.most / 100)
 
     @property

@@ -31,7 +31,7 @@ def next_change(voters: Set[str], alive: Set[str], leader: str) -> Change | None
 
 
 def before_leaving(voters: Set[str], alive: Set[str], leaver: str) -> Change | None:
-    """Return the next step that lets the others keep a quorum without ``leaver``; None if there is nothing to do."""
+    """Return the next voter change that lets the other nodes keep a quorum without ``leaver``, or ``None``."""
     staying = alive - {leaver}
     if leaver not in voters or not staying or 2 * len(voters & staying) > len(voters):
         return None

@@ -25,7 +25,11 @@ class Wait:
         self._since_s, self._said = math.inf, ""
 
     def overdue(self, what: str, *, quietly: bool = False) -> str:
-        """Start or continue waiting for ``what``. Returns an error message after the timeout, else an empty string."""
+        """Start or continue waiting, and return an error message after the timeout, else an empty string.
+
+        This does not block. ``what`` describes the awaited event in messages, and ``quietly`` suppresses the periodic
+        ones.
+        """
         now_s = time.monotonic()
         if self._since_s == math.inf:
             self._since_s = self._said_s = now_s

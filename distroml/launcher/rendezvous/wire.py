@@ -53,7 +53,7 @@ class Channel:
         self._writer.write(greeting)
         peer_greeting = await self._reader.readexactly(_GREETING.size)
         magic, has_key, _ = _GREETING.unpack(peer_greeting)
-        # A call to a local port at which nobody listens can be connected to itself.
+        # A connection to an unused local port can connect to itself (TCP self-connect).
         if magic != _MAGIC or peer_greeting == greeting:
             raise ConnectionError("another program answers there")
         if has_key and not key:

@@ -109,7 +109,7 @@ async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Scree
 
 
 def main() -> int:
-    """Parse the options, run, clean up, report."""
+    """Run the demo, print its report, clean up, and return the exit code."""
     options = _options()
     prepare()
     for name in [name for name in os.environ if name.startswith("DISTROML_")]:

@@ -1,7 +1,7 @@
-"""Cleanup of the demo's processes, which are recognized by a mark in their environment.
+"""Cleanup of the demo's processes, which are recognized by an environment variable.
 
-Run as a program it is the sentry: it waits until its standard input closes, which happens however
-the demo ends, and then kills whatever still carries the mark.
+Run as a program, this module is a watchdog, the sentry. It waits until its standard input closes, which happens however
+the demo exits, and then kills every process that still has the variable.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Mark:
         return {VARIABLE: self._value}
 
     def on(self, pid: int) -> bool:
-        """Return whether a running process carries the mark. Without /proc, always return ``True``."""
+        """Return whether a running process has this environment variable. Without /proc, always return ``True``."""
         if not _has_proc():
             return True
         wanted = f"{VARIABLE}={self._value}".encode()
@@ -44,14 +44,14 @@ class Mark:
             return False
 
     def kill_all(self) -> list[int]:
-        """SIGKILL every process that carries the mark; returns their ids."""
+        """Send SIGKILL to every other process that has this environment variable, and return their pids."""
         if not _has_proc():
             return []
         pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit()]
         return [pid for pid in pids if pid != os.getpid() and self.on(pid) and kill(pid)]
 
     def post_sentry(self) -> None:
-        """Start a separate process that kills the leftovers if this one dies first."""
+        """Start a watchdog process that kills the demo's processes if this one dies first."""
         self._sentry = subprocess.Popen(
             [sys.executable, "-m", "distroml.local_cluster.demo.leftovers", self._value],
             stdin=subprocess.PIPE,
@@ -59,7 +59,7 @@ class Mark:
         )
 
     def dismiss_sentry(self) -> None:
-        """Let the sentry make a last sweep and exit."""
+        """Have the watchdog process kill any of the demo's remaining processes, and wait for it to exit."""
         sentry, self._sentry = self._sentry, None
         if sentry is not None and sentry.stdin is not None:
             sentry.stdin.close()

@@ -18,7 +18,7 @@ class Deadline(Protocol):
 class ProgressTimeout:
     """A timeout that restarts whenever the demo enters a new phase or the job reaches a new highest step.
 
-    Both are finite, so a job that keeps restarting at the same step times out too.
+    Repeated steps do not count, so a job that keeps restarting at the same step times out too.
     """
 
     def __init__(self, deadline: Deadline) -> None:

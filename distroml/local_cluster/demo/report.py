@@ -118,7 +118,7 @@ def write_json(file: Path, facts: Facts, verdicts: list[Verdict]) -> None:
 
 
 def accuracy(job: Mapping[str, Any]) -> float | None:
-    """Return a job's final accuracy on held-out data, or ``None`` if it reported none."""
+    """Return the job's first final metric whose name contains "accuracy", or ``None`` if there is none."""
     metrics = (job.get("result") or {}).get("metrics", {})
     return next((float(v) for name, v in metrics.items() if "accuracy" in name), None)
 

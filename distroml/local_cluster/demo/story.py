@@ -163,7 +163,7 @@ class Scenario:
             f"({', '.join(str(w['rank']) for w in ranks) or 'none'})"
         )
         start_s = time.monotonic()
-        # at once, as if the host lost power
+        # Kill the node and its workers together, as if the host had lost power.
         self._killed.add(leader)
         self._cluster.nodes[leader].kill()
         for pid in [worker["pid"] for worker in ranks if self._mark.on(worker["pid"])]:
@@ -228,7 +228,7 @@ class Scenario:
         return len(done) >= count
 
     async def _reach(self, share: float, progress: JobProgress, *, saved_after: int) -> None:
-        """Wait for a share of the steps, and for a checkpoint beyond the step ``saved_after``."""
+        """Wait until the job has done the fraction ``share`` of its steps and saved after step ``saved_after``."""
         step = int(share * self._facts.steps)
 
         async def reached() -> bool:
@@ -282,8 +282,7 @@ class Scenario:
 def spec(steps: int, seed: int) -> Json:
     """Return the specification of the demo's job, a small convolutional network on handwritten digits.
 
-    It uses BatchNorm, random augmentation, bfloat16 and gradient accumulation, to show that a failure changes the
-    result of none of them.
+    It uses BatchNorm, random augmentation, bfloat16 and gradient accumulation, so that recovery exercises all of them.
     """
     return {
         "name": "digits-demo",
@@ -294,7 +293,8 @@ def spec(steps: int, seed: int) -> Json:
         "resources": {"workers": WORKERS},
         "hyperparameters": {"batch_size": 64, "lr": 0.001, "epochs": 1_000_000, "accumulate": 2},
         "steps": steps,
-        # All are kept: the last retirement follows the job's end, and would delete one that is yet to be verified.
+        # Keep all checkpoints. Retention runs once more after the job ends, and could delete one before the demo
+        # verifies it.
         "checkpointing": {"every_n_steps": EVERY_N_STEPS, "keep_every_n_steps": EVERY_N_STEPS},
         "max_restarts": 10,
         "seed": seed,

@@ -70,7 +70,7 @@ def _cluster(planned: Plan, folder: Path) -> LocalCluster:
         folder,
         nodes=len(planned.gpus),
         slots=planned.slots,
-        # Ranks that wait for the kill must not be taken to hang.
+        # Ranks that wait for the kill must not trigger hang detection.
         arguments=["--hang-floor-ms", str(round(1.5 * ARRIVAL_S * 1000))],
         environ={**os.environ, scratch.MARK: str(folder)},
         auth=True,  # other users of this host can reach loopback too

@@ -45,11 +45,11 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 
 def plan(request: Request, gpus: Sequence[str]) -> Plan:
-    """Plan a drill's job and nodes for a host with the given GPUs.
+    """Plan a drill's job and nodes for a host with the given GPU UUIDs.
 
     Raises:
-        InvalidRequest: an option is out of range, or the host lacks the GPUs that were asked for.
-        InvalidSpec: the command's launcher cannot be followed.
+        InvalidRequest: an option is out of range, or ``--gpus`` is set and the host has too few GPUs.
+        InvalidSpec: the command's launcher, such as torchrun, cannot be translated into job fields.
     """
     document, notes = _without_launcher(request.document | {"in_place": request.in_place})
     workers = document.get("resources", {}).get("workers", DEFAULT_WORKERS)

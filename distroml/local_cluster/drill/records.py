@@ -58,7 +58,7 @@ class Run(Struct, kw_only=True):
     """The reason the job did not finish, or an empty string."""
     log: list[str] = []
     protection: Protection | None = None
-    """The last protection that the job reported before any kill."""
+    """The job's last forecast, before any kill, of what a failure would cost."""
     kill: Kill | None = None
     killed_at_ns: int | None = None
 

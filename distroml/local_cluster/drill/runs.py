@@ -30,7 +30,7 @@ POLL_S: Final = 0.25
 SETTLE_S: Final = 2.0
 """Time that all ranks wait before the kill, since steps may outpace the job's reports and the copying of saves."""
 ARRIVAL_S: Final = 20.0
-"""Maximum wait before the kill for the other ranks to reach its step and for a save to count.
+"""Maximum wait before the kill for the other ranks to reach its step and for the job to report a save.
 
 Neither is guaranteed to happen.
 """
@@ -52,7 +52,10 @@ class Runner:
     client: AsyncClient
 
     async def run(self, name: str, kill: Kill | None = None) -> Run:
-        """Run the program once, in a fresh copy of its folder."""
+        """Run the program once in a fresh copy of its folder, injecting ``kill`` if given.
+
+        ``name`` is the stem of the run's record and log files.
+        """
         file = self.cluster.directory / f"{name}.jsonl"
         file.touch()
         job_id = (await self._submission(file, kill).send(self.client))["job_id"]
@@ -82,7 +85,7 @@ class Runner:
         document["env"] = document.get("env", {}) | {DRILL: msgspec.json.encode(orders).decode()}
         document["max_restarts"] = MAX_RESTARTS
         document["standby"] = self.request.standby and kill is not None
-        if document["standby"]:  # ranks that wait for their standby processes do not hang
+        if document["standby"]:  # waiting for standby processes must not count as a hang
             document["hang_limit_s"] = STANDBY_S + self.request.time_limit_s
         return replace(self.submission, document=document)
 
@@ -118,8 +121,9 @@ class Runner:
             await asyncio.sleep(POLL_S)
 
     async def _check_nodes(self) -> None:
-        """Raise ``ConfigError`` if a node cannot start workers, so that the resulting wait is not blamed on the
-        program.
+        """Raise ``ConfigError`` if a node cannot start workers.
+
+        Otherwise the resulting wait would be blamed on the user's program.
         """
         for node in (await self.client.nodes())["nodes"]:
             if unfit := node.get("unfit"):
@@ -146,7 +150,7 @@ class Runner:
                 worker["node"] for worker in job["workers"] if worker["rank"] == victim.rank
             )
             self.cluster.nodes[node].power_off()
-        with contextlib.suppress(ProcessLookupError):  # it went with its node
+        with contextlib.suppress(ProcessLookupError):  # already killed with its node
             os.kill(victim.pid, signal.SIGKILL)
 
 

@@ -74,9 +74,9 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def kill_step(calm: Run, wanted: int | None) -> int | None:
-    """Choose the step to interrupt, by default just past the middle.
+    """Choose the step to interrupt: ``wanted`` if given, or else the step just past the middle.
 
-    Returns ``None`` if the undisturbed run failed or was too short.
+    Returns ``None`` if the undisturbed run ``calm`` failed or was too short.
     """
     step = wanted or calm.steps // 2 + 1
     return step if not calm.problem and 1 < step < calm.steps else None
@@ -91,7 +91,13 @@ def needs_second_calm_run(calm: Run, killed: Run) -> bool:
 
 
 def judge(calm: Run, killed: Run | None = None, again: Run | None = None) -> Report:
-    """Build a drill's report from the undisturbed run and, if they took place, the killed and repeated runs."""
+    """Build a drill's report from its runs.
+
+    Args:
+        calm: the undisturbed run.
+        killed: the run with the kill, if it took place.
+        again: the second undisturbed run, if one was needed.
+    """
     named = {"calm": calm, "killed": killed, "calm_again": again}
     runs = {name: run for name, run in named.items() if run is not None}
     last = again or killed or calm

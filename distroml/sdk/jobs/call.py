@@ -82,7 +82,7 @@ def _write_pickle(file: Path, value: object) -> None:
 
     try:
         data = cloudpickle.dumps(value)
-    except Exception as error:  # objects raise whatever they like when they are pickled
+    except Exception as error:  # pickling can raise any exception
         raise CannotCall(
             f"What the function returned cannot be pickled: {error}. Return plain values, and save the rest to files."
         ) from error

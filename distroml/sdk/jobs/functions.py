@@ -62,7 +62,7 @@ def with_call(
     """Return ``package`` with the pickled function, its arguments and the call's settings added.
 
     Args:
-        keep_errors: whether an exception is left in the job's folder.
+        keep_errors: whether ranks pickle the function's exception into the job's folder, for ``Job.result`` to raise.
 
     Raises:
         InvalidSpec: the arguments do not fit the function, or something cannot be pickled or is too large.
@@ -72,7 +72,7 @@ def with_call(
     try:
         with _by_value(_absent_module(function, package, search_path)):
             pickled = dumps((function, args, kwargs))
-    except Exception as error:  # objects raise whatever they like when they are pickled
+    except Exception as error:  # pickling can raise any exception
         raise InvalidSpec(
             f"{name_of(function)} cannot be sent: {error}. Its arguments and the global variables that it uses are sent with it; make "
             "open files, locks and connections inside the function."
@@ -129,7 +129,7 @@ def _importer() -> Callable[[str], ModuleType]:
 
 
 def dumps(value: object) -> bytes:
-    """Pickle ``value`` so that nodes of every version can load it."""
+    """Pickle ``value`` with cloudpickle, using names for DistroML's objects that older nodes can also load."""
     pickled = io.BytesIO()
     _Pickler(pickled).dump(value)
     return pickled.getvalue()
@@ -164,7 +164,10 @@ def _search_path(package: Package) -> list[str]:
 def _absent_module(
     function: Callable[..., Any], package: Package, search_path: Sequence[str]
 ) -> ModuleType | None:
-    """Return the function's module if it is neither uploaded nor a library, so that nodes cannot import it; else None."""
+    """Return the function's module if nodes cannot import it, or else None.
+
+    Nodes are assumed to have only the uploaded code and the installed libraries.
+    """
     module = sys.modules.get(getattr(_without_partial(function), "__module__", ""))
     file = getattr(module, "__file__", None)
     if module is None or file is None:
@@ -173,10 +176,10 @@ def _absent_module(
     if any(Path(file).is_relative_to(library) for library in libraries):
         return None
     stems = [Path(place, *module.__name__.split(".")).as_posix() for place in search_path]
-    goes_along = any(
+    is_uploaded = any(
         package.has(f"{stem}.py") or package.has(f"{stem}/__init__.py") for stem in stems
     )
-    return None if goes_along else module
+    return None if is_uploaded else module
 
 
 @contextlib.contextmanager

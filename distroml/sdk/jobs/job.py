@@ -121,6 +121,8 @@ class Job(Generic[_Result]):
     def metrics(self, name: str | None = None) -> dict[str, float] | dict[int, float]:
         """Return the values of the metric ``name`` by step or, without a name, the last value of every metric.
 
+        A series of more than 10,000 points is downsampled.
+
         Raises:
             NotFound: the job has ended without such a metric.
         """
@@ -146,8 +148,9 @@ class Job(Generic[_Result]):
     def download(
         self, path: str, target: str | os.PathLike[str] = ".", *, force: bool = False
     ) -> Path:
-        """Download a file or directory of the job to ``target``, or into it if it is a directory, and return the new
-        path.
+        """Download a file or directory of the job, and return its local path.
+
+        The destination is ``target`` or, if that is a directory, a path inside it.
 
         Args:
             force: replace files that exist.

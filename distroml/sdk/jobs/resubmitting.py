@@ -73,7 +73,7 @@ def resubmit(
     )
     if callable(target):
         base = inherited(old, None, same_code=False)
-        # The arguments of a script mean nothing to a function, and its parameters are recorded anew.
+        # A script's arguments do not apply to a function, and the function's parameters are recorded again.
         for field in ("script", "on_restart", "params"):
             base.pop(field, None)
         return Template(target, args, options | {"url": client.urls}, base).submit({})

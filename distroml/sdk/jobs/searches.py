@@ -1,5 +1,6 @@
-"""Sources of a sweep's parameters: a grid, or a study with ``ask`` and ``tell``, such as Optuna's (which is not
-imported).
+"""Sources of a sweep's parameters: a grid, or a study with ``ask`` and ``tell``.
+
+Optuna's studies have this interface, but Optuna is not imported.
 """
 
 from __future__ import annotations
@@ -81,21 +82,23 @@ def direction(study: Study | None, best_is: str | None) -> str:
     """Return whether a sweep minimizes (``min``) or maximizes (``max``), according to the study or ``best_is``.
 
     Raises:
-        InvalidSpec: it is neither, or the study wants something else.
+        InvalidSpec: ``best_is`` is invalid or contradicts the study, or the study has several objectives.
     """
     if best_is not in (None, "min", "max"):
         raise InvalidSpec(f"best_is must be 'min' or 'max', not {best_is!r}.", field="best_is")
-    own = ["max" if goal.name == "MAXIMIZE" else "min" for goal in getattr(study, "directions", ())]
-    if len(own) > 1:
+    directions = [
+        "max" if goal.name == "MAXIMIZE" else "min" for goal in getattr(study, "directions", ())
+    ]
+    if len(directions) > 1:
         raise InvalidSpec(
             "A sweep compares one value; give it a study with one direction.", field="study"
         )
-    if own and best_is not in (None, *own):
+    if directions and best_is not in (None, *directions):
         raise InvalidSpec(
-            f"best_is is {best_is!r}, but the study optimizes for the {own[0]}; leave it out.",
+            f"best_is is {best_is!r}, but the study optimizes for the {directions[0]}; leave it out.",
             field="best_is",
         )
-    return own[0] if own else best_is or "min"
+    return directions[0] if directions else best_is or "min"
 
 
 def _is_list(values: object) -> bool:
@@ -112,7 +115,7 @@ def _asked(
         try:
             study.tell(trial, value)
         except RuntimeError as error:
-            # Optuna's samplers that have tried everything stop the study, which raises outside of its own loop.
+            # An exhausted Optuna sampler calls Study.stop, which raises outside of Study.optimize.
             if "Study.stop" not in str(error):
                 raise
             exhausted = True

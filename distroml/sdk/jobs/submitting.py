@@ -178,8 +178,10 @@ class Template:
             print(printable(text), file=sys.stderr)
 
     def submit(self, params: Mapping[str, Any], number: int | None = None) -> Job[Any]:
-        """Submit one job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` is appended
-        to the job's name.
+        """Submit one job with the parameters ``params``, and return its handle.
+
+        A function receives the parameters as keywords, and a script as ``--name=value``. ``number`` is the index of a
+        sweep's trial, which is appended to the job's name.
         """
         document, package = dict(self._prepared.document), self._prepared.package
         implied: Json = {}
@@ -213,8 +215,9 @@ class Template:
         return Job(job["job_id"], url=self._client.urls)
 
     def _send(self, document: Json, package: Package | None, implied: Json) -> types.JobView:
-        """Submit with the automatically added ``implied`` fields, and retry without them if an older cluster rejects
-        them.
+        """Submit a job with the automatically added ``implied`` fields.
+
+        If an older cluster rejects one of those fields, submit again without them.
         """
         try:
             return run_on(self._client, Submission(implied | document, package).send)
@@ -238,8 +241,9 @@ def _taken_by(target: object, args: Sequence[Any]) -> set[str]:
 
 
 def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
-    """Return the parameters to record for a function's run: swept values and numeric keywords. Strings could be
-    credentials.
+    """Return the parameters to record for a function's run: swept values and numeric keywords.
+
+    Other keywords are omitted because they could be credentials.
     """
     params = {
         name: value for name, value in keywords.items() if isinstance(value, numbers.Real)
@@ -311,7 +315,7 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
         named | document | {"code": str(package.root)}, package=functions.with_script(package)
     )
     assert prepared.package is not None
-    # The script that calls the function is not the user's, and is not counted.
+    # Exclude DistroML's wrapper script from the file count shown to the user.
     with_script = prepared.package.notes()
     on_paths = [note for note in prepared.notes if note not in with_script]
     notes = [] if directory is None else on_paths + package.notes()

@@ -1,3 +1,4 @@
-"""The torch-free part of ``distroml replay``: it downloads a job's inputs and starts the process that recomputes its
-steps.
+"""The torch-free part of ``distroml replay``.
+
+This package downloads a job's inputs and starts the process that recomputes its steps.
 """

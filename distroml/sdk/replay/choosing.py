@@ -27,8 +27,9 @@ def check_kind(job: types.JobView) -> None:
 
 
 def check_step(job: types.JobView, step: int, first: int, last: int) -> None:
-    """Raise ``InvalidRequest`` unless the job has run ``step``. An incomplete job may have failed or hung in step
-    ``last + 1``.
+    """Raise ``InvalidRequest`` unless ``step`` is among the job's steps, ``first`` to ``last``.
+
+    For an incomplete job, ``last + 1`` is accepted too, since the job may have failed or hung in that step.
     """
     last += job["status"] != "COMPLETED" and last != job["total_steps"]
     if not first <= step <= last:
@@ -37,8 +38,9 @@ def check_step(job: types.JobView, step: int, first: int, last: int) -> None:
 
 
 def runs_own_code(job: types.JobView) -> bool:
-    """Return whether replaying a job may execute user code, which variables such as ``PYTHONPATH`` and hub models can
-    load too.
+    """Return whether replaying a job may execute code that its submitter chose.
+
+    Environment variables such as ``PYTHONPATH``, and models from a hub, count because they can load code too.
     """
     spec = job["spec"]
     named = any(spec.get(name) for name in ("code", "entrypoint", "env", "huggingface"))
@@ -86,7 +88,10 @@ def starts(kept: Sequence[int], step: int, wanted: int | None, beginning: int) -
 
 
 def places_of(given: Sequence[str], references: Sequence[str]) -> dict[str, str]:
-    """Parse ``--dataset NAME=PLACE`` options into a map from dataset reference to path or URL."""
+    """Parse the ``given`` ``--dataset NAME=PLACE`` options into a map from dataset reference to path or URL.
+
+    Each name must match exactly one of ``references``, the dataset versions that the job has read.
+    """
     places = {}
     for option in given:
         name, _, place = option.partition("=")

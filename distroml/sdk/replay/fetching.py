@@ -1,4 +1,4 @@
-"""Downloading a replay's inputs into a directory through the API, along with the order file that describes them."""
+"""Download of a replay's inputs into a directory, with an ``order.json`` that specifies what to recompute."""
 
 from __future__ import annotations
 
@@ -102,7 +102,10 @@ class Fetcher:
             raise Conflict("This cluster's version cannot serve a replay; upgrade it.") from None
 
     async def _last_step(self, beginning: int, kept: Sequence[int]) -> int:
-        """Return the job's last completed step. After a failure, its metrics history may be ahead of its record."""
+        """Return the job's last completed step, given its initial step and the steps of its checkpoints (``kept``).
+
+        The metrics are queried too, because after a failure they may be ahead of the job's recorded step.
+        """
         last = max(self.job["step"], beginning, *kept)
         later = await self.client.metrics(self._job_id, name="loss", from_step=last + 1)
         return max([last, *(step for series in later["series"] for step in series["steps"])])
@@ -170,8 +173,9 @@ class Fetcher:
         return str(target)
 
     async def _indexes(self, versions: Sequence[types.DatasetVersion]) -> dict[str, str]:
-        """Download the datasets' indexes and return their paths by reference. Removed datasets are skipped; the replay
-        reports any it needs.
+        """Download the datasets' indexes and return their paths by reference.
+
+        Removed datasets are skipped. The replay reports an error if it needs one of them.
         """
         paths = {}
         for number, reference in enumerate(dict.fromkeys(map(_reference, versions))):
@@ -186,8 +190,9 @@ class Fetcher:
         return paths
 
     async def _losses(self, first: int) -> dict[int, str]:
-        """Return the recorded losses from step ``first`` on as hex floats, waiting briefly for a running job's newest
-        steps.
+        """Return the recorded losses from step ``first`` to the replayed step, as hex floats by step.
+
+        For a running job, wait briefly for the replayed step's loss to arrive.
         """
         last = self.wanted.step
         losses: dict[int, str] = {}

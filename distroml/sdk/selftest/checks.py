@@ -47,7 +47,7 @@ class Selftest:
         """Return the largest pool of identical nodes with free slots, excluding nodes that have a faulty device.
 
         Raises:
-            TooSmall: it has no room for so many ranks.
+            TooSmall: the pool has capacity for fewer than ``ranks`` ranks.
         """
         wrong = verdicts.faults(self.devices)
         unfit = {device.place for device in self.devices if device.label in wrong}
@@ -123,7 +123,7 @@ async def _probed(test: Selftest, place: NodeCapacity, job_id: str | None) -> li
 
 
 async def bits(test: Selftest) -> Findings:
-    """Check that all probed devices of one model computed bitwise identical results."""
+    """Check that probed devices with the same model and torch version computed bitwise identical results."""
     for finding in verdicts.bits(test.devices):
         yield finding
     if left_out := len(test.gpus["gpus"]) - sum(
@@ -161,7 +161,7 @@ async def bandwidth(test: Selftest) -> Findings:
 
 
 async def strategies(test: Selftest) -> Findings:
-    """Check that each strategy gives the same result undisturbed, killed, resumed and shrunk."""
+    """Check that each strategy's result is unchanged by a kill, a resume from a checkpoint, or fewer ranks."""
     pool = await test.pool(2)
     workers, run = test.ranks(pool), test.jobs.run
     undisturbed: dict[str, Outcome] = {}
@@ -218,7 +218,8 @@ async def kills(test: Selftest) -> Findings:
     steps, workers = (planned + 2) * KILL_EVERY, test.ranks(pool)
     plain = _training("data_parallel", steps)
     disturbed = _training("data_parallel", steps, kills=planned, kill_every=KILL_EVERY)
-    # Kills in a row count against a host if the job then completes without it, and could set it aside.
+    # Use only hosts that the job needs. If it completed without a host after repeated kills there, that host could be
+    # set aside.
     on = pool.fewest_for(workers)
     undisturbed = await test.jobs.run("unkilled", on, workers, plain)
     killed = await test.jobs.run("kills", on, workers, disturbed)
@@ -271,7 +272,7 @@ def _on_two_nodes(pool: Pool) -> tuple[tuple[NodeCapacity, ...], int, str]:
 async def scripts(test: Selftest) -> Findings:
     """Check that two concurrent scripts get different GPUs, and that an elastic script survives a kill."""
     pool = await test.pool(2)
-    # Only on one node could they get the same GPU.
+    # Prefer a single node, since only scripts on the same node could get the same GPU.
     on = pool.fewest_for(2)
     holding = _probe(pool.device, ORPHAN_LIMIT_S)
     pair = [await test.jobs.submit("neighbour", on, 1, holding) for _ in range(2)]
@@ -288,7 +289,7 @@ async def scripts(test: Selftest) -> Findings:
 async def speed(test: Selftest) -> Findings:
     """Compare step time and peak memory with those of PyTorch's DDP."""
     pool = await test.pool(2)
-    # Adapters and scripts are spread differently, so both get one node, or just as many as they fill.
+    # Adapter jobs and scripts are placed differently, so restrict both to the fewest nodes that hold two ranks.
     on = pool.fewest_for(2)
     ranks = min(sum(place.room for place in on), 2 if test.quick else MAX_RANKS)
     # A GPU must be kept busy, or only Python is measured.

@@ -20,8 +20,9 @@ class Status(StrEnum):
 
 
 class Finding(Struct, frozen=True):
-    """One result of a check. ``text`` names nodes only by alias; ``error`` is external text that may contain private
-    names.
+    """One result of a check.
+
+    ``text`` names nodes only by alias. ``error`` is external text that may contain private names.
     """
 
     status: Status

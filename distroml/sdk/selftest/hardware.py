@@ -24,7 +24,7 @@ class NodeCapacity(Struct, frozen=True, kw_only=True):
     name: str
     alias: str
     room: int
-    """How many workers can start now; with a GPU each, if it has GPUs."""
+    """The number of workers that can start on the node now, each with its own GPU if the node has GPUs."""
     model: str = ""
     """The GPU model, or empty for a node without GPUs. A node with several models has one record per model."""
     is_mig: bool = False
@@ -36,7 +36,7 @@ class NodeCapacity(Struct, frozen=True, kw_only=True):
 
 
 class Pool(Struct, frozen=True):
-    """A set of nodes that compute bitwise identical results, sorted by descending free capacity."""
+    """A set of nodes with the same device model and torch version, sorted by descending free capacity."""
 
     places: tuple[NodeCapacity, ...] = ()
 
@@ -93,8 +93,9 @@ def device_kind(place: NodeCapacity, probe: Probe) -> str:
 
 
 def largest_pool(now: Sequence[NodeCapacity], probes: Mapping[NodeCapacity, Probe]) -> Pool:
-    """Return the pool of probed nodes with the most free capacity in ``now``. If the cluster has GPUs, only GPU nodes
-    count.
+    """Return the pool of probed nodes with the most free capacity.
+
+    ``now`` is the current capacity of each node. If any node has GPUs, only GPU nodes count. MIG instances never do.
     """
     kinds = {
         (place.name, place.model): device_kind(place, probe) for place, probe in probes.items()

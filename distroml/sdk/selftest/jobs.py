@@ -51,8 +51,9 @@ class Jobs:
     async def submit(
         self, name: str, on: Sequence[NodeCapacity], workers: int, fields: Json
     ) -> str:
-        """Submit a job with the specification ``fields`` to the nodes ``on``, which share a GPU model, and return its
-        id.
+        """Submit a job with the specification ``fields``, and return its id.
+
+        The job is restricted to the nodes in ``on``, which must share a GPU model.
         """
         gpus = {"gpus_per_worker": 1, "gpu_model": on[0].model[:63]} if on[0].model else {}
         document = {
@@ -82,11 +83,12 @@ class Jobs:
     async def outcome(
         self, job_id: str, enough: Callable[[Outcome], bool] | None = None
     ) -> Outcome:
-        """Wait until a job finishes, or is running and satisfies ``enough``, and return its outcome. Cancel it on
-        timeout.
+        """Wait until a job finishes, or is running and satisfies the predicate ``enough``, and return its outcome.
+
+        A job that exceeds ``RUN_TIMEOUT_S`` is cancelled.
 
         Raises:
-            NoRoom: it was queued for too long.
+            NoRoom: the job was queued for longer than ``QUEUE_TIMEOUT_S``.
         """
         began = last_unqueued = time.monotonic()
         while (job := await self._client.job(job_id))["status"] not in TERMINAL_NAMES:

@@ -45,8 +45,9 @@ def scrubbed(text: str, aliases: Mapping[str, str], private: Iterable[str]) -> s
 
 
 def _name_pattern(name: str) -> str:
-    """Return a regex for ``name`` as a whole word. A one-letter name such as ``a`` matches only after "node", "on" or
-    "of".
+    """Return a regex for ``name`` as a whole word.
+
+    A one-letter name such as ``a`` matches only after "node", "on" or "of".
     """
     before = r"(?:(?<=node )|(?<=on )|(?<=of ))" if len(name) == 1 else r"(?<![^\W_])"
     return rf"{before}{re.escape(name)}(?![^\W_])"

@@ -66,6 +66,8 @@ class Kill(Record, frozen=True, kw_only=True):
 
 
 class Holdings(Record, frozen=True, kw_only=True):
+    """A process's resource usage (memory, open files and threads) in one generation, for detecting leaks."""
+
     process: str
     generation: int
     held: dict[str, int]

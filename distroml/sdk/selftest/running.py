@@ -32,14 +32,14 @@ async def run(
     only: Collection[str] = (),
     project: str | None = None,
 ) -> Report:
-    """Run the self-test and return an anonymized report. Only the progress messages passed to ``tell`` contain real
-    names.
+    """Run the self-test and return an anonymized report.
 
     Args:
-        only: the checks to run after the first; all by default.
+        tell: a callback that receives progress messages. Unlike the report, these contain real names.
+        only: the checks to run after the inventory; all by default.
 
     Raises:
-        DistroMLError: it could not begin, as when the caller may not submit jobs.
+        DistroMLError: the self-test could not start, for example because the caller may not submit jobs.
     """
     if unknown := [name for name in only if name not in CHECKS]:
         raise InvalidRequest(f"There is no check {unknown[0]!r}; use: {', '.join(CHECKS)}.")
@@ -122,7 +122,7 @@ def _private_words(test: Selftest) -> set[str]:
 
 
 def _shareable(finding: Finding, test: Selftest, private: set[str]) -> Finding:
-    # Why a job waits may name other people's jobs and projects, which no pattern could find.
+    # A job's reason for waiting may name other users' jobs and projects, which no pattern could redact.
     is_others = finding.status is Status.SKIPPED
     error = "" if is_others else scrubbed(finding.error, aliases(test.nodes), private)
     return replace(finding, error=error)

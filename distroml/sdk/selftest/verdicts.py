@@ -30,8 +30,9 @@ if TYPE_CHECKING:
 
 MIB: Final = 1024**2
 LEAST_SHARED_BYTES: Final = 512 * MIB
-"""The free space in /dev/shm below which a warning is reported. Docker's default is 64 MiB; NCCL's guide suggests 1
-GiB.
+"""The free space in /dev/shm below which a warning is reported.
+
+Docker's default is 64 MiB, and NCCL's guide suggests 1 GiB.
 """
 MAX_RELATIVE_ERROR: Final = 1e-2
 """The tolerance for kernel results. It is far above rounding error, even that of TF32, which cuDNN uses for
@@ -49,7 +50,7 @@ LEAST_SAMPLES: Final = 4
 
 
 class Device(Struct, frozen=True):
-    """A GPU, or the processor of a node without any, and its probe."""
+    """A probed device, which is a GPU or the CPU of a node without GPUs, and its probe results."""
 
     label: str
     place: NodeCapacity
@@ -241,7 +242,7 @@ def kills(undisturbed: Outcome, killed: Outcome, planned: int) -> Iterator[Findi
 def across_hosts(
     where: str, undisturbed: Outcome, killed: Outcome, planned: int
 ) -> Iterator[Finding]:
-    """Judge the kills in a job on several nodes, and say whether it has covered the hierarchical sum."""
+    """Check that a multi-node job survived its ``planned`` kills, and report whether it summed hierarchically."""
     yield from _survived(f"{where}, ", undisturbed, killed, planned)
     if killed.problem:
         return
@@ -325,7 +326,10 @@ def side_by_side(outcomes: Sequence[Outcome]) -> Finding:
 
 
 def speed(ours: Outcome, ddp: Outcome, ranks: int, memory: str) -> Finding:
-    """Report step time and peak memory next to DDP's. There is no threshold, because that would depend on the model."""
+    """Report the step time and peak memory of DistroML's job (``ours``) next to DDP's.
+
+    ``memory`` names the type of memory measured. There is no threshold, because that would depend on the model.
+    """
     measured = []
     for name, outcome in (("data_parallel", ours), ("DDP", ddp)):
         if problem := unfinished(name, outcome):

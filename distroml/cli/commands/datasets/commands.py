@@ -213,7 +213,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
 
 @dataset.command(sort_key=2)
 def show(reference: Reference, /, *, project: Project = None, ctx: Ctx) -> None:
-    """Show a version with its fields, and what was skipped."""
+    """Show a dataset version with its fields, and the files and samples that were skipped."""
     version = ctx.run(lambda client: client.dataset(reference, project=chosen_project(project)))
     ctx.show(version, *text.described(version))
 
@@ -413,8 +413,8 @@ def rm(
     ctx.show(response, f"{reference} is removed; its files stay where they are.")
 
 
-def _bytes(typed: str | None, option: str) -> int | None:
+def _bytes(argument: str | None, option: str) -> int | None:
     try:
-        return None if typed is None else parse_size(typed)
+        return None if argument is None else parse_size(argument)
     except ValueError as error:
         raise InvalidRequest(f"{option}: {error}.", field=option) from None

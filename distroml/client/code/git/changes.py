@@ -129,7 +129,7 @@ def without_credentials(url: str) -> str | None:
     if not separator:
         scheme, rest = "", url
     user, _, place = rest.rpartition("@")
-    if re.search(r"[?#]", user):  # either part may be the secret one
+    if re.search(r"[?#]", user):  # the secret could be on either side of the "@"
         return None
     is_login = scheme in ("", "ssh", "git+ssh") and user and ":" not in user
     return scheme + separator + (f"{user}@" if is_login else "") + re.split(r"[?#]", place)[0]

@@ -55,7 +55,7 @@ class Checkout:
 def read(directory: Path) -> Checkout:
     output = _text(directory, "rev-parse", "--show-object-format", "--show-prefix")
     algorithm, _, prefix = output.partition("\n")
-    algorithm = "sha256" if algorithm == "sha256" else "sha1"  # an old git repeats the option
+    algorithm = "sha256" if algorithm == "sha256" else "sha1"  # old git echoes unknown options
     oid = _text(directory, "rev-parse", "--quiet", "--verify", "HEAD")
     status = ("status", "--porcelain", "-z", "--no-renames", "-uno", "--ignore-submodules=dirty")
     listed = run(directory, "config", "-z", "--get-regexp", _SETTINGS, may_find_nothing=True)
@@ -106,7 +106,7 @@ def sizes_of(directory: Path, oids: Collection[str]) -> dict[str, int]:
         return {}
     try:
         listing = run(directory, "cat-file", "--batch-check", given=_lines(oids))
-    except GitFailed:  # some versions give up at the first object that they may not fetch
+    except GitFailed:  # some git versions fail at the first object that would have to be fetched
         return {}
     rows = (line.split() for line in listing.decode().splitlines())
     return {row[0]: int(row[2]) for row in rows if row[1] != "missing"}

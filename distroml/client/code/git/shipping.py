@@ -62,7 +62,7 @@ def shipped_git(
         return Shipped()
     maker = _RepositoryBuilder(root, entries, is_ruled_out)
     try:
-        # Inner ones first: git refuses a submodule whose repository is not there.
+        # Add the innermost repositories first: git rejects a submodule whose repository is missing.
         for number, path in enumerate(sorted(nested, reverse=True)):
             maker.add_nested(path, f".git/modules/{number}")
         maker.add_top()
@@ -140,7 +140,7 @@ class _RepositoryBuilder:
             for path in absent & repo.status.keys()
             if not os.path.lexists(directory / path) and not self._is_ruled_out(base + path)
         }
-        # Git reports nothing about what is beyond a link.
+        # git check-ignore does not accept paths below a symlink.
         plain = [
             path
             for path in deleted
@@ -176,7 +176,7 @@ def _blobs(
     objects[formats.oid_of(empty, algorithm)] = empty
     replaced = {}
     for oid in tracked.blobs - objects.keys():
-        # With a zero byte, git says that the files differ and shows no lines.
+        # The NUL byte makes git treat the file as binary, so a diff shows no lines.
         substitute = Object("blob", f"\0The contents of {oid} were not submitted.\n".encode())
         replaced[oid] = formats.oid_of(substitute, algorithm)
         objects[replaced[oid]] = substitute
@@ -202,7 +202,7 @@ def _repository(
         texts["shallow"] = [commit.oid]
     if commit.oid and repo.branch:
         refs[repo.branch] = commit.oid
-        if not trees.path_problem(repo.branch):  # scripts that do without git read this file
+        if not trees.path_problem(repo.branch):  # scripts without git read this file directly
             texts[repo.branch] = [commit.oid]
     texts["packed-refs"] = [f"{oid} {ref}" for ref, oid in sorted(refs.items())]
     pack = formats.pack({**commit.objects, **blobs}, repo.algorithm)

@@ -20,8 +20,9 @@ from . import model, process
 
 BATCHES = 16
 KILL_CYCLE = 4
-"""The period of the kill schedule. In each cycle, one kill precedes the rendezvous and one occurs while the GPUs
-connect.
+"""The period of the kill schedule, in generations.
+
+In each cycle, one kill precedes the rendezvous, one occurs while the GPUs connect, and the others during training.
 """
 NCCL_MODULE = "distroml.runtime.training.communication.backends.nccl"
 
@@ -42,15 +43,17 @@ class _Base(distroml.FrameworkAdapter):
 
 
 class Training(_Base):
-    """An adapter whose last rank kills itself in each of the first ``kills`` generations, so no access to its host is
-    needed.
+    """An adapter whose last rank kills itself in each of the first ``kills`` generations.
+
+    The self-test therefore needs no access to the hosts.
     """
 
     def init_distributed(self, plan: Any) -> None:
         join = plan.join
         if join and self._moment(join.generation, join.rank, join.world_size) == "meeting":
             _die("meeting")
-        # No method of an adapter runs while NCCL connects. Without GPUs, or this function, ``set_up`` is the nearest moment.
+        # No adapter hook runs while NCCL connects, so wrap ``nccl.connect``. Without GPUs or that function, the kill
+        # happens in ``set_up`` instead.
         nccl: Any = sys.modules.get(NCCL_MODULE)
         if hasattr(nccl, "connect"):
             nccl.connect = partial(self._connect, nccl.connect)
@@ -79,6 +82,7 @@ class Training(_Base):
         return super().train_step(state, batch, dist)
 
     def _moment(self, generation: int, rank: int, ranks: int) -> str | None:
+        """Return the phase in which this rank kills itself, or None. "meeting" is the rendezvous."""
         if rank != ranks - 1 or generation > int(self.spec.model_options.get("kills", 0)):
             return None
         return {2: "meeting", 0: "connecting"}.get(generation % KILL_CYCLE, "training")

@@ -1,4 +1,4 @@
-"""``probe DEVICE [HOLD_S]``: each rank describes its host, and computes known inputs on its device, alone."""
+"""``probe DEVICE [HOLD_S]``: each rank describes its host and runs test kernels, without communication."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ Kernel = tuple[Callable[..., Tensor], list[tuple[int, ...]]]
 
 
 def kernels(size: int) -> dict[str, Kernel]:
-    """Return the kernels to test, each with its input shapes. Attention needs long sequences before its backward pass
-    is split.
+    """Return the kernels to test by name, each with its input shapes.
+
+    Attention gets long sequences, because only then is its backward pass split.
     """
     return {
         "matmul": (torch.matmul, [(size, size)] * 2),
@@ -37,8 +38,9 @@ def kernels(size: int) -> dict[str, Kernel]:
 
 
 def inputs(shapes: list[tuple[int, ...]]) -> list[Tensor]:
-    """Return fixed pseudorandom inputs. They derive from integers, because processors differ in how they sample normal
-    numbers.
+    """Return fixed pseudorandom tensors of the given shapes.
+
+    They are derived from integers, because processors differ in how they sample from a normal distribution.
     """
     generator = torch.Generator().manual_seed(0)
     return [torch.randint(-(2**20), 2**20, shape, generator=generator) / 2**20 for shape in shapes]

@@ -83,7 +83,7 @@ def digest(tensors: Iterable[Tensor]) -> str:
 
 
 def _allocator(device: torch.device) -> Any:
-    """Return the module with the statistics of a GPU's memory. In torch 2.8 that is the vendor's."""
+    """Return the torch module with a GPU's memory statistics. In torch 2.8 it is vendor-specific."""
     is_generic = hasattr(torch.accelerator, "memory_allocated")
     return torch.accelerator if is_generic else torch.get_device_module(device)
 
@@ -113,8 +113,9 @@ def holdings(device: torch.device) -> dict[str, int]:
 
 
 def stopwatch() -> Callable[[bool, torch.device], None]:
-    """Return a function to call at the start of each step. At the last step it records the median step time of the
-    second half.
+    """Return a step timer, which must be called at the start of each step.
+
+    At the last step, the timer prints a record with the peak memory and the median step time of the run's second half.
     """
     starts: list[float] = []
 

@@ -1,4 +1,4 @@
-"""``scripts NAME DEVICE NUMBER...``: the scripts whose ranks work together."""
+"""``scripts NAME DEVICE NUMBER...``: the self-test's distributed training and bandwidth scripts."""
 
 from __future__ import annotations
 
