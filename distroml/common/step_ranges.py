@@ -59,8 +59,9 @@ def without(ranges: Ranges, others: Ranges) -> Ranges:
 
 
 def back_from(ranges: Ranges, step: int, others: int) -> int:
-    """Count back ``others`` steps from ``step``, skipping those in ``ranges``, and return the step reached (at least
-    1).
+    """Return the step that lies ``others`` steps before ``step``, not counting steps in ``ranges``.
+
+    The result is at least 1.
     """
     begin = step - others
     for first, last in reversed(until(ranges, step - 1)):

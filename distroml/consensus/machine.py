@@ -121,7 +121,7 @@ def _apply_command(state: ClusterState, context: Context, command: c.AnyCommand)
 def _remember(
     state: ClusterState, context: Context, entry: Entry, record: ProposerRecord, outcome: Outcome
 ) -> ClusterState:
-    """Store an entry's outcome for deduplication, and drop those that its proposer has settled."""
+    """Store an entry's outcome for deduplication, and drop outcomes that its proposer no longer awaits."""
     settled = max(record.settled, entry.settled)
     outcomes = record.outcomes if context.in_place else record.outcomes.copy()
     if outcomes and min(outcomes) < settled:  # the entries of a burst mostly settle nothing

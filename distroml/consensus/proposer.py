@@ -53,9 +53,11 @@ MAX_DECISION_BYTES = 512 * 1024
 ``spec.MAX_WORKERS`` ranks and as many spares, with GPUs, take up to 260 KiB.
 """
 RETRY = Backoff(first_s=0.5, limit_s=2.0)
-"""Delays before an entry is resent to the leader, in case it was lost in transit. The longest is also
-used once this node's own log has accepted the entry: it can then be lost only through a change of
-leader, of which we are notified, or through an abandoned leadership transfer."""
+"""Delays before an entry is resent to the leader, in case it was lost in transit.
+
+The longest delay is also used once this node's own log has accepted the entry. It can then be lost only through a
+leader change, which triggers a resend, or through an abandoned leadership transfer.
+"""
 RETRY_TOGETHER_S = 0.01
 """The window within which retries are batched, since finding due entries scans all of them."""
 _CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
@@ -148,16 +150,17 @@ class Proposer:
         """Propose ``command``, wait until this node has applied it, and return its outcome.
 
         Args:
-            term: propose only while this node leads in this term. For a leader's decisions: a
-                leader that was partitioned must not pass stale ones to its successor.
+            term: if set, propose only while this node leads in this term. This keeps a partitioned leader from
+                forwarding stale decisions to its successor.
 
         Raises:
-            Unavailable: no leader received it in time, or the disk has no space for it; nothing was done.
-            OutcomeUnknown: it was sent to a leader, but its outcome did not arrive in time.
+            Unavailable: this node is not registered, its disk is full, or no leader received the command in time.
+                Nothing was changed.
+            OutcomeUnknown: the command was sent to a leader, but its outcome did not arrive in time.
             TooManyRequests: this node has reached its limit of pending proposals.
-            InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if
-                no client wrote it).
-            NotBuilt: older nodes of a cluster that is being upgraded could not read it.
+            InvalidSpec: the encoded entry exceeds ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if it does not come from
+                a client).
+            NotBuilt: the command needs a higher feature level than the cluster has.
         """
         if not self.registered and not isinstance(command, RegisterNode):
             raise Unavailable(f"Node '{self._name}' is not registered yet; nothing was changed.")

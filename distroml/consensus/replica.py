@@ -1,8 +1,8 @@
 """A node's live copy of ``ClusterState``, which Raft updates and all other components read.
 
-Feeds each committed entry to the pure state machine, keeps the newest state, and notifies listeners
-what changed. Listeners run inside the event loop's turn and must only record the change and wake
-tasks; they never raise.
+The replica passes each committed entry to the pure state machine, stores the new state, and notifies listeners.
+Listeners run synchronously in the event loop, so they must only record the change and wake tasks. Their exceptions are
+logged and ignored.
 """
 
 from __future__ import annotations

@@ -37,12 +37,14 @@ from distroml.spec.names import DEFAULT_PROJECT
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
 MAX_JOBS = 20_000
-"""Limit on jobs, including finished ones; the oldest finished ones are evicted. Projects share it (``shares``), as
-they do the limits on keys and on the bytes of ended jobs."""
+"""The limit on jobs, including finished ones, of which the oldest are evicted.
+
+Projects share it fairly (``shares``), as they do ``MAX_KEYS`` and ``MAX_ENDED_BYTES``.
+"""
 MAX_KEYS = 20_000
 """Idempotency keys remembered; the oldest is evicted first."""
 MAX_OUTSTANDING = 4096
-"""Unsettled results remembered per proposer; proposers keep fewer in flight."""
+"""The number of outcomes stored per proposer to deduplicate retries. Proposers have fewer in flight."""
 MAX_ENDED_BYTES = 256 * 1024 * 1024
 """Limit on the encoded size of ended jobs, so that a snapshot always fits; the oldest are
 evicted."""
@@ -56,7 +58,7 @@ _RAW_MAP = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 
 
 class ProposerRecord(Struct, frozen=True, array_like=True):
-    """A proposer's unsettled outcomes by sequence number, used to deduplicate its retries."""
+    """The outcomes that a proposer may still await, by sequence number, used to deduplicate its retries."""
 
     incarnation: int
     settled: int = 0
@@ -95,7 +97,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     node_failures: dict[str, int] = {}
     """The number of job failures that originated on each node."""
     uid: str = ""
-    """A random id, unlike ``cluster_id``, that distinguishes clusters in a database; empty until needed."""
+    """A random id that distinguishes clusters with the same ``cluster_id``; empty until it is needed."""
     datasets: dict[str, Catalog] = {}
     """The dataset catalog of each project."""
     dataset_tasks: dict[str, DatasetTask] = {}
@@ -134,7 +136,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         return self.projects.get(name, _DEFAULT if name == DEFAULT_PROJECT else None)
 
     def known_job(self, job_id: str) -> Job | None:
-        """Return the job with this id, even if it was evicted. A job that somebody removed is not known."""
+        """Return the job with this id, even if it was evicted; None if it is unknown or a user removed it."""
         if (job := self.jobs.get(job_id)) is not None:
             return job
         leftover = self.leftovers.get(job_id)

@@ -42,8 +42,9 @@ class Caller(Struct, frozen=True, gc=False, kw_only=True):
     roles: dict[str, Role] = {}
     """The caller's roles, keyed by project name or ``ALL_PROJECTS``."""
     subject: str = ""
-    """The unique identity that scopes rate limits and idempotency keys (names are not unique). Empty without
-    credentials.
+    """The unique identity that scopes rate limits and idempotency keys; empty without credentials.
+
+    Names are not unique, so they cannot serve this purpose.
     """
     token_id: str = ""
     """The token's id if the caller used one of the cluster's own tokens, otherwise empty."""
@@ -125,10 +126,10 @@ class Accounts(Struct, frozen=True, gc=False, kw_only=True):
     """Browsers that are signed in, by the SHA-256 of their cookie, oldest first."""
 
     def without_project(self, project: str, at: float) -> Accounts:
-        """Return a copy without the roles in a removed project, which would grant access to a later project of that
-        name.
+        """Return a copy without any roles in a removed project.
 
-        A token that has no role left is revoked.
+        The roles would otherwise grant access to a later project of that name. A token that has no role left is
+        revoked.
         """
         tokens, sessions = self.tokens.copy(), self.sessions.copy()
         for token in self.tokens.values():

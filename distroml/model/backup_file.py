@@ -170,10 +170,12 @@ def read(path: Path, take: Callable[[str, Iterable[bytes]], None] = lambda *_: N
 
 
 def outline(path: Path) -> Outline | None:
-    """Summarize a backup without reading its files, which may be terabytes. Return None if ``path`` is not a backup.
+    """Summarize a backup without reading its files, or return None if ``path`` is not a backup.
+
+    The files are skipped because they may be terabytes.
 
     Raises:
-        StoreError: it begins like a backup, but cannot be read.
+        StoreError: the file cannot be opened, or is a damaged backup or one from a newer version.
     """
     documents: dict[str, bytes] = {}
     try:

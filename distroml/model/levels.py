@@ -93,7 +93,7 @@ class Feature:
     FILES_SET_ASIDE: Final = 8
     """The state lists the files that restarts of a script have displaced."""
     HANG_STACKS: Final = 8
-    """The cause of a hang has the stacks of the ranks."""
+    """The record of a hang includes the stack traces of the ranks."""
     JOB_CHAINS: Final = 8
     """A job can follow or continue another one."""
     ONE_NODE: Final = 8
@@ -147,11 +147,11 @@ class Feature:
     REMOVED_JOBS: Final = 17
     """The record of a removed job lists its files, and that of an evicted job also has its result."""
     HOST_REPLACEMENT: Final = 17
-    """Pools replace hosts that jobs wait on, record what keeps a host, and adopt hosts after a restore."""
+    """Pools replace hosts that jobs wait on, record why a host must stay, and adopt hosts after a restore."""
     ADAPTER_ENVIRONMENTS: Final = 17
     """A job without a script can have an environment."""
     NODES_WITHOUT_TORCH: Final = 17
-    """Every leader gives scripts to a node that lacks torch, and keeps adapters away from it."""
+    """The scheduler may place scripts, but no adapter jobs, on a node without torch."""
     EXCLUSIONS: Final = 17
     """A job's findings exclude a host or GPU only for that job or its user, and the exclusion ends automatically."""
     FINE_TUNE_OPTIMIZERS: Final = 17
@@ -161,7 +161,7 @@ class Feature:
     FAST_SHARDED_SUMS: Final = 17
     """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
     FRACTIONAL_SCHEDULES: Final = 17
-    """A fine-tune can train for a fraction of an epoch, and evaluate and save at shares of its steps."""
+    """A fine-tune can train for a fraction of an epoch, and evaluate and save at fractions of its steps."""
     BEST_CHECKPOINTS: Final = 17
     """A job that has too many checkpoints does not lose its best one."""
     JOINT_CHECKPOINTS: Final = 17
@@ -453,7 +453,7 @@ class _Requirement(NamedTuple):
 _T = TypeVar("_T")
 _StructT = TypeVar("_StructT", bound=Struct)
 _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
-"""Formats that only ``prepare`` writes, and that no order names."""
+"""The levels of the dataset formats that only ``prepare`` writes and that users cannot select."""
 _WEBHOOK_EVENTS: Final = {"job.anomaly": 15}
 _LONG_MAP: Final = 16
 """The number of declared fields from which a Struct, unlike a dict, gets a longer MessagePack header even if fewer are
@@ -598,7 +598,7 @@ def _needs(spec: JobSpec) -> list[_Requirement]:
 
 
 def _needs_of_fine_tune(args: Arguments) -> Iterator[_Requirement]:
-    """Yield the newer values of a fine-tune's older arguments."""
+    """Yield level requirements for fine-tune argument values that are newer than their fields."""
     # Imported here, since most commands have no need of them.
     from distroml.spec.frameworks.fine_tunes.data_checks import takes_template_from_hub
     from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
@@ -643,8 +643,9 @@ def _of_value(path: str, value: object) -> int:
 
 @functools.cache
 def _declared(kind: type[Struct]) -> tuple[tuple[str, Any, int], ...]:
-    """Return each field's name, default and level. Cached, because ``msgspec.structs.fields`` evaluates all
-    annotations.
+    """Return the name, default and level of each field of a Struct.
+
+    The result is cached, because ``msgspec.structs.fields`` evaluates all annotations.
     """
     fields = msgspec.structs.fields(kind)
     return tuple((field.name, _default(field), of_field(kind, field.name)) for field in fields)

@@ -22,7 +22,7 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.loose_files import DiskSearch
 
 MISCONFIGURED_EXIT = 78
-"""``EX_CONFIG`` of sysexits.h: with it a script signals that it would only fail again."""
+"""The exit code (``EX_CONFIG`` of sysexits.h) with which a script signals that a restart would fail too."""
 GIVEN_UP = "recovery in place is given up, and all ranks restart: "
 """The prefix of the error with which a script exits when in-place recovery is abandoned. The reason follows it."""
 HOST_LEAVES = "its distroml-run has received a signal"
@@ -142,7 +142,7 @@ class StepTiming(Struct, frozen=True, gc=False, kw_only=True):
     bytes_uncompressed: int | None = None
     """The value that ``bytes_sent`` would have without compression."""
     data_wait_s: float | None = None
-    """The part of ``data_s`` in which it waited for chunks of registered datasets. None: it reads none."""
+    """The part of ``data_s`` spent waiting for chunks of registered datasets, or None if there are none."""
 
 
 class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
@@ -156,7 +156,7 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     metrics: dict[str, float]
     stopped: bool
     ended_early: str = ""
-    """Why the run ended before its last step by a rule of its own, such as early stopping; empty: it did not."""
+    """The rule, such as early stopping, that ended the run before its last step; empty if none did."""
     checkpoint_step: int | None
     """The final checkpoint that it contributed to, None where checkpoints are off."""
     alone: bool = False
@@ -191,8 +191,9 @@ class Standby(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Former(Struct, frozen=True, gc=False, kw_only=True):
-    """The checkpoint shards of a rank from the generation that it left by a planned change. They may become durable
-    later.
+    """A rank's checkpoint shards from the generation that it left in a planned change.
+
+    They may become durable only after the change.
     """
 
     generation: int
@@ -257,10 +258,10 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """A counter that grows while the script uses CPU time or prints output, or while an adapter's state is transferred.
     """
     program_end: ProgramEnd | None = None
-    """How that script failed in the present generation."""
+    """The failure of the worker's script in the current generation, if any."""
     standby: Standby | None = None
     gpu: str = ""
-    """UUID of the GPU that it was given, or else has claimed."""
+    """The UUID of the GPU that the worker was assigned or has claimed."""
     data_waiting_s: float = 0.0
     """How long the worker or one of its child processes has been waiting for a registered dataset."""
     data_problem: str = ""
@@ -323,7 +324,7 @@ class DiskFact(Struct, frozen=True, gc=False, kw_only=True):
     size_bytes: int = 0
     free_bytes: int = 0
     inodes: int = 0
-    """0 where the file system has no fixed number."""
+    """The total number of inodes, or 0 if the file system has no fixed number."""
     free_inodes: int = 0
     trouble: str = ""
     """Why it cannot be written; empty if it can."""
@@ -377,8 +378,9 @@ class Condition(Struct, frozen=True, gc=False, kw_only=True):
     snapshot_error: str = ""
     copies_missing: int = 0
     files_lost: int = 0
-    """Counts of missing replicas and lost files among checkpoints, code and scripts' files. Only the leader counts
-    them.
+    """The numbers of missing replicas and lost files among checkpoints, code and scripts' files.
+
+    Only the leader counts them.
     """
     search: DiskSearch | None = None
     """The last search for loose files, or None from an older node, which does not search."""
@@ -400,14 +402,13 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     ready: bool = True
     """Whether the node's warm forkserver is up."""
     unfit: str = ""
-    """Why no worker can be started there, such as a package that is missing; empty if no problem is
-    known."""
+    """The reason why the node cannot start workers, such as a missing package; empty if none is known."""
     unfit_for_adapters: str = ""
     """Why adapters cannot use the node's torch. Scripts, and jobs with their own stack, still run there."""
     torch_warning: str = ""
     """Why some jobs may fail with the torch that is installed there; empty if no problem is known."""
     workers_since: int = 0
-    """The incarnation whose agent spawned workers that still run; 0: they are its own, or none."""
+    """The earlier incarnation whose agent spawned workers that still run, or 0 if there are none."""
     memory_bytes: int = 0
     """How much of the node's allowed memory is in use, by any process."""
     cpu_percent: float = 0.0
@@ -419,7 +420,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     version: str = ""
     """The program's version; empty from an older node."""
     worker_protocol: int = 1
-    """Version of its workers (``control.protocol``); the first one did not report it."""
+    """The workers' protocol version (``control.protocol``). Version 1 did not report this field."""
     level: int = levels.FIRST
     """The newest level that the program knows."""
     state_digest: tuple[int, str] = (0, "")
@@ -428,7 +429,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     data_cache_bytes: int = 0
     """The budget of its cache of datasets; 0 from an older node."""
     broken: str = ""
-    """Why it must be left out of new generations, such as a full disk. Ranks that train there continue."""
+    """The reason why the node gets no new ranks, such as a full disk. Its current ranks continue."""
     condition: Condition | None = None
     """The node's self-diagnosis, or None from an older node."""
     inventory: Inventory = Inventory()

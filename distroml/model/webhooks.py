@@ -103,8 +103,9 @@ class Outbox(Struct, frozen=True, gc=False, kw_only=True):
     rotated_at: float = 0.0
 
     def secrets_at(self, now: float) -> tuple[str, ...]:
-        """Return the secrets that sign a notification sent at ``now``: the current one, plus the old one after a
-        rotation.
+        """Return the secrets that sign a notification sent at ``now``.
+
+        The previous secret is included for ``OLD_SECRET_S`` after a rotation.
         """
         overlaps = self.old_secret and now < self.rotated_at + OLD_SECRET_S
         return (self.secret, self.old_secret) if overlaps else (self.secret,)

@@ -97,9 +97,9 @@ class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
     lost: tuple[int, ...] = ()
     """Ranks of this generation that are dead or have left."""
     progressed: bool = False
-    """Whether this generation has completed a round or checkpoint, so that a newcomer could not catch up."""
+    """Whether this generation has completed a barrier, agreement or checkpoint, so that none can join it."""
     rounds: int = 0
-    """The number of rounds completed in this generation, which is also the next round's number."""
+    """The number of barriers and agreements completed in this generation, which also numbers the next one."""
     open_round: Round | None = None
     last_round: Round | None = None
     saving: GroupCheckpoint | None = None

@@ -98,8 +98,8 @@ def make_node(
     """Create a certificate and key for node ``name``, signed by the CA in ``directory``.
 
     Args:
-        hosts: names and addresses at which clients reach the node's API; none: those of the certificate
-            that is replaced, else only this machine.
+        hosts: the names and addresses at which clients reach the node's API. If empty, those of the replaced
+            certificate are used, or else the loopback addresses.
 
     Raises:
         ConfigError: as for ``make_authority``, or the CA in ``directory`` cannot be used.

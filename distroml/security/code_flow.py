@@ -36,7 +36,10 @@ def is_offered(endpoints: Endpoints) -> bool:
 def authorization_url(
     endpoints: Endpoints, wish: Mapping[str, str], redirect_uri: str, state: str
 ) -> str:
-    """Return the authorization URL at which the user signs in."""
+    """Return the authorization URL at which the user signs in.
+
+    ``wish`` holds the remaining query parameters, such as the client id and scopes.
+    """
     page = endpoints.authorization_endpoint or ""
     query = {**wish, "response_type": "code", "redirect_uri": redirect_uri, "state": state}
     return f"{page}{'&' if '?' in page else '?'}{urlencode(query)}"

@@ -1,8 +1,7 @@
-"""Node credentials: the cluster key in its file, and the name that a node's certificate carries.
+"""Node credentials: the cluster key file, and the URIs that identify nodes in certificates.
 
-Both the node, which reads them, and ``distroml certs``, which makes them, agree through this
-module. Keys never appear in a ``repr``, a log line or an error; ``key_id`` tells two of them apart
-without revealing either.
+Nodes and ``distroml certs`` share this module. Keys never appear in a ``repr``, a log line or an error; ``key_id``
+distinguishes them without revealing them.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ MAX_KEY_BYTES: Final = 256
 MIN_DISTINCT_BYTES: Final = 16
 """The minimum number of distinct bytes in a key, to reject patterns. A random key has about 30."""
 MAX_KEYS: Final = 2
-"""The key in use and, while it is being replaced, one more that is accepted."""
+"""The maximum number of keys in a key file: the active one, and one more during a rotation."""
 MAX_FILE_BYTES: Final = 64 * 1024
 """Size limit of a key or PEM file; anything larger must be the wrong file."""
 KEY_HEADING: Final = "# DistroML cluster key"
@@ -99,7 +98,11 @@ def load_cluster_keys(path: Path, *, field: str = "cluster_key_file") -> Cluster
 def parse_key(
     line: str, where: str, hint: str, field: str | None = None, copied: str = ""
 ) -> bytes:
-    """Decode one key. Raises ConfigError, naming ``where``, if it is malformed or weak."""
+    """Decode a hexadecimal or base64 key. Raises ConfigError if it is malformed or weak.
+
+    The other arguments are for the error: ``where`` locates the key, ``hint`` says how to get a valid one, and
+    ``copied`` points out a pasted lookalike character.
+    """
     try:
         key = _decode_key(unwrapped(line))
     except (binascii.Error, ValueError):

@@ -136,8 +136,9 @@ def _decoded(body: bytes, document: Any) -> JobSpec:
 
 
 def convert_spec(document: Any) -> JobSpec:
-    """Validate a decoded JSON, YAML or TOML document and return its ``JobSpec``. Raises the same errors as
-    ``parse_spec``.
+    """Validate a decoded JSON, YAML or TOML document and return its ``JobSpec``.
+
+    Raises the same errors as ``parse_spec``.
     """
     try:
         spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)

@@ -48,7 +48,7 @@ def check_dataset(spec: JobSpec) -> None:
     """Check the syntax of ``spec.dataset``. Only the cluster can check that the datasets exist.
 
     Raises:
-        InvalidSpec: names the field.
+        InvalidSpec: a reference is malformed, or a mix is empty or has an invalid weight.
     """
     dataset = spec.dataset
     if isinstance(dataset, Mix):

@@ -8,8 +8,9 @@ from typing import Final
 
 VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 OTHER_KERNELS: Final = "set resources.deterministic_kernels to false"
-"""The advice that a worker adds when torch rejects a nondeterministic kernel. The coordinator recognizes the error by
-it.
+"""The advice that a worker adds when torch rejects a nondeterministic kernel.
+
+The coordinator recognizes the error by this string.
 """
 NO_GPUS_ASKED: Final = (
     "This job asks for no GPU, so it may see none of the cluster's. Give each worker one with --gpus-per-worker 1, or "
@@ -18,8 +19,9 @@ NO_GPUS_ASKED: Final = (
 
 
 def is_model(wanted: str, model: str) -> bool:
-    """Return whether the GPU name ``model`` contains every word of ``wanted``, ignoring case. "A10" does not match
-    "A100".
+    """Return whether the GPU name ``model`` contains every word of ``wanted``, ignoring case.
+
+    Only whole words count, so "A10" does not match "A100".
     """
     return model_words(wanted) <= model_words(model)
 

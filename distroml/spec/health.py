@@ -25,10 +25,11 @@ ON_DIVERGENCE: Final = {
 
 
 def audit_interval(spec: JobSpec, *, has_own_step: bool = False) -> int:
-    """Return the number of steps per audit, or 0 if the job is not audited.
+    """Return the number of steps per audit (a recomputed step), or 0 if the job is not audited.
 
     Args:
-        has_own_step: the adapter has a ``train_step`` of the user's, which an audit would run twice. Only workers know that.
+        has_own_step: whether the adapter overrides ``train_step``, which only workers know. Audits are then off by
+            default, because they would run that code twice.
     """
     if (interval := spec.health.audit_every_n_steps) is not None:
         return interval

@@ -70,8 +70,7 @@ def split_tag(text: str) -> tuple[str, str | None]:
 
 
 def plain_tags(tags: object) -> dict[str, str | None]:
-    """Normalize tags to a dictionary of strings. They may be a mapping, or one or several ``name`` or ``name=value``
-    strings.
+    """Normalize tags, given as a mapping or as ``name`` or ``name=value`` strings, to a dictionary.
 
     Raises:
         InvalidSpec: a name or value has the wrong type or length.

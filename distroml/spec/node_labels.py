@@ -87,8 +87,9 @@ class Term(Struct, frozen=True, gc=False):
     """The values to compare with, or None to test only for the label's presence."""
 
     def holds(self, labels: Mapping[str, str]) -> bool:
-        """Return whether ``labels`` satisfy this condition. As in Kubernetes, a missing label satisfies ``!=`` and
-        ``notin``.
+        """Return whether ``labels`` satisfy this condition.
+
+        As in Kubernetes, a missing label satisfies ``!=`` and ``notin``.
         """
         value = labels.get(self.name)
         if self.test in ("in", "notin"):
@@ -119,10 +120,10 @@ def check_selector(selector: str | Table) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def terms_of(selector: str) -> tuple[Term, ...]:
-    """Parse a selector into its conditions, all of which must hold.
+    """Parse a node selector into its conditions, all of which must hold.
 
     Raises:
-        InvalidSpec: one is malformed; quotes it.
+        InvalidSpec: a condition is malformed.
     """
     return tuple(_term(part.strip()) for part in _COMMA.split(selector)) if selector.strip() else ()
 
@@ -131,7 +132,7 @@ def parse_labels(given: str | Table) -> dict[str, str]:
     """Parse a node's labels from ``NAME=VALUE,NAME,...`` or from a mapping.
 
     Raises:
-        ConfigError: one is malformed or named twice, or there are too many.
+        ConfigError: a label is malformed, reserved or repeated, or there are too many.
     """
     if isinstance(given, str):
         parts = (part.partition("=") for part in given.split(",") if part.strip())

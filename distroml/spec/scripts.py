@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
 _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
-"""A line that is neither indented nor begins with an option."""
+"""A pattern for a line that looks like a second command: not indented, and not an option."""
 _CLUSTER_VARIABLE: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
     r"|DISTROML_IN_PLACE|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
@@ -34,8 +34,9 @@ MAY_SPREAD: Final = (
 
 
 def is_filled_in(resources: Mapping[str, Any]) -> bool:
-    """Return whether a program wrote out all fields of ``resources``, as the API does. Default values are then not
-    deliberate.
+    """Return whether ``resources`` has all the fields of a fully serialized specification.
+
+    A program such as the API then wrote it, so its default values are not the user's choice.
     """
     return resources.keys() >= _ALWAYS_WRITTEN
 
@@ -57,7 +58,7 @@ def command_of(text: str, field: str = "script") -> list[str]:
     """Split a command line into arguments, as a shell would.
 
     Raises:
-        InvalidSpec: a quote is not closed, or it needs a shell.
+        InvalidSpec: the command has a NUL or an unclosed quote, uses a shell operator, or looks like several commands.
     """
     if "\0" in text:
         raise InvalidSpec(f"{field} has a NUL character, which no command can hold.", field=field)

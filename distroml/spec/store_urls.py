@@ -30,7 +30,7 @@ HUB = "hf"
 ANONYMOUS, REQUESTER_PAYS = "anonymous", "requester_pays"
 MAX_PREFIX_CHARACTERS = 512
 MAX_PREFIX_BYTES = 930
-"""Buckets take names of 1,024 bytes of UTF-8; the shortest path of a shard needs the rest."""
+"""The size limit of a key prefix. Object keys may have 1,024 bytes, and a shard's path needs the rest."""
 
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}\Z")
 _REGION = re.compile(r"[A-Za-z0-9-]{1,64}\Z")
@@ -135,7 +135,7 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
     """Parse a dataset's location, an absolute path or a URL, without accessing it.
 
     Raises:
-        InvalidSpec: it is neither; names ``field``.
+        InvalidSpec: the location is invalid. The error names ``field``.
     """
     if text.startswith("/"):
         text = f"file://{quote('/' + text.lstrip('/'), errors='replace')}"
@@ -206,7 +206,7 @@ def check_endpoint(value: str, field: str) -> str:
     """Check that ``value`` is the HTTP or HTTPS URL of a server, and return it.
 
     Raises:
-        InvalidSpec: it is not, or it holds a user or password.
+        InvalidSpec: the URL is invalid, or has credentials, a query or a fragment.
     """
     try:
         url = urlsplit(value)
@@ -288,9 +288,7 @@ def _no_repository(field: str) -> InvalidSpec:
 
 
 def _access(scheme: str, options: dict[str, str], field: str) -> dict[str, str]:
-    """Validate a bucket's ``anonymous`` and ``requester_pays`` options, and return the options without those set to
-    false.
-    """
+    """Validate a bucket's ``anonymous`` and ``requester_pays`` options, and drop either if it is false."""
     off = {key for key in (ANONYMOUS, REQUESTER_PAYS) if options.get(key) == "false"}
     options = {key: value for key, value in options.items() if key not in off}
     if ANONYMOUS in options and REQUESTER_PAYS in options:

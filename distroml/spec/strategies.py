@@ -55,7 +55,7 @@ def mesh_shape(spec: JobSpec) -> MeshShape:
     """Return the mesh that a job specifies, or else the one that its strategy implies.
 
     Raises:
-        InvalidSpec: the strategy implies none.
+        InvalidSpec: the strategy needs an explicit ``distributed.mesh``.
     """
     kind, workers = spec.distributed.kind, spec.resources.workers
     if spec.distributed.mesh is not None:
@@ -116,8 +116,10 @@ def _check_read(
     table: Mapping[str, tuple[str, ...]],
     also: tuple[str, ...] = (),
 ) -> None:
-    """Reject any field of ``section`` that is set although, according to ``table``, only choices other than ``chosen``
-    read it.
+    """Reject fields of ``section`` that are set but that the ``chosen`` strategy or method would ignore.
+
+    ``table`` maps each choice to the fields that it reads, and ``also`` lists additional allowed fields. ``parent`` is
+    the section's name in errors.
     """
     usual = type(section)()
     if section == usual:

@@ -35,8 +35,9 @@ class Groups(Struct, frozen=True):
     """The groups' directories, from the process's own group up to the topmost visible one."""
 
     def read(self, name: str) -> Iterator[tuple[Path, str]]:
-        """Yield the directory and contents of the file ``name`` for each group that has it. The root group usually does
-        not.
+        """Yield the directory and contents of the file ``name`` for each group that has the file.
+
+        The root group usually does not have it.
         """
         for directory in self.directories:
             text = read_text(directory / name)

@@ -25,7 +25,7 @@ def inode_of(descriptor: int) -> str:
     """Return an open file's inode number and generation, which survive renaming and remounting but not copying."""
     generation = bytearray(8)
     if sys.platform == "linux":
-        with contextlib.suppress(OSError):  # NFS and others know no such number
+        with contextlib.suppress(OSError):  # NFS and some others have no generation numbers
             fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, generation)
     return f"{os.fstat(descriptor).st_ino}-{generation.hex()}"
 

@@ -62,7 +62,7 @@ class ChildGroups:
         """Create a group with the given limits.
 
         Raises:
-            OSError: a limit cannot be set. What was made is left for ``remove``.
+            OSError: a limit cannot be set. The caller must clean up with ``remove``.
         """
         if limits.memory_bytes is not None:
             _limit_memory(*self._make("memory", number), limits.memory_bytes)

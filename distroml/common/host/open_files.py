@@ -37,7 +37,7 @@ def limit() -> int:
 def raise_limit() -> None:
     """Raise the soft limit as far as is possible without privileges."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if sys.platform == "darwin":  # it starts with 256, and refuses the hard limit that it reports
+    if sys.platform == "darwin":  # macOS defaults to 256 and rejects its own hard limit
         set_limit(max(limit(), min(most, MACOS_OPEN_MAX)))
     set_limit(most)
 
@@ -106,7 +106,7 @@ class AcceptErrorHandler:
         server = socket.socket(fileno=listener)
         try:
             server.accept()[0].close()
-        except OSError:  # or another thread took the file
+        except OSError:  # empty backlog, or another thread took the descriptor
             return False
         finally:
             server.detach()

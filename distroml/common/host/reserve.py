@@ -18,8 +18,9 @@ FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 BASE_BYTES: Final = 8 * 2**20
 """Space reserved for appends while the disk is full, enough for many thousands of log entries."""
 COPIES: Final = 2
-"""Additional space as a multiple of the owner's files, which are replaced by writing new and possibly larger ones
-first.
+"""Additional reserved space, as a multiple of the size of the owner's files.
+
+A file is replaced by first writing a new and possibly larger one.
 """
 MAX_PARTS: Final = 4
 """The reserve takes at most ``1 / MAX_PARTS`` of the file system."""

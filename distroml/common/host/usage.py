@@ -84,8 +84,9 @@ class RunQueue:
 
 
 def processors_id() -> int:
-    """Return a hash of this machine and CPU affinity, which is equal for processes on the same CPUs, even across
-    containers.
+    """Return a hash of this machine's identity and this process's CPU affinity.
+
+    Processes on the same CPUs get the same value, even in different containers.
     """
     machine = read_text(Path("/proc/sys/kernel/random/boot_id")) or os.uname().nodename
     allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []

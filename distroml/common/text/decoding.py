@@ -12,9 +12,9 @@ class Unreadable(ValueError):
     """A document, or a value in it, cannot be parsed.
 
     Args:
-        reason: what is wrong and what to do, as the end of a sentence.
-        line: where, counted from 1.
-        field: dotted path of the field that it is about.
+        reason: what is wrong and how to fix it, phrased as the end of a sentence.
+        line: the line number of the error, starting at 1.
+        field: the dotted path of the affected field.
     """
 
     def __init__(self, reason: str, *, line: int | None = None, field: str | None = None) -> None:

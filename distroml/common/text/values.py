@@ -25,7 +25,7 @@ def read_as(text: str, kind: type) -> bool | int | float | str:
     """Parse ``text`` as ``kind``; return the text unchanged if it is not a value of that type.
 
     Raises:
-        Unreadable: a number that programs read differently.
+        Unreadable: an integer has a leading zero, so it could be decimal or octal.
     """
     if kind is bool:
         return _SWITCHES.get(text.lower(), text)
@@ -43,9 +43,10 @@ def read_as(text: str, kind: type) -> bool | int | float | str:
 
 
 def make_whole(document: Any, types: Types) -> bool:
-    """Convert values like 1e3 and 4.0 to integers in integer fields; return whether there were any.
+    """Convert values like 1e3 and 4.0 in integer fields to integers, in place.
 
-    People mean them as integers, and so do programs that have only floats.
+    Returns whether any value changed. Such values are meant as integers, both by people and by programs that have only
+    floats.
     """
     changed = False
     for path in (path for path, kind in types.items() if kind is int):

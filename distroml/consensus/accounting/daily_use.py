@@ -26,7 +26,7 @@ def day_of(at: float) -> int:
 def with_use(
     days: Mapping[int, DayOfUse], held: Usage, since: float, until: float
 ) -> dict[int, DayOfUse]:
-    """Return a copy of ``days`` that adds the use of ``held`` from ``since`` to ``until``.
+    """Return a copy of ``days`` with the resources ``held`` charged from ``since`` to ``until``.
 
     Clock skew between nodes can make the interval negative, in which case nothing is added.
     """

@@ -88,7 +88,10 @@ def checkpoints_on_disks(job: Job) -> list[Checkpoint]:
 
 
 def leftovers_without_list(state: ClusterState) -> dict[str, Leftover]:
-    """Return the local leftovers for which an older version recorded only directories and a size."""
+    """Return the records of removed jobs' local files that have no list of checkpoints.
+
+    Older versions recorded only directories and a size.
+    """
     return {
         job_id: leftover
         for job_id, leftover in state.leftovers.items()
@@ -223,7 +226,7 @@ def queued_commits(state: ClusterState) -> dict[str, str]:
 
 
 def missing_handovers(state: ClusterState, report: Callable[[str], NodeReport | None]) -> int:
-    """Count the handovers that drained nodes have yet to complete.
+    """Count what drained nodes must still do before they can leave without losing files.
 
     The count includes each unreplicated record of loose files, each node with a queued commit, and each idle node that
     has not searched its disks yet.
@@ -246,9 +249,9 @@ def missing_handovers(state: ClusterState, report: Callable[[str], NodeReport | 
 def is_handing_over(
     state: ClusterState, node: Node, report: NodeReport | None, own: Collection[LooseFiles]
 ) -> bool:
-    """Return whether waiting for a drained node would save files.
+    """Return whether a drained node is still searching for or replicating files that only it has.
 
-    ``own`` holds the node's ``only_copies``.
+    ``own`` holds the node's ``only_copies``. Failed searches and failed copies do not count.
     """
     if not node.drained or node.status in GONE:
         return False

@@ -24,7 +24,10 @@ from distroml.model.levels import Feature
 MAX_PERIODS: Final = 256
 """The maximum number of periods in a timeline. One failure adds three."""
 MAX_RANGES: Final = 2048
-"""The maximum number of ranges of moved ranks over all periods. The newest period is never dropped."""
+"""The maximum number of rank ranges that a timeline stores to record earlier placements.
+
+The oldest periods are dropped to meet the limit, but never the newest.
+"""
 MAX_COMMITS: Final = 64
 MAX_REASON_CHARS: Final = 240
 MAX_ENDED_REASONS: Final = 48

@@ -107,7 +107,7 @@ def _failure(job: Job, trained_s: float) -> Totals:
 
 
 def _setback(job: Job, earlier: Setback | None) -> Setback:
-    """Return the setback to track after a job's latest failure.
+    """Return the step that a job had reached before it failed, along with the failure's type.
 
     If a recovery fails too, the lost steps are counted once and attributed to the first failure.
     """
@@ -130,12 +130,15 @@ def _has_resumed(job: Job) -> bool:
 def _resume_step(job: Job) -> int | None:
     if _follows_failure(job):
         return job.incidents[-1].resume_step
-    # It was paused or preempted before it had recovered.
+    # The job was paused or preempted before it had recovered.
     return job.generation.resume_step if job.generation and job.spec.script is None else None
 
 
 def _resumption(job: Job, setback: Setback, so_far: Totals) -> Totals:
-    """Return the loss from resuming: repeated steps at the run's mean pace, plus a script's warm-up."""
+    """Return the time and steps lost by resuming from an earlier step.
+
+    Repeated steps are valued at the mean step time in ``so_far``, the run's totals. A script's warm-up is added.
+    """
     loss = Loss(seconds=_warm_up_s(job))
     resume_step = _resume_step(job)
     if resume_step is not None and resume_step < setback.highest_step:

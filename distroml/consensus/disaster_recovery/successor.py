@@ -122,7 +122,7 @@ def _endings(state: ClusterState, reason: str, at: float) -> list[c.AnyCommand]:
     """Return the commands that raise the level, mark all nodes lost and fail active generations."""
     cause = Cause(kind=FailureKind.NODE_LEFT, error=reason)
     return [
-        c.RaiseLevel(level=levels.NEWEST),  # its only node knows that level
+        c.RaiseLevel(level=levels.NEWEST),  # the new cluster's only node supports it
         *(
             c.SetNodeStatus(
                 name=name, incarnation=node.incarnation, status=NodeStatus.LOST, reason=reason
@@ -213,14 +213,14 @@ def _started_over(group: WorkerGroup, leap: int, reason: str, at: float) -> Work
         generation=group.generation + leap,
         open_round=None,
         saving=None,
-        changed_at=at,  # or it would be removed for having been idle since the state
+        changed_at=at,  # otherwise the outage would count as idle time and expire the group
     )
 
 
 def _fenced(job: Job, leap: int, index: int) -> Job:
     """Advance a job's generation, or change its run id, to fence off the lost cluster's workers."""
     if job.generation is None:
-        # The lost cluster may have started it. Its generations are unknown, so this is another run.
+        # The lost cluster may have started the job, with unknown generation numbers, so use a new run id.
         digits = hashlib.sha256(f"{job.run_id} {index}".encode()).hexdigest()
         return replace(job, run_id=f"run-{digits[:16]}", change_index=index)
     return replace(

@@ -32,7 +32,10 @@ ACCOUNTS_OFF: Final = (
 
 
 def check_author(state: ClusterState, command: Command) -> None:
-    """Refuse a command that a node accepted before it learned that its author is locked out."""
+    """Refuse a command whose token was revoked, or that is anonymous although tokens are now required.
+
+    The proposing node may have accepted the request before it learned of the change.
+    """
     by = command.by if isinstance(command, Requested) else None
     if by is None or not state.accounts.required:
         return

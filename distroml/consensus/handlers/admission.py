@@ -53,7 +53,7 @@ def _advice(quota: Quota, spec: JobSpec) -> str:
 
 
 def _has_code(state: ClusterState, spec: JobSpec) -> bool:
-    # A sweep's last job is near the end.
+    # Search newest first: the jobs of a sweep share their code.
     specs = (job.spec for job in reversed(state.jobs.values()))
     return any(other.code == spec.code and other.project == spec.project for other in specs)
 
@@ -122,7 +122,7 @@ def check_ranks(state: ClusterState, job: Job, ranks: int) -> None:
 def charged(state: ClusterState, job: Job, ranks: int) -> ClusterState:
     """Charge a job's start to its project (start-time fair queuing) and return the new state.
 
-    Debts are relative to the newest start, so a project cannot save up turns while it is idle.
+    A project's debt is its virtual time relative to the newest start, so an idle project builds up no credit.
     """
     if not state.projects:
         return state

@@ -117,11 +117,11 @@ def _generation_of(job: Job, anomaly: Anomaly) -> Generation | None:
 
 
 def _with_verified_suspects(job: Job, anomaly: Anomaly) -> Anomaly:
-    """Replace the suspects' nodes and GPUs with those assigned to their ranks.
+    """Replace the reported nodes and GPUs of an anomaly's suspects with those assigned to their ranks.
 
     A job's code can report any names. If the generation is no longer recorded, the reported nodes are accepted, because
-    a mark does not close a host to other projects. The reported GPUs are dropped, because a GPU's state affects all
-    projects.
+    marking a host as suspect does not exclude other projects from it. The reported GPUs are dropped, because a GPU's
+    state affects all projects.
     """
     generation = _generation_of(job, anomaly)
     if generation is None:

@@ -30,7 +30,11 @@ _TARGET_FIELDS: Final = ("token_id", "webhook_id", "job_id", "name", "group", "l
 def audited(
     before: ClusterState, after: ClusterState, entry: Entry, outcome: Outcome
 ) -> ClusterState:
-    """Return ``after`` with the audit trail records for ``entry``. Replayed requests get none."""
+    """Return ``after`` with the audit trail records for ``entry``.
+
+    ``before`` and ``after`` are the states around the entry. Only commands with an author are recorded, and replayed
+    requests are not.
+    """
     command = entry.command
     if not isinstance(command, Requested) or command.by is None:
         return after

@@ -110,10 +110,10 @@ def move_to_leftovers(
     evicted: bool = False,
     arriving: Job | None = None,
 ) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Move finished jobs to the leftovers; return the state, with a new job table, and the events.
+    """Replace finished jobs with records of their leftover files; return the state and the events.
 
-    If ``evicted`` is true, no user requested the removal, so the jobs' results are preserved. ``arriving`` is the new
-    job that they make room for.
+    The returned state has a new job table. If ``evicted`` is true, no user requested the removal, so the jobs' results
+    are preserved. ``arriving`` is the new job that they make room for.
     """
     needed = {*needed_jobs(state), *init_source_jobs(state)}
     if arriving is not None and arriving.needs:

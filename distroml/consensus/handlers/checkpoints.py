@@ -159,13 +159,12 @@ def _bounded(state: ClusterState, job: Job) -> tuple[tuple[Checkpoint, ...], lis
 
 
 def _generation_of(state: ClusterState, command: c.CommitCheckpoint) -> int:
-    """Return the generation to validate a commit against.
+    """Return the generation to validate a checkpoint commit against.
 
-    This is the generation that wrote the shards, or the next one if it resumed at or past their step.
-
-    Survivors do not wait for the commit of a checkpoint that was complete when their generation
-    failed, and may be gone too when it arrives. The same holds for a failed planned change, which
-    started with all earlier progress.
+    This is the generation that wrote the shards, or the next one if it resumed at or past their step. Survivors do not
+    wait for the commit of a checkpoint that was complete when their generation failed, and may have failed as well by
+    the time it arrives. The next generation also counts if it was a planned change that failed, because it started with
+    all earlier progress.
     """
     job = find_job(state, command.job_id)
     now = job.generation

@@ -36,7 +36,7 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
     settled = [
         note for note in job.unstored if note.node == part.node and note.sequence <= part.sequence
     ]
-    # Without a note, the store's collector may have deleted the blobs of this commit.
+    # Unless the commit was recorded as queued, garbage collection may have deleted its blobs.
     if job.terminal and not any(note.is_queued for note in settled):
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
     if command.since < folder.since:

@@ -118,7 +118,10 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
 
 
 def _initial_arithmetic(job: Job, level: int) -> int:
-    """Return the arithmetic version for a job's first start. It stays fixed for the whole run."""
+    """Return the version of the numerical rules that a job gets at its first start.
+
+    The version stays fixed for the whole run.
+    """
     if job.spec.script is not None:
         return 2
     if level >= Feature.FOURTH_ARITHMETIC:
@@ -156,7 +159,7 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
 
 
 def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
-    """Validate a generation's GPUs, and return the job with the model of its first GPUs recorded.
+    """Validate a generation's GPUs, and record the GPU model on the job at its first assignment.
 
     Raises Refused if a GPU would be assigned twice, or if a new rank would get an unusable GPU.
     """

@@ -65,7 +65,7 @@ def with_quarantine(
 def suspected(
     change: Change, context: Context, node: str, gpu: Gpu, job_id: str, why: str = _DEVICE_ERROR
 ) -> Change:
-    """Take a healthy GPU out of use until its node has probed it."""
+    """Mark a healthy GPU as suspect, which takes it out of use until its node has tested it."""
     if gpu.state is not GpuState.HEALTHY:
         return change
     reason = f"{why}; it is being probed"

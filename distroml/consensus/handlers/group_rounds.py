@@ -64,7 +64,7 @@ def losses(group: WorkerGroup, arrived: Container[int] = ()) -> str:
 
 
 def arrive(group: WorkerGroup, command: ArriveAtRound) -> WorkerGroup:
-    """Record an arrival; the last one completes the round."""
+    """Record a rank's arrival at a barrier or agreement. The last arrival completes it."""
     check_member(group, command.rank, command.session)
     if group.last_round is not None and command.round == group.rounds - 1:
         _check_same(group.last_round, command)
@@ -89,7 +89,7 @@ def arrive(group: WorkerGroup, command: ArriveAtRound) -> WorkerGroup:
 
 
 def report(group: WorkerGroup, command: ReportRankFile) -> WorkerGroup:
-    """Record a rank's file; the last one commits the checkpoint."""
+    """Record a rank's checkpoint file. The last rank's file commits the checkpoint."""
     check_member(group, command.rank, command.session)
     committed = group.checkpoint
     if committed is not None and command.step <= committed.step:

@@ -57,7 +57,11 @@ _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 
 def after_completion(change: Change, context: Context, job: Job) -> Change:
-    """Clear the hosts on which a job completed, and count its failures against the other hosts."""
+    """Update the hosts' failure records after a job has completed.
+
+    On the hosts where the job completed, its user is readmitted and its project's failures are cleared, unless the host
+    is set aside for that project. The job's earlier failures count against the other hosts.
+    """
     if change.state.level < Feature.HOST_FAILURES:
         return change
     used = _nodes_of(job)
@@ -108,10 +112,10 @@ def after_failure(change: Change, context: Context, job_id: str) -> Change:
 
 
 def _without_restarts(state: ClusterState, last: Job, name: str, now: float) -> list[FailedJob]:
-    """Return the recent jobs of ``last``'s program that count as evidence against a host.
+    """Return the failed jobs that count against host ``name`` for a program without restarts.
 
-    The result is empty unless all of them failed immediately and the program runs successfully on hosts where it has
-    not failed.
+    ``last`` is the job that just failed. The result is empty unless the program's last ``IN_A_ROW`` jobs on the host
+    all failed immediately, and the program runs successfully on hosts where it has not failed.
     """
     own = [
         job for job in state.jobs.values() if job.generation and job.spec.project == last.project
@@ -235,7 +239,7 @@ def _judged_by_project(
 def _newest(
     failed: Sequence[FailedJob], owner_of: Callable[[FailedJob], Hashable]
 ) -> tuple[FailedJob, ...]:
-    """Return the most recent distinct failed jobs, capped per owner so that none displaces others."""
+    """Return the most recent distinct failed jobs, capped per owner so that none crowds out others."""
     counts: Counter[Hashable] = Counter()
     newest = []
     by_job = {failure.job_id: failure for failure in failed}

@@ -74,7 +74,7 @@ def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> C
 
 
 def _name_of(actor: Actor | None) -> str:
-    """Return the name of a job's submitter, or "" if the cluster has no accounts."""
+    """Return the name of a job's submitter, or "" for an anonymous request."""
     if actor is None or (actor.name == ANYBODY.name and not actor.token_id):
         return ""
     return actor.name

@@ -31,7 +31,9 @@ _EVICTED: Final = "evicted at the cluster's limit of jobs, so its logs and metri
 def with_leftovers_of(
     state: ClusterState, jobs: Iterable[Job], at: float, *, evicted: bool, needed: Container[str]
 ) -> tuple[ClusterState, dict[str, Leftover]]:
-    """Record the jobs that leave the table. Returns the state, and the records that were dropped to make room.
+    """Add leftover records for jobs that are being removed or evicted.
+
+    Returns the new state and the records that were dropped to make room.
 
     Args:
         needed: the ids of jobs from which others start. Their records are never dropped.
@@ -83,7 +85,7 @@ def _abridged(job: Job) -> Job:
         outgoing=None,
         incidents=job.incidents[-1:],
         timeline=None,
-        # Nodes retry no commit of a job that has left the table.
+        # Nodes do not retry commits for an evicted job.
         unstored=tuple(
             replace(note, kind=UnstoredKind.LOST) if note.is_queued else note
             for note in job.unstored
@@ -157,7 +159,10 @@ def without_leftovers(state: ClusterState, job_ids: Iterable[str]) -> ClusterSta
 
 
 def deletion_of(state: ClusterState, store: str, directories: Collection[str]) -> Deletion:
-    """Create a pending deletion. For the ``local`` store, every node must confirm it."""
+    """Create a pending deletion of directories in a store.
+
+    Every node must confirm it for the ``local`` store, and only the leader for any other.
+    """
     pending = tuple(state.nodes) if store == LOCAL else (LEADER,)
     return Deletion(directories=tuple(directories), pending=pending, index=state.index)
 
@@ -190,7 +195,7 @@ def disowned(state: ClusterState, project: str) -> ClusterState:
 
 
 def share_of_limit(state: ClusterState) -> float:
-    """Return how much of their limit the records with files take up, from 0 to 1."""
+    """Return the fraction of the count or size limit that leftover records with files use."""
     sizes = [leftover.record_bytes for leftover in state.leftovers.values() if leftover.size_bytes]
     return max(len(sizes) / MAX_LEFTOVERS, sum(sizes) / MAX_BYTES_WITH_FILES)
 
@@ -198,9 +203,10 @@ def share_of_limit(state: ClusterState) -> float:
 def _beyond_limits(
     state: ClusterState, new: Container[str], needed: Container[str]
 ) -> dict[str, Leftover]:
-    """Choose the records to drop, from the projects that have more than an equal part.
+    """Choose the leftover records to drop from projects that exceed their fair share.
 
-    Those with the smallest files go first, then those of jobs that never started, then the oldest.
+    Records with the smallest files are dropped first, then those of jobs that never started, then the oldest. The ids
+    in ``new`` and records with a deletion in progress come last, and the ids in ``needed`` are never dropped.
     """
     records = state.leftovers
 

@@ -1,4 +1,4 @@
-"""Handlers for the records of loose files.
+"""Handlers for the records of loose files: files on a node that no commit covers.
 
 No records exist below ``Feature.LOOSE_FILES``, so nothing here changes an older state.
 """

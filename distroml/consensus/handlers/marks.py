@@ -1,6 +1,7 @@
-"""Marks the hosts that anomalies are blamed on, and sets aside hosts or GPUs with repeated errors.
+"""Records anomalies against hosts, and sets aside hosts or GPUs with repeated errors.
 
-A job's own code can cause any anomaly, so a host or GPU is closed only to that job. Only a probe quarantines a GPU.
+A *mark* is the record of one anomaly on the host that is suspected of causing it. A job's own code can cause any
+anomaly, so only that job is excluded from the host or GPU. Only a probe quarantines a GPU.
 """
 
 from __future__ import annotations
@@ -21,19 +22,22 @@ from distroml.model.levels import Feature
 from distroml.model.nodes.host_failures import Exclusion, Mark
 
 REPEATED: Final = 3
-"""The number of a project's marks that sets a host aside for the job that adds the last one.
+"""The number of a project's anomalies on one host or GPU at which it is set aside.
 
-This applies even if no anomaly declares the host faulty.
+It is set aside for the job that reports the last one, even if no anomaly declares it faulty.
 """
 MAX_MARKS: Final = 48
-"""The maximum number of marks stored per node."""
+"""The maximum number of anomaly records stored per node."""
 _QUARANTINED: Final = "it has given wrong results repeatedly"
 """A generic reason that replaces the anomaly's own, since all projects see a GPU's reason."""
 _ACQUITTED: Final = {
     FailureKind.SLOW_RANK: {FailureKind.SLOW_HOST},
     FailureKind.MISCALCULATION: {FailureKind.MISCALCULATION, FailureKind.NOT_FINITE},
 }
-"""The types of marks that an acquitting anomaly withdraws, if not just those of its own type."""
+"""Map from the type of an anomaly that clears its suspects to the types of marks it withdraws.
+
+Any other type withdraws only marks of the same type.
+"""
 
 
 class Marked(NamedTuple):
@@ -49,7 +53,11 @@ class Marked(NamedTuple):
 def marked(
     change: Change, context: Context, job: Job, anomaly: Anomaly, *, can_spare_gpus: bool
 ) -> Marked:
-    """Add a mark for each node or GPU that an anomaly suspects, and set repeat offenders aside."""
+    """Record an anomaly against the nodes or GPUs it suspects, and set repeat offenders aside.
+
+    Only host faults and slow hosts are recorded. An anomaly with ``acquits`` first withdraws the job's matching marks.
+    With ``can_spare_gpus``, a single GPU is set aside instead of its host.
+    """
     remarks: list[str] = []
     excludes = change.state.level >= Feature.EXCLUSIONS
     if anomaly.acquits and excludes:
@@ -132,7 +140,7 @@ def _group_key(mark: Mark) -> tuple[str, str, bool]:
 
 
 def _newest(marks: Sequence[Mark]) -> tuple[Mark, ...]:
-    """Return the most recent marks, capped per group so that no project displaces another's."""
+    """Return a host's most recent anomaly marks, capped so that no project crowds out another."""
     counts: Counter[tuple[str, str, bool]] = Counter()
     newest = []
     for mark in reversed(marks):

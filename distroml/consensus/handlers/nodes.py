@@ -131,7 +131,10 @@ def nodes_with_ranks(state: ClusterState) -> set[str]:
 
 
 def _longest_gone(state: ClusterState) -> str:
-    """Return the node to evict: the one that has been gone the longest and has no rank."""
+    """Return the node to evict: the least recently changed one that is not alive and has no rank.
+
+    Raises Refused if there is none.
+    """
     members = nodes_with_ranks(state)
     gone = [
         node

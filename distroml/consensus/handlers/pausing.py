@@ -64,7 +64,10 @@ def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Ch
 
 
 def _find_active_job(state: ClusterState, job_id: str, wanted: str) -> Job:
-    """Return a job that is neither finished nor about to finish, or raise Refused."""
+    """Return a job that is neither finished nor about to finish, or raise Refused.
+
+    ``wanted`` names the action in the error message, such as "paused".
+    """
     job = find_job(state, job_id)
     if job.terminal or job.should_stop:
         stands = job.outcome or "about to end"

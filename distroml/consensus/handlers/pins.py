@@ -14,7 +14,10 @@ from distroml.model.datasets.references import registered_in
 from distroml.spec.datasets import dataset_text
 
 MAX_LINEAGE = 4
-"""The maximum length of a dataset lineage. A longer one retains its first and its latest entries."""
+"""The maximum length of a job's lineage, the datasets that its predecessors trained on.
+
+A longer lineage retains its first and its latest entries.
+"""
 
 
 def pinned(state: ClusterState, command: SubmitJob) -> tuple[PinnedDataset, ...]:

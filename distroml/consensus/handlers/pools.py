@@ -47,7 +47,7 @@ def awaits_confirmation(state: ClusterState, pool: Pool) -> bool:
 
 
 def awaits_adoption(state: ClusterState, pool: Pool) -> bool:
-    """Return whether a pool has yet to query its provider for hosts that the lost cluster left."""
+    """Return whether a pool has yet to query its provider for existing hosts after a cluster restore."""
     is_due = pool.adopted_index < _restored_index(state)
     return is_due and state.may_act_outside and state.level >= Feature.HOST_REPLACEMENT
 
@@ -276,7 +276,7 @@ def _adopt_hosts(state: ClusterState, context: Context, command: AdoptHosts) -> 
         for name, host in pool.hosts.items()
         if host.requested_index < restore.index and host.status not in GOING
     }
-    # The lost cluster may have used and terminated a host that was still coming, so that name is not created again.
+    # The lost cluster may have used and terminated a host that was still pending, so do not create it again.
     hosts |= {name: adopted for name, host in hosts.items() if host.status in COMING}
     hosts |= {
         name: adopted for name in listed if name not in pool.hosts and name not in pool.former

@@ -60,7 +60,7 @@ _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Rol
 
 
 class Turn(msgspec.Struct):
-    """The effects of one turn, in the order in which they must happen."""
+    """The disk writes, messages and read results produced by one iteration of the Raft loop."""
 
     disk: list[DiskOp]
     early: list[tuple[str, Message]]
@@ -166,7 +166,7 @@ class RaftCore:
     # ------------------------------------------------------------------ inputs
 
     def begin(self) -> None:
-        """Read the clock. Call this before the inputs of each turn."""
+        """Read the clock. Call this before the inputs of each iteration of the Raft loop."""
         self.raft.begin(self._clock())
 
     def receive(self, peer: str, message: Message) -> None:
@@ -227,7 +227,10 @@ class RaftCore:
             raise NotLeader(self._successor)
 
     def submit(self, entry: bytes) -> None:
-        """Add an entry to this turn's batch. It is dropped unless this node leads when the turn ends."""
+        """Queue an entry for `finish_turn`, which appends it if this node still leads.
+
+        The entry is dropped during a leadership transfer.
+        """
         if self._successor is None:
             self.raft.submissions.append(entry)
 
@@ -297,7 +300,7 @@ class RaftCore:
     # ------------------------------------------------------------------ the turn
 
     def finish_turn(self) -> Turn:
-        """Run the library's tick and return all effects of the turn."""
+        """Run PySyncObj's tick and return the disk writes, messages and reads of this iteration."""
         raft = self.raft
         raft.turn()
         if raft.role == LEADER:
@@ -408,7 +411,7 @@ class RaftCore:
             self.raft.emit(self.raft.nodes[read.peer], ReadReply(read.token, read.index))
 
     def _refuse_reads(self) -> None:
-        """Fail all pending reads, since this node no longer leads. Nonces start a new series."""
+        """Fail all pending reads and discard their confirmations, because this node does not lead."""
         reads, self._reads = self._reads, []
         self._echoes.clear()
         for read in reads:

@@ -1,10 +1,10 @@
-"""Runs one Raft node inside the event loop: inbox → turn → disk → outbox.
+"""Runs one Raft node inside the asyncio event loop.
 
-The loop wakes on a frame, a submission or a timer, lets `RaftCore` run one turn, has the turn's
-disk operations performed by one dedicated thread (one group fdatasync per turn), and only then
-releases the messages; a leader's appends are sent earlier, so that all disks write at once. While a
-sync is pending no turn runs; inputs queue, within limits. A disk that fails stops every
-acknowledgement until it works again; a broken invariant stops the node for good.
+The loop wakes on a frame, a submission or a timer, and runs one iteration of `RaftCore`, called a *turn*. A dedicated
+thread performs the turn's disk operations with one fdatasync, and only then are its messages sent. A leader's appends
+are sent earlier, so that all disks write in parallel. During a sync, inputs wait in bounded queues.
+
+A failing disk suspends all acknowledgements until it recovers. A broken invariant stops the node permanently.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ class RaftNode:
         self._task = asyncio.create_task(self._run(), name=f"raft-{self.name}")
 
     async def stop(self) -> None:
-        """Stop after the current turn. Exiting without this call loses no data."""
+        """Stop after the current iteration of the Raft loop. Exiting without this call loses no data."""
         self._stopping.set()
         self._sync.stop()
         self._wake.set()
@@ -310,10 +310,10 @@ class RaftNode:
     async def transfer_leadership(
         self, target: str | None = None, timeout_s: float = TRANSFER_LIMIT_S
     ) -> str | None:
-        """Transfer leadership to `target`, by default to the most advanced connected voter.
+        """Transfer leadership to `target`, by default to the most up-to-date connected voter.
 
-        Any node may ask; the leader accepts nothing meanwhile. Returns the new leader, or None if it did
-        not change in time: the old one then still leads. Raises NotLeader where no leader is known.
+        Any node may call this. The leader accepts no entries during the transfer. Returns the new leader, or None if no
+        voter can take over or no change was seen in time. Raises NotLeader if no leader is known.
         """
         return await self._handover.run(target, timeout_s)
 

@@ -57,7 +57,10 @@ Record = EntryRecord | TermRecord | TruncateRecord | AnchorRecord | ProvenRecord
 
 
 class LogImage(msgspec.Struct):
-    """The contents of the log file. `entries[0]` is the anchor, which is never sent or applied."""
+    """The contents of the log file.
+
+    `entries[0]` is the *anchor*: the index and term just before the first retained entry. It is never sent or applied.
+    """
 
     entries: list[Entry]
     term: int
@@ -130,25 +133,25 @@ def apply_record(image: LogImage, record: Record) -> None:
 
 
 class AppendRecords(msgspec.Struct, frozen=True):
-    """Append one batch to the log file and make it durable."""
+    """A disk operation that durably appends one batch of records to the log file."""
 
     records: list[Record]
 
 
 class StoreSnapshot(msgspec.Struct, frozen=True):
-    """Make the snapshot durable under its own name; the log is not touched."""
+    """A disk operation that durably stores a Raft snapshot without changing the log."""
 
     snapshot: Snapshot
 
 
 class RewriteLog(msgspec.Struct, frozen=True):
-    """Replace the log file by a new one with exactly this content, atomically."""
+    """A disk operation that atomically replaces the log file with `image`."""
 
     image: LogImage
 
 
 class Quarantine(msgspec.Struct, frozen=True):
-    """Mark the log, so that no node starts with it again."""
+    """A disk operation that marks the log as unusable, so that no node starts with it again."""
 
     reason: str
 
@@ -157,7 +160,10 @@ DiskOp = AppendRecords | StoreSnapshot | RewriteLog | Quarantine
 
 
 class RaftLog:
-    """Entries, term and vote of one node. Positions count from the anchor, indexes are absolute."""
+    """The in-memory entries, term and vote of one node, with the pending writes that persist them.
+
+    A *position* is an offset into `entries`; an *index* is a Raft log index.
+    """
 
     def __init__(self, image: LogImage) -> None:
         self._image = image
@@ -167,7 +173,7 @@ class RaftLog:
         self.special: tuple[Entry, ...] = tuple(
             entry for entry in image.entries if entry[0] != NO_OP and entry[0][:1] != REGULAR
         )
-        """The proofs and memberships among the entries."""
+        """The entries that are neither commands nor plain no-ops: memberships and `voter_proofs`."""
         self.durable_index = image.last_index
         """The last index on disk. Valid during a turn, since the previous turn's writes have finished."""
 
@@ -275,7 +281,7 @@ class RaftLog:
         self._pending.append(NonceRecord(self.nonce, held))
 
     def disprove(self, nonce: int) -> None:
-        """Mark the data directory as unproven after data loss, and give it a new nonce."""
+        """Stop counting this voter toward quorums after data loss, and give its directory a new nonce."""
         self._image.proven, self._image.nonce = False, nonce
         self._flush_pending()
         self._ops.append(RewriteLog(self._image.copy()))

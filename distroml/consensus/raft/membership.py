@@ -77,7 +77,7 @@ def change_refusal(
     """Return why `name` cannot be promoted (if `votes`) or demoted, or "" if it can.
 
     Args:
-        working: the nodes that respond to the leader and whose directories count, the leader included.
+        working: the leader, and the nodes that respond to it and are known to have lost no data.
     """
     after = {*voters, name} if votes else set(voters) - {name}
     if not after:

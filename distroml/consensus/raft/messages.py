@@ -189,7 +189,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 class BadMessage(ValueError):
-    """Bytes from a peer that are not one of the messages above."""
+    """A peer sent bytes that are not a valid Raft message."""
 
 
 def encode(message: Message) -> bytes:

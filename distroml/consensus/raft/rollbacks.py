@@ -40,7 +40,10 @@ class Rollbacks(LibraryFields):
         return max(self.commit_index, self.log.held.get(self.name, 0))
 
     def keep_held(self, held: dict[str, int]) -> bool:
-        """Merge rows into the `held` table, capped at `known_committed`; return whether it changed."""
+        """Update the highest committed index that each voter has stored; return whether any changed.
+
+        The values in `held` are capped at `known_committed`.
+        """
         known, committed = self.log.held, self.known_committed
         table = {
             name: max(known.get(name, 0), min(held.get(name, 0), committed)) for name in self.voters
@@ -52,7 +55,10 @@ class Rollbacks(LibraryFields):
         return True
 
     def check_held(self, witness: Any, index: int) -> None:
-        """Become unproven and step down if `witness` has seen this voter hold more than it has now."""
+        """Step down and stop counting toward quorums if this voter's log has lost entries.
+
+        `index` is the highest committed index that the peer `witness` has seen this voter store.
+        """
         if index <= self.log.last_index or not self.log.proven:
             return
         logger.warning(

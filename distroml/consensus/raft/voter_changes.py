@@ -23,11 +23,11 @@ async def change_voters(
 ) -> None:
     """Promote (if `votes`) or demote node `name`, and wait until the change is committed.
 
-    `post` schedules an action for the start of the node's next turn.
+    `post` schedules a callback for the next iteration of the Raft loop.
 
     Raises:
-        VotersUnchanged: the leader refuses.
-        ChangeNotConfirmed: no leader has committed it in time.
+        VotersUnchanged: the leader rejected the change.
+        ChangeNotConfirmed: the change was not seen as committed within `timeout_s`.
     """
     raft, loop = core.raft, asyncio.get_running_loop()
     deadline = loop.time() + timeout_s

@@ -78,7 +78,7 @@ def is_copy(nonce: int) -> bool:
 
 
 def proof(nonces: dict[str, int]) -> bytes:
-    """Encode a proof entry for the given directory nonces, keyed by voter name."""
+    """Encode the log entry that admits data directories to quorums, given their nonces by voter name."""
     return NO_OP + _encoder.encode(dict(sorted(nonces.items())))
 
 

@@ -75,7 +75,7 @@ class AddressBook:
         if self.own is None or not self.own.voters or self.own.revived:
             return True
         others = set(self.own.names) - {self._name}
-        # All voters that it knows may have been replaced while it was down.
+        # All known voters may have been replaced while this node was down.
         return bool(others) and others.isdisjoint(connected)
 
     def _addresses(self, memberships: Iterable[Membership]) -> dict[str, Address]:

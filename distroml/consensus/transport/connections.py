@@ -100,7 +100,7 @@ class Owner(Protocol):
     def membership(self) -> Membership | None: ...
     def count(self, counter: str, by: int = 1) -> int: ...
     def count_and_warn(self, counter: str, peer: str) -> tuple[int, bool]:
-        """Count an event. Returns the total and whether to log a warning about this peer ("": a stranger)."""
+        """Count an event; return the total and whether to log a warning. `peer` is "" if unidentified."""
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:
         """Return the reason to refuse a hello, as a counter name, or None to accept it."""
@@ -198,7 +198,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def peer(self) -> str:
-        """Name of the peer at the other end, or empty for a stranger."""
+        """The name of the peer at the other end, or "" if it has not identified itself."""
         raise NotImplementedError
 
     @property

@@ -46,7 +46,7 @@ Counter = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class Channel(enum.IntEnum):
-    """The subsystem that a frame is addressed to. ``LANE_OF`` maps it to a lane."""
+    """The subsystem that a frame is addressed to. ``LANE_OF`` maps it to a traffic class."""
 
     RAFT = 1
     PROPOSE = 2
@@ -305,15 +305,17 @@ def agreed_version(hello: Hello) -> int | None:
 
 
 def fresh_nonce(version: int) -> bytes:
-    """Make an acceptor's nonce. Every version authenticates the nonce, so it also carries the
-    downgrade marker."""
+    """Generate an acceptor's nonce, with a downgrade marker if `version` is not the newest.
+
+    The nonce carries the marker because every protocol version authenticates it.
+    """
     if version == NEWEST_VERSION:
         return secrets.token_bytes(NONCE_BYTES)
     return secrets.token_bytes(NONCE_BYTES - len(_AGREED_ON_LESS)) + _AGREED_ON_LESS
 
 
 def proved(message: _Greeting) -> _Greeting:
-    """Return the message with the fields reset that the negotiated version does not authenticate."""
+    """Return a handshake message with defaults in the fields that its version does not authenticate."""
     version = agreed_version(message) if isinstance(message, Hello) else message.version
     if version not in _ITEMS:
         return message

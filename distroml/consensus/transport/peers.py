@@ -84,7 +84,7 @@ class PeerLinks:
         self.level = levels.FIRST
         """The cluster's level, as far as this node knows. Peers that do not know this level are refused."""
         self.counters: dict[str, int] = {"frames_in": 0, "frames_out": 0}
-        """frames_in, frames_out, bytes_in, bytes_out, dropped_<lane>, refused_<reason>, …"""
+        """Counters by name, such as ``bytes_in``, ``dropped_<lane>`` and ``refused_<reason>``."""
         self._rng = rng or random.Random()
         self._epoch = 0
         self._handlers: dict[int, FrameHandler] = {}
@@ -158,7 +158,7 @@ class PeerLinks:
         return sorted({host for host in ends if host}, key=lambda host: (-ends.count(host), host))
 
     def send(self, peer: str, channel: Channel, body: bytes) -> bool:
-        """Queue a frame without blocking. Return False, and count a drop, if the lane is down or full.
+        """Queue a frame without blocking. Return False if its connection is down or its queue is full.
 
         Raises ValueError if the body exceeds the frame limit, which is a bug in the caller.
         """
@@ -226,7 +226,7 @@ class PeerLinks:
         return total
 
     def count_and_warn(self, counter: str, peer: str) -> tuple[int, bool]:
-        """Count an event. Returns the total and whether to log a warning about this peer ("": all strangers together).
+        """Count an event; return the total and whether to log a warning. `peer` is "" if unidentified.
 
         A warning is due the 1st, 2nd, 4th, 8th … time, and after `WARN_AGAIN_S` without one.
         """
@@ -330,7 +330,7 @@ class PeerLinks:
                 await asyncio.shield(connection.closed)
                 self._outbound.pop((peer, lane), None)
                 self._refresh(peer)
-            # A peer that has just connected to us is surely up: it nudges, and we do not wait.
+            # An incoming connection from the peer shows that it is up, and ends the wait early.
             nudge.clear()
             pause_s = backoff_s * self._rng.uniform(0.5, 1.0)
             try:

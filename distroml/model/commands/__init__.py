@@ -1,8 +1,8 @@
 """The commands that can enter the Raft log, as a closed tagged union, and the entry that wraps them.
 
 A command records a decision that was already made. Its proposer chooses all times, ids and random numbers, so
-``consensus.machine.apply`` is the same pure function on every node. Commands never change their meaning, and ``levels``
-records the level that introduced each (see CONTRIBUTING, "Adding a command").
+``consensus.machine.apply_entry`` is the same pure function on every node. Commands never change their meaning, and
+``levels`` records the level that introduced each (see CONTRIBUTING, "Adding a command").
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ __all__ = [
 ]
 
 MAX_ENTRY_BYTES = 32 * 1024
-"""Limit of one encoded entry; keeps a Raft batch small (P5 in ``library.hardening``)."""
+"""The size limit of a client's encoded entry, which keeps Raft batches small (P5 in ``hardening``)."""
 
 
 AnyCommand = (
@@ -173,10 +173,10 @@ _decoder = msgspec.msgpack.Decoder(Entry)
 
 
 def first_entry(level: int, at: float) -> bytes | None:
-    """Return the entry that starts a new cluster at ``level``, which all its voters support, so that it needs no
-    upgrade.
+    """Return the encoded entry that starts a new cluster at feature level ``level``.
 
-    Return None for the first level, which needs no such entry.
+    All voters must support that level; the cluster then needs no upgrade. Return None for the first level, which needs
+    no such entry.
     """
     if level <= levels.FIRST:
         return None

@@ -13,8 +13,9 @@ from distroml.spec import JobSpec
 
 
 class BeginCheckpoint(Command, frozen=True, gc=False, kw_only=True):
-    """Record that a shard of ``step`` is durable. The job is CHECKPOINTING until the checkpoint is committed or
-    abandoned.
+    """Record that a checkpoint shard of ``step`` is durable.
+
+    The job is CHECKPOINTING until the checkpoint is committed or abandoned.
     """
 
     job_id: str
@@ -55,8 +56,10 @@ class RequestCheckpoint(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RetireCheckpoints(Command, frozen=True, gc=False, kw_only=True):
-    """Retire checkpoints that the spec's retention policy does not keep. Indispensable ones stay
-    regardless."""
+    """Drop the checkpoints that the retention policy no longer needs, except protected ones.
+
+    See ``consensus.protected_checkpoints``.
+    """
 
     job_id: str
     steps: tuple[int, ...]
@@ -101,7 +104,10 @@ class NoteUnstored(Command, frozen=True, gc=False, kw_only=True):
     node: str = ""
     since: int = 0
     sequence: int = 0
-    """Together with ``since``, identifies the pending commit. A note that arrives after that commit is ignored."""
+    """The sequence number that, with ``since``, identifies the pending commit.
+
+    The command is ignored if it arrives after that commit.
+    """
 
 
 CheckpointCommand = (

@@ -10,8 +10,9 @@ from distroml.model.nodes.locations import Location
 
 
 class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
-    """Register a node whose agent has started. A higher incarnation replaces the earlier one and its deduplication
-    table.
+    """Register a node whose agent has started.
+
+    A higher incarnation replaces the earlier one and its deduplication table.
     """
 
     name: str
@@ -19,7 +20,7 @@ class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
     http: str
     slots: int
     workers_since: int = 0
-    """The incarnation whose agent spawned the workers that still run there; 0: there are none."""
+    """The incarnation whose agent spawned the node's surviving workers, or 0 if there are none."""
 
 
 class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
@@ -31,8 +32,7 @@ class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
     status: NodeStatus
     reason: str
     drained: bool | None = None
-    """A client's drain or undrain request; None: unchanged. It does not revive a node that
-    is gone."""
+    """True to drain the node, False to undrain it, None for no change. A node that is gone stays gone."""
     deadline: float | None = None
     """The deadline of a drain; see ``Node.drain_deadline``. An existing earlier deadline takes precedence."""
 

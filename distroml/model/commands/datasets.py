@@ -11,7 +11,7 @@ from distroml.model.datasets.task_jobs import Order
 
 
 class StartDatasetTask(SubmitJob, frozen=True, gc=False, kw_only=True):
-    """Create a dataset task and queue the job that executes its order."""
+    """Create a dataset task and queue the job that indexes, verifies or prepares the dataset."""
 
     order: Order
 

@@ -15,8 +15,9 @@ PURGE_BATCH: Final = 200
 
 
 class LabelJob(Write, frozen=True, gc=False, kw_only=True):
-    """Change a job's tags, notes or group. The command holds a delta, so concurrent changes do not overwrite each
-    other.
+    """Change a job's tags, notes or group.
+
+    The command holds a delta, so concurrent changes do not overwrite each other.
     """
 
     job_id: str

@@ -18,8 +18,9 @@ class SubmitJob(Write, frozen=True, gc=False, kw_only=True):
     traceparent: str = ""
     """The span of the request, if it is traced."""
     datasets: tuple[Pin, ...] = ()
-    """The versions and lanes that the proposer chose for ``spec.dataset``, so that replicas need not repeat that
-    choice.
+    """The dataset versions and sample orders that the proposer chose for ``spec.dataset``.
+
+    They are logged so that replicas need not repeat the choice.
     """
 
 
@@ -29,8 +30,10 @@ class CancelJob(Write, frozen=True, gc=False, kw_only=True):
     job_id: str
     reason: str
     if_active: bool = False
-    """If the job has already ended otherwise, leave it and succeed instead of conflicting; the key
-    records that outcome."""
+    """Whether to succeed without effect, instead of conflicting, if the job has already finished.
+
+    The idempotency key records that outcome.
+    """
 
 
 class StopJob(Write, frozen=True, gc=False, kw_only=True):

@@ -13,13 +13,13 @@ class PauseJob(Write, frozen=True, gc=False, kw_only=True):
 
 
 class ResumeJob(Write, frozen=True, gc=False, kw_only=True):
-    """Put a paused job back at its place in the queue."""
+    """Return a paused job to its position in the queue."""
 
     job_id: str
 
 
 class PreemptRun(Command, frozen=True, gc=False, kw_only=True):
-    """Have a run save its state, free its slots and go back to its place in the queue."""
+    """Make a run save its state, free its slots and return to its position in the queue."""
 
     job_id: str
     generation: int
@@ -38,7 +38,10 @@ class ReleaseSlots(Command, frozen=True, gc=False, kw_only=True):
 
 
 class ClaimSlots(Command, frozen=True, gc=False, kw_only=True):
-    """Fix a QUEUED job's turn until it starts, because other jobs have already waited for it while slots were free."""
+    """Reserve the next free slots for a QUEUED job until it starts.
+
+    This is proposed once other jobs have waited behind it while slots were free.
+    """
 
     job_id: str
 

@@ -20,7 +20,7 @@ class ChangeProject(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveProject(Write, frozen=True, gc=False, kw_only=True):
-    """Delete a project that has no jobs, with all else that belongs to it."""
+    """Delete a project and its settings. It must have no jobs, datasets or worker groups."""
 
     project: str
 

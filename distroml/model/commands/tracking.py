@@ -12,6 +12,7 @@ class RecordTracking(Command, frozen=True, gc=False, kw_only=True):
     job_id: str
     tracker: str
     progress: Progress
-    """The new progress, without ``sent``, which may be too large for an entry. A batch that it no longer lists counts
-    as sent.
+    """The new progress, without ``sent``, which may be too large for an entry.
+
+    A batch that it no longer lists counts as sent.
     """

@@ -21,8 +21,9 @@ class RegisterWorker(Command, frozen=True, gc=False, kw_only=True):
     previous_session: str | None = None
     """The process's earlier session, if it is registering again."""
     damaged_step: int | None = None
-    """The step of a checkpoint that the process cannot read. If it is still the newest, the group falls back to the
-    previous one.
+    """The step of a checkpoint that the process cannot read.
+
+    If that checkpoint is still the newest, the group falls back to the previous one.
     """
 
 

@@ -219,8 +219,9 @@ class DatasetVersion(Struct, frozen=True, gc=False, kw_only=True):
     created_at: float = 0.0
     created_by: str = ""
     log_index: int = 0
-    """The log index of this version's commit. A job resolves a bare name to the newest version from before its
-    submission.
+    """The log index of this version's commit.
+
+    A job resolves a bare name to the newest version from before its submission.
     """
 
     @property
@@ -235,7 +236,7 @@ class Lanes(Struct, frozen=True, gc=False, kw_only=True):
     """The algorithm; a name never changes its meaning."""
     count: int
     window_chunks: int
-    """How many chunks of a lane are mixed at a time."""
+    """The number of chunks that are shuffled together within a lane, one of the dataset's equal ranges."""
 
 
 class Pin(Struct, frozen=True, gc=False, kw_only=True):
@@ -266,8 +267,9 @@ class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PathPin(Struct, frozen=True, gc=False, kw_only=True):
-    """The contents that a job found at a path or URL with one set of options, pinned so that a restart reads the same
-    samples.
+    """The dataset contents that a job found at a path or URL with one set of options.
+
+    They are pinned so that a restart reads the same samples.
     """
 
     digest: str
@@ -284,14 +286,15 @@ class PathPin(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the pin came from another job. It then only warns of changes, since files may have been added on
-        purpose.
+        """Whether the pin came from another job.
+
+        Changed contents then only cause a warning, since files may have been added on purpose.
         """
         return self.generation == 0
 
 
 def updated_pin(pin: PathPin | None, found: PathPin) -> PathPin:
-    """Return a path's pin after a process has opened it. Repeating this changes nothing."""
+    """Return a path's pin after a process opened the path and saw the contents ``found``. Idempotent."""
     if pin is not None and not pin.is_inherited:
         if pin.varies or found.generation < pin.generation:
             return pin
@@ -343,10 +346,11 @@ def resolve(
     """Resolve a reference such as ``wiki`` or ``wiki@3`` to a dataset version of a project.
 
     Args:
-        before_index: a name without a version means the newest one from before this place in the log.
+        shelves: the dataset catalog of each project.
+        before_index: if set, a bare name resolves to the newest version committed before this log index.
 
     Raises:
-        NotFound: lists what exists instead.
+        NotFound: there is no such dataset or version. The message suggests alternatives.
     """
     wanted = parse_reference(reference)
     versions = versions_of(shelves, project, wanted.name) if wanted else ()

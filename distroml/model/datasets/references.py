@@ -9,7 +9,11 @@ from distroml.spec.names import BUILT_IN, parse_reference
 
 
 def registered_in(spec: JobSpec, shelves: Catalogs) -> dict[str, float]:
-    """Return the registered datasets that ``spec.dataset`` refers to, with their weights. They need not exist."""
+    """Return the dataset references in ``spec.dataset`` that must be registered, with their weights.
+
+    ``shelves`` holds each project's catalog. It is consulted only if the field may also be free text, so a returned
+    dataset need not exist.
+    """
     if isinstance(spec.dataset, Mix):
         return spec.dataset.mix
     wanted = None if spec.dataset in BUILT_IN else parse_reference(spec.dataset)

@@ -1,4 +1,7 @@
-"""Dataset tasks: an order to index, verify or prepare a dataset, with its outcome. A task outlives its job."""
+"""Dataset tasks: a request to index, verify or prepare a dataset, with its outcome.
+
+A task outlives its job.
+"""
 
 from __future__ import annotations
 

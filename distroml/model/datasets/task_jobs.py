@@ -65,7 +65,7 @@ removed by truncation, documents with nothing to learn after truncation, and cha
 """
 MAX_DEFAULT_WORKERS = 64
 MAX_RESTARTS = 10
-"""The maximum number of consecutive restarts without a finished lot."""
+"""The maximum number of consecutive restarts in which a dataset job finishes no unit of work."""
 DEFAULT_CONTEXT = 1024
 KEY_CHARACTERS = 12
 
@@ -181,7 +181,7 @@ class Order(Struct, frozen=True, gc=False, kw_only=True):
     shard_size: int | None = None
     shuffle: bool = True
     previous: DatasetVersion | None = None
-    """``index``: an earlier version at the same place, whose unchanged files are not read again."""
+    """For ``index``, an earlier version at the same URL, whose unchanged files are not read again."""
 
 
 class Lot(Struct, frozen=True, kw_only=True):
@@ -228,17 +228,21 @@ def progress_of(metrics: Mapping[str, float | None], steps: Iterable[int]) -> Pr
 
 
 def verification(source: DatasetVersion) -> Order:
-    """Return the order to verify ``source``."""
+    """Return the instructions for a job that verifies the files of ``source``."""
     return Order(
         kind="verify", project=source.project, name=source.name, url=source.url, source=source
     )
 
 
 def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | None) -> Order:
-    """Return the order to prepare the dataset ``name`` from ``source``, written to ``to`` or else below the source.
+    """Return the instructions for a job that prepares the dataset ``name`` from ``source``.
+
+    Args:
+        how: the options for transforming, tokenizing and packing.
+        to: the output URL, or None for a directory below the source.
 
     Raises:
-        InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
+        InvalidSpec: an option is missing, invalid or without effect, or the output location is read-only.
     """
     _check(how)
     if to is None and is_for_datasets_only(source.url):
@@ -320,13 +324,16 @@ def _refuse_set(how: Preparation, names: Iterable[str], when: str) -> None:
 
 
 def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
-    """Return the specification of the job that executes ``order``. The job is elastic and can start with one worker.
+    """Return the specification of the dataset job that executes ``order``.
+
+    The job is elastic and can start with one worker.
 
     Args:
-        hosts: how many nodes have slots. Each gets a worker, unless ``workers`` says how many there are.
+        hosts: the number of nodes that have slots.
+        workers: the number of workers; by default one per host, up to ``MAX_DEFAULT_WORKERS``.
 
     Raises:
-        InvalidSpec: the order is too long.
+        InvalidSpec: the encoded order exceeds ``MAX_COMMAND_CHARACTERS``.
     """
     # Workers of an older version refuse options that they do not know, even unset ones.
     if order.preparation is not None:
@@ -354,7 +361,7 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
 
 
 def is_dataset_job(spec: JobSpec) -> bool:
-    """Return whether a job runs the dataset program, whose ranks work independently on lots.
+    """Return whether a job runs the program that indexes, verifies and prepares datasets.
 
     Any user can submit such a script, so this must not be used to grant permissions.
     """

@@ -26,12 +26,12 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     formed_at: float
     reason: str
     resume_step: int = 0
-    """The coordinator's estimate of the step to resume from. The ranks actually resume from the most advanced state
-    among them.
+    """The coordinator's estimate of the step to resume from.
+
+    The ranks actually resume from the most advanced state among them.
     """
     checkpoint_step: int | None = None
-    """The committed checkpoint that the ranks read if none of them has a state at least as new;
-    None: from scratch."""
+    """The step of the checkpoint to load if no rank has a state at least as new, or None if there is none."""
     spares: tuple[Member, ...] = ()
     """Slots with a prepared process that has no rank yet; their ranks follow those of the members."""
     joining: tuple[int, ...] = ()
@@ -51,9 +51,14 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """The ``(shard, former node)`` pairs of shards that had to move, while there are fewer ranks than logical shards.
     """
     gpus: tuple[str, ...] = ()
-    """The UUID of the GPU of each of ``places``, empty where the node's GPUs are not known; no entries for a job without GPUs."""
+    """The GPU UUID of each rank and then each spare; an empty tuple for a job without GPUs.
+
+    An entry is "" if the node's GPUs are unknown.
+    """
     locations: dict[str, Location] = {}
-    """The nodes' locations, fixed at formation so that all ranks choose the same buddies. Empty if all are identical.
+    """The zone, rack and switch of each node; empty if they are all identical.
+
+    They are fixed at formation, so that all ranks agree on where to place redundant copies of the state.
     """
     health: RunHealth | None = None
     """The run's health record, fixed at formation so that all ranks agree. None disables the checks, as below

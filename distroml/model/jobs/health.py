@@ -15,10 +15,10 @@ MAX_EVIDENCE_BYTES: Final = 4096
 MAX_RECORDED_KEYS: Final = 128
 """The number of anomaly keys retained for deduplication, which is more than a worker reports at once."""
 AUDITS_TO_VERIFY: Final = 33
-"""The number of passed audits after which a state counts as verified.
+"""The number of passed audits (recomputed steps) after which a state counts as verified.
 
-A host computes twice per audit. If it errs in one pass of ten, it passes all of them with probability 0.9 ** 66 < 0.1
-%.
+A host computes twice per audit. If one pass in ten is wrong, it passes all audits with probability 0.9 ** 66, which is
+below 0.1%.
 """
 
 CheckName = Literal["audits", "comparisons", "divergence", "slow_ranks"]
@@ -48,11 +48,9 @@ class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
     suspects: tuple[Suspect, ...] = ()
     """The ranks to blame. Empty if no host is at fault, or if the faulty host is unknown."""
     is_faulty: bool = False
-    """Whether the suspects err repeatedly, so that their hosts or GPUs are set aside for the job instead of only being
-    marked.
-    """
+    """Whether the suspects computed wrong results repeatedly, so that the job must avoid their hosts or GPUs."""
     acquits: bool = False
-    """Whether the run's own code caused its anomalies of this type, which clears the marks that hosts got for them."""
+    """Whether the run's own code caused its anomalies of this type, so that hosts are no longer blamed."""
     remedy: Remedy = Remedy.NONE
     trusted_step: int = 0
     """For a rollback: the newest step whose state is not affected."""
@@ -101,7 +99,7 @@ class Cutoff(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Setbacks(Struct, frozen=True, gc=False, kw_only=True):
-    """A counter of the generations that anomalies have ended since the run last reached a new highest step."""
+    """A counter of the generations that anomalies have ended since one last occurred at a new highest step."""
 
     count: int = 0
     """The number of anomalies after which the run resumed no later than after the previous one."""
@@ -133,7 +131,7 @@ class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
     renewed_since: int = 0
     """The first generation after the last rollback that replaced all processes."""
     cutoffs: tuple[Cutoff, ...] = ()
-    """The cutoffs of the most recent rollbacks, except those that a later rollback supersedes."""
+    """The boundaries of the checkpoints that recent rollbacks invalidated, except superseded ones."""
     moving: tuple[int, ...] = ()
     """The ranks of the newest generation that should move to other nodes when slots are free."""
     first_generations: dict[str, int] = {}
@@ -157,10 +155,11 @@ class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def is_verified(step: int, until_step: int, interval: int) -> bool:
-    """Return whether enough audits ran after ``step`` and up to ``until_step``, given one per window of ``interval``
-    steps.
+    """Return whether enough audits ran from ``step`` to ``until_step`` to trust the state at ``step``.
+
+    One step in each window of ``interval`` steps is audited, that is, recomputed and compared.
     """
-    if interval <= 1:  # nothing is audited, or everything before its update
+    if interval <= 1:  # 0 disables audits; 1 audits every step before its update
         return interval == 1
     return until_step // interval - -(-step // interval) >= AUDITS_TO_VERIFY
 
@@ -168,8 +167,7 @@ def is_verified(step: int, until_step: int, interval: int) -> bool:
 def last_verified(
     checkpoints: Sequence[Checkpoint], until_step: int, interval: int, *, before_generation: int = 0
 ) -> Checkpoint | None:
-    """Return the newest checkpoint that a faulty host has most likely not affected, or None if only the initial state
-    is safe.
+    """Return the newest checkpoint that a faulty host has most likely not affected, or None.
 
     Args:
         checkpoints: the job's checkpoints, sorted by step.

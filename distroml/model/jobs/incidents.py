@@ -119,8 +119,7 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
-    """A process that caused a generation to fail, identified by its unique name because ranks are
-    renumbered."""
+    """A process that caused a generation to fail, identified by node and worker id since ranks change."""
 
     node: str
     worker: int
@@ -239,8 +238,9 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def would_strike(incident: Incident, incidents: Sequence[Incident]) -> bool:
-    """Return whether an incident that is counted late is a strike, meaning that no later incident reached a higher
-    step.
+    """Return whether an incident that is counted late counts against ``max_restarts``.
+
+    This is the case unless a later incident shows that the run has reached a higher step.
     """
     later = (other for other in incidents if other.number > incident.number)
     return all(other.highest_step <= incident.highest_step for other in later)

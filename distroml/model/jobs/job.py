@@ -20,10 +20,11 @@ from distroml.spec.labels import Labels
 from distroml.spec.tracking import Progress
 
 ENDURANCE_S = 300.0
-"""A generation of a script that ran for this long has made progress."""
+"""The running time after which a script that reports no resume step is considered to have made progress."""
 MAX_ENDURED_RESTARTS = 50
-"""The number of restarts after which a long run no longer counts as progress: the script may fail at the same point
-each time.
+"""The number of restarts after which running time alone no longer counts as progress.
+
+The script may be failing at the same point each time.
 """
 FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 4
 """Versions of how the runtime computes an adapter's steps."""
@@ -159,7 +160,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     submitted_by: str = ""
     """Name of the caller; empty where the cluster had no accounts."""
     relabelled: Labels | None = None
-    """Replaces the tags, notes and group of its specification."""
+    """The labels that replace the specification's tags, notes and group, or None if they are unchanged."""
     code_bytes: int = 0
     """Size of the code that its specification names."""
     pause_requested: bool = False
@@ -178,13 +179,13 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     awaits: bool = False
     """Whether the job named by ``spec.after`` has yet to complete. Until then this job does not compete for slots."""
     arithmetic: int = FIRST_ARITHMETIC
-    """The version of the step arithmetic. It is fixed with the first generation, so that no upgrade changes the result.
-    """
+    """The version of the numerical rules for steps, fixed at the first start so that no upgrade changes results."""
     ruled_out: tuple[str, ...] = ()
     """The nodes on which the job's error would recur. The job waits for other nodes."""
     restored: bool = False
-    """Whether the job kept running in a cluster that was lost. Its store may then hold unknown files, which are never
-    collected.
+    """Whether the job had started before the cluster was restored or revived.
+
+    Its store may then hold files unknown to this state, which are never garbage-collected.
     """
     opened: dict[str, str] = {}
     """Map from each dataset reference that the job or its predecessor opened (``wiki``) to the pinned version
@@ -195,19 +196,20 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     mean.
     """
     gpu_model: str = ""
-    """The model of the job's first GPUs, if they had one. The job gets no other model, whose results would differ
-    bitwise.
+    """The GPU model of the job's first generation, or empty if it had none or several.
+
+    The job gets no other model, whose results would differ bitwise.
     """
     timeline: Timeline | None = None
     """The job's timeline, or None before its first change."""
     out_of_turn: bool = False
-    """Whether the job last left the queue by backfill, which does not count as a turn of its project."""
+    """Whether the job last left the queue by backfill, which is not charged to its project's fair share."""
     checked: JobHealth | None = None
     """The storage behind the ``health`` property. None while it is empty, which saves space with thousands of jobs."""
     path_pins: dict[str, PathPin] = {}
     """The datasets that its code has opened by path or URL, by a hash of that and of the options."""
     unstored: tuple[Unstored, ...] = ()
-    """The output of the newest generation that is not committed. Notes about exceeded limits come last."""
+    """The records of the newest generation's uncommitted output. Those about exceeded limits come last."""
     ending: Ending | None = None
     """The pending completion while only storing the files remains. The job keeps its status and slots, but has no
     workers.
@@ -310,8 +312,10 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return last.attempt
 
     def is_exempt_from_strikes(self, attempt: Attempt | None) -> bool:
-        """Return whether a failure is exempt from ``strikes``. In-place recovery attempts are, until one of them gives
-        up.
+        """Return whether a failure is exempt from ``max_restarts``.
+
+        ``attempt`` is the in-place recovery attempt that failed, if any. Such failures are exempt unless the previous
+        attempt already gave up.
         """
         before = self.last_attempt
         return attempt is not None and not (before and before.given_up)
@@ -352,8 +356,9 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return self.save_request > self.saved_request
 
     def made_progress(self, highest_step: int, until: float) -> bool:
-        """Return whether the current generation made progress, given that it reached ``highest_step`` and ran until
-        ``until``.
+        """Return whether the current generation committed a checkpoint or reached a new highest step.
+
+        For a script that reports no resume step, it is enough to have run for long by the time ``until``.
         """
         committed = any(
             checkpoint.generation in self.generation_numbers for checkpoint in self.checkpoints
@@ -386,7 +391,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """How the job ended: its last status, or ``STOPPED``; None while it is active."""
         if not self.terminal:
             return None
-        # Versions before ``stopped`` left a result only where the request was what ended it.
+        # Versions without ``stopped`` recorded a result only if the stop request ended the job.
         before = self.status is JobStatus.CANCELLED and self.stop_requested and self.result
         return STOPPED if self.stopped or before else self.status.value
 
@@ -409,8 +414,9 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def not_finite_step(self) -> int | None:
-        """The first step whose loss was NaN or infinite, according to the log. Running ranks may have newer
-        information.
+        """The first step whose loss was NaN or infinite, according to the replicated state, or None.
+
+        Running ranks may have newer information.
         """
         known = self.result or self.newest_checkpoint()
         return known.not_finite_step if known else None

@@ -26,7 +26,10 @@ class Deletion(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Leftover(Struct, frozen=True, gc=False, kw_only=True):
-    """The record of a removed or evicted job. Its files count against its project's quota until their deletion is asked for."""
+    """The record of a removed or evicted job.
+
+    Its files count against its project's quota until their deletion is requested.
+    """
 
     project: str
     name: str

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 
 def owners_in_order(count: int, world_size: int) -> tuple[int, ...]:
-    """Return the default owner table: each rank gets a contiguous range of shards, and the first ranks get the
-    remainder.
+    """Return the default rank of each of ``count`` logical shards.
+
+    Each rank gets a contiguous range, and the first ranks get the remainder.
     """
     share, left_over = divmod(count, world_size)
     return tuple(rank for rank in range(world_size) for _ in range(share + (rank < left_over)))

@@ -54,7 +54,10 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def best_steps(checkpoints: Iterable[Checkpoint], policy: Checkpointing) -> list[int]:
-    """Return the steps that the policy keeps for their metric, the best first. Corrupt and non-finite checkpoints do not count."""
+    """Return the steps of the checkpoints that the policy retains for their metric, best first.
+
+    Corrupt and non-finite checkpoints are excluded.
+    """
     ranked = sorted(
         policy.sort_key(saved.metric, saved.step)
         for saved in checkpoints
@@ -116,7 +119,10 @@ class SetAside(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
-    """One node's working directory. A part without ``moments`` was committed by an earlier version, or below level 8."""
+    """The committed state of one node's working directory.
+
+    A part without ``moments`` was committed by an earlier version, or below level 8.
+    """
 
     node: str
     node_rank: int
@@ -217,7 +223,7 @@ class UnstoredKind(StrEnum):
 
     @property
     def is_limit(self) -> bool:
-        """Whether no wait would help, so that the job completes without those files."""
+        """Whether a file count limit is the cause, so that the job completes without waiting for the files."""
         return self in (UnstoredKind.OVER_LIMIT, UnstoredKind.LEFT_OUT)
 
     @property
@@ -226,8 +232,9 @@ class UnstoredKind(StrEnum):
 
 
 class Unstored(Struct, frozen=True, gc=False, kw_only=True):
-    """A note that some output of a run is not committed. A node has at most one from its agent and one from its
-    workers.
+    """A record that some output of a run is not committed.
+
+    A node has at most one from its agent and one from its workers.
     """
 
     node: str
@@ -237,7 +244,7 @@ class Unstored(Struct, frozen=True, gc=False, kw_only=True):
     """The error, or empty if the upload is only slow."""
     since: float
     sequence: int = 0
-    """A commit of that node with this ``FolderPart.sequence``, or a later one, removes the note."""
+    """The lowest ``FolderPart.sequence`` whose commit by the node removes this record."""
 
     @property
     def is_queued(self) -> bool:
@@ -245,7 +252,7 @@ class Unstored(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def text(self) -> str:
-        """The note as a clause about its job."""
+        """A description of the uncommitted output, as a clause for a message about the job."""
         problem = self.problem.rstrip(".") or "they are still being copied"
         if self.kind is UnstoredKind.CHECKPOINT:
             return f"its final checkpoint waits to be stored: {problem}"

@@ -47,8 +47,9 @@ def parse_traceparent(text: str) -> SpanContext | None:
 
 
 def derived_id(size_bytes: int, *of: object) -> int:
-    """Hash the values ``of`` into an id that is identical on all nodes. It is never 0, which OpenTelemetry treats as
-    invalid.
+    """Hash the values ``of`` into an id that is identical on all nodes.
+
+    The id is never 0, which OpenTelemetry treats as invalid.
     """
     digest = hashlib.sha256("/".join(map(str, of)).encode()).digest()
     return int.from_bytes(digest[:size_bytes], "big") or 1

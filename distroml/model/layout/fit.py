@@ -74,8 +74,9 @@ class Estimate:
         return self.terms.total() / self.memory.size_bytes
 
     def cannot_fit(self, certain: ModelSize) -> bool:
-        """Return whether even a lower bound exceeds memory plus swap. ``certain`` is the part of the model that must be
-        resident.
+        """Return whether even a lower bound on the job's memory use exceeds memory plus swap.
+
+        ``certain`` is the part of the model that must be resident. The host memory of a GPU job is never checked.
         """
         memory = self.memory
         if self._is_host_memory_of_gpu_job:

@@ -44,7 +44,7 @@ class Load(NamedTuple):
     shards: int = 1
     """The number of logical shards that the rank computes."""
     pieces: int = 0
-    """The number of pieces that the rank holds, including copies."""
+    """The number of pieces of sharded state that the rank holds, including redundant copies."""
     shares_host: bool = False
     """Whether the job has several ranks, all on one host."""
 
@@ -131,7 +131,7 @@ def _pieces(
 
 
 def _computing_bytes(model: ModelSize, spec: JobSpec, load: Load) -> float:
-    """Estimate the temporary weights and gradients that forward and backward passes need in addition to the pieces."""
+    """Estimate the bytes of temporary weights and gradients that a rank of a sharded model needs."""
     mesh, trained = mesh_of(spec), model.trained_bytes
     if mesh.pipeline == mesh.tensor == 1:
         in_flight = 3 if spec.param_dtype else 5

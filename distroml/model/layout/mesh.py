@@ -1,7 +1,7 @@
-"""``Mesh``: a job's logical positions, arranged along four axes.
+"""``Mesh``: a job's logical positions, arranged along four parallelism axes.
 
-There are ``resources.workers`` positions on any number of ranks; position i is computed by the rank that has logical shard i.
-Axes along which most is sent are innermost, so that their groups are neighbours and share a node.
+There are ``resources.workers`` positions on any number of ranks. Position i is computed by the rank that has logical
+shard i. The axes with the most communication are innermost, so that their groups are adjacent and tend to share a node.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ class Coordinates(NamedTuple):
 
 @dataclass(frozen=True)
 class Mesh:
-    """A four-dimensional grid of logical positions, given by its axis sizes. Positions that differ only in replica
-    share a piece.
+    """A four-dimensional grid of logical workers (positions), given by its axis sizes.
+
+    Positions that differ only in ``replica`` hold the same piece of the sharded state.
     """
 
     replica: int = 1
@@ -47,7 +48,7 @@ class Mesh:
 
     @property
     def pieces(self) -> int:
-        """The number of pieces. Piece i has the coordinates of position i."""
+        """The number of pieces into which the state is sharded. Piece i has the coordinates of position i."""
         return self.pipeline * self.shard * self.tensor
 
     def coordinates(self, position: int) -> Coordinates:
@@ -57,7 +58,7 @@ class Mesh:
         return sum(at * self._stride(axis) for axis, at in zip(AXES, coordinates, strict=True))
 
     def along(self, axis: Axis, position: int) -> range:
-        """Return the positions in the same line as ``position`` along ``axis``, in order and including itself."""
+        """Return the positions that differ from ``position`` only along ``axis``, in order and including it."""
         stride = self._stride(axis)
         first = position - getattr(self.coordinates(position), axis) * stride
         return range(first, first + getattr(self, axis) * stride, stride)

@@ -18,7 +18,7 @@ COMMON: Final = -1
 
 @dataclass(frozen=True)
 class Layout:
-    """The assignment of a state's pieces to the ranks of one generation."""
+    """The assignment of the pieces of a sharded training state to the ranks of one generation."""
 
     nodes: tuple[str, ...]
     """The node of each rank."""
@@ -28,19 +28,22 @@ class Layout:
     """The location of each rank, or empty if all are identical."""
 
     def held_by(self, rank: int) -> list[int]:
-        """Return the pieces that a rank holds, in order."""
+        """Return the numbers of the pieces of sharded state that a rank holds, in order."""
         return [piece for piece, ranks in enumerate(self.holders) if rank in ranks]
 
     def owned_by(self, rank: int) -> list[int]:
-        """Return the pieces that a rank owns, and therefore saves."""
+        """Return the pieces of sharded state that a rank writes to checkpoints."""
         return [piece for piece, ranks in enumerate(self.holders) if ranks[0] == rank]
 
     def missing_from(self, ranks: Set[int]) -> list[int]:
-        """Return the pieces that none of ``ranks`` holds."""
+        """Return the pieces of sharded state that none of ``ranks`` holds."""
         return [piece for piece, holders in enumerate(self.holders) if ranks.isdisjoint(holders)]
 
     def warning(self, *, saves: bool) -> str:
-        """Return a warning if losing one worker, node or domain would lose all copies of a piece, otherwise ""."""
+        """Return a warning if one failed worker, node or domain would lose part of the sharded state, or "".
+
+        ``saves`` is whether the job writes checkpoints, which limits the loss.
+        """
         cost = "the steps since the last checkpoint" if saves else "all steps"
         if len(self.nodes) > 1 and any(len(ranks) == 1 for ranks in self.holders):
             return f"pieces of its state have no copy: the loss of a worker can cost {cost}"

@@ -1,4 +1,7 @@
-"""Chooses the holders of each piece: the ranks that compute with it, and buddies that keep it for when those are lost."""
+"""Placement of the pieces of a sharded state on ranks.
+
+Each piece is held by the ranks that compute with it, and by *buddies* that store a redundant copy.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def has_pieces(spec: JobSpec) -> bool:
 
 
 def layout_in(spec: JobSpec, generation: Generation) -> Layout:
-    """Return the layout of a job's pieces in ``generation``."""
+    """Return which ranks of ``generation`` hold each piece of a job's sharded state."""
     nodes = [member.node for member in generation.members]
     return layout_of(spec, nodes, generation.owners, generation.rank_locations)
 
@@ -36,11 +39,11 @@ def layout_of(
     owners: tuple[int, ...] = (),
     locations: Sequence[Location] = (),
 ) -> Layout:
-    """Return the layout of a job's pieces when rank r runs on ``nodes[r]`` and rank ``owners[s]`` computes logical
-    shard s.
+    """Return which ranks hold each piece of a job's sharded state.
 
-    Each piece is placed on at least ``distributed.copies`` ranks and nodes, if that many exist. It is also spread over
-    as many failure domains of ``locations`` as the ranks' memory allows.
+    Rank r runs on ``nodes[r]``, and rank ``owners[s]`` computes logical shard s. Each piece is placed on at least
+    ``distributed.copies`` ranks and nodes, if that many exist. Copies are also spread over the failure domains of
+    ``locations``, as far as that keeps the ranks' loads balanced.
 
     Raises:
         ValueError: the job cannot have that many ranks.
@@ -69,15 +72,17 @@ def _laid_out(
     nodes: Sequence[str],
     locations: Sequence[Location],
 ) -> Layout:
-    """Return the layout for a job's settings. Spreading over domains may cost a rank an extra piece only with
-    ``topology.spread``.
+    """Place the pieces of a sharded state according to a job's settings.
+
+    ``positions`` lists the mesh positions that need each piece, and ``rank_at`` the rank at each position. Only with
+    ``topology.spread`` may spreading over domains cost a rank an extra piece.
     """
     copies, slack = spec.distributed.copies, int(spec.topology.spread is not None)
     return _layout(positions, rank_at, tuple(nodes), copies, tuple(locations), slack)
 
 
 def _positions(spec: JobSpec) -> tuple[Sequence[int], ...]:
-    """Return the logical positions that need each piece."""
+    """Return the mesh positions that compute with each piece of the sharded state."""
     workers, servers = spec.resources.workers, spec.distributed.servers
     match spec.distributed.kind:
         case "data_parallel" | "local_sgd" | "diloco":
@@ -125,12 +130,14 @@ def _layout(
 def _with_buddies(
     needing: list[list[int]], ring: list[int], tiers: Sequence[Sequence[Hashable]], copies: int
 ) -> list[list[int]]:
-    """Return each piece's holders, adding missing copies on the least loaded ranks, in another domain where possible.
+    """Return the ranks that hold each piece of sharded state, after adding redundant copies.
 
-    To break ties, the search starts the size of the largest domain ahead in the ring. Unless one domain has more than
-    half of the ranks, this gives each rank a different buddy.
+    A copy goes to the least loaded rank, in another failure domain where possible. To break ties, the search starts
+    ahead in the ring by the size of the largest domain. Unless one domain has more than half of the ranks, no two ranks
+    then pick the same one.
 
     Args:
+        needing: the ranks that compute with each piece.
         ring: the ranks, grouped by domain.
         tiers: the domain of each rank per tier, outermost tier first. The last tier lists their nodes.
     """
@@ -158,8 +165,9 @@ def _most_held(holders: Iterable[list[int]]) -> int:
 
 
 def _least_loaded(candidates: Iterable[int], load: Counter[int]) -> int:
-    """Return the first candidate with the lowest load. It stops at the global minimum, which pays off with a thousand
-    ranks.
+    """Return the first candidate rank with the lowest load.
+
+    The search stops at the global minimum, which saves time with a thousand ranks.
     """
     least, seen = min(load.values()), []
     for rank in candidates:

@@ -72,7 +72,7 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
         return None
     if job.spec.script is None:
         protection, risk = _of_adapter(job, generation, ranks), state_risk(ranks)
-        # A job that starts over makes its variables again.
+        # A job that starts over recreates its variables.
         if risk is None or protection.loses is Loss.EVERYTHING:
             return protection
         return replace(_because(risk, protection), may_change_result=True)
@@ -264,18 +264,25 @@ def _from_survivors(reason: str, restart: Protection, interval: Risk | None) -> 
 
 
 def _with_node_loss(
-    found: Protection, restart: Protection, spec: JobSpec, generation: Generation
+    protection: Protection, restart: Protection, spec: JobSpec, generation: Generation
 ) -> Protection:
-    """Add what the loss of a node would cost, if that node has all ranks."""
+    """Add a warning about losing the node to ``protection``, if all ranks run on one node.
+
+    Only the reason and advice change.
+
+    Args:
+        protection: the assessment for the failure of one worker.
+        restart: the assessment for the loss of all ranks, after which only saved state remains.
+    """
     node, *others = {member.node for member in generation.members}
     if others:
-        return found
+        return protection
     if spec.checkpointing.replicas == 1:
         restart = _everything("checkpointing.replicas is 1", "")
     cost = cost_text(restart.loses, restart.save_step)
     reason = f"but all ranks are on node {node}, whose loss would cost {cost} ({restart.reason})"
     advice = "spread it over two nodes" + (" with --nodes 2" if spec.script else "")
-    return _adding(found, reason, advice)
+    return _adding(protection, reason, advice)
 
 
 def _since_save(step: int | None, reason: str, advice: str = "") -> Protection:
@@ -287,11 +294,11 @@ def _everything(reason: str, advice: str) -> Protection:
 
 
 def _because(risk: Risk, restart: Protection) -> Protection:
-    """Return ``restart`` with the reason and advice of ``risk`` prepended."""
+    """Return the assessment of a full ``restart``, with the ``risk`` that forces it prepended."""
     cause = replace(restart, reason=risk.reason, advice=risk.advice)
     return _adding(cause, restart.reason, restart.advice)
 
 
-def _adding(found: Protection, reason: str, advice: str) -> Protection:
-    advice = "; ".join(filter(None, (found.advice, advice)))
-    return replace(found, reason=f"{found.reason}; {reason}", advice=advice)
+def _adding(protection: Protection, reason: str, advice: str) -> Protection:
+    advice = "; ".join(filter(None, (protection.advice, advice)))
+    return replace(protection, reason=f"{protection.reason}; {reason}", advice=advice)

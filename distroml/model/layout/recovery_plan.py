@@ -35,7 +35,7 @@ class RankMemory:
     """The training state that one rank has in memory. The defaults describe a new process."""
 
     positions: Sequence[Position] = ()
-    """The positions for which the rank needs no copy of the common part, at most one per step."""
+    """The training positions, at most one per step, for which the rank has the unsharded part of the state."""
     holding: Holding | None = None
     """The pieces that the rank can send, or None if the state is replicated."""
     generation: int = 0

@@ -39,7 +39,8 @@ class Version(NamedTuple):
 
 
 def newest_whole(holdings: Sequence[Holding], pieces: int, least_step: int = 0) -> Version | None:
-    """Return the newest version whose common part and all ``pieces`` have a holder.
+    """Return the newest step for which the ranks together hold the complete sharded state. A complete state is the
+    common part and all of the ``pieces`` numbered pieces.
 
     Return None if there is none at ``least_step`` or later. A rank that missed the newest generation may hold steps
     that the others have since recomputed, possibly with different bits. Those steps are ignored.

@@ -90,8 +90,9 @@ class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):
     misfit: str = ""
     """Why the node's torch cannot use its GPUs, and how to fix that."""
     breaks_nccl: bool = False
-    """Whether NVML lists a GPU that it cannot open. NCCL opens all GPUs, so no new process on this host can initialize
-    it.
+    """Whether NVML lists a GPU that it cannot open.
+
+    NCCL opens all GPUs, so it then fails to initialize in any new process on this host.
     """
 
     def sample(self, uuid: str) -> GpuSample | None:

@@ -15,7 +15,7 @@ _FAULTS: Final = (FailureKind.ERROR, FailureKind.EXIT, FailureKind.HANG, Failure
 _KILLS: Final = ("SIGKILL", "SIGTERM")
 FAULT_MARK_S: Final = 86_400.0
 SLOW_MARK_S: Final = 3600.0
-"""The lifetimes of marks for wrong results and for slowness. Slowness is often temporary."""
+"""How long an anomaly counts against a host: wrong results, and slowness, which is often temporary."""
 
 
 class FailedJob(Struct, frozen=True, gc=False, array_like=True):
@@ -95,7 +95,7 @@ class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
         return bool(self.marks or self.faulty_for or self.exclusions)
 
     def marks_at(self, now: float) -> tuple[Mark, ...]:
-        """Return the marks that have not expired at time ``now``."""
+        """Return the anomalies blamed on this node that have not expired at time ``now``."""
         return tuple(mark for mark in self.marks if mark.expires_at > now)
 
     def is_slow_for(self, project: str, now: float) -> bool:
@@ -117,8 +117,9 @@ class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
         return has_erred or any(exclusion.user is not None for exclusion in self.exclusions)
 
     def without_job(self, job_id: str) -> HostFailures:
-        """Return a copy without a finished job's exclusions and slowness marks. Marks for wrong results stay visible
-        until they expire.
+        """Return a copy without a job's exclusions and its reports that the host is slow.
+
+        Its reports of wrong results stay until they expire.
         """
         return replace(
             self,

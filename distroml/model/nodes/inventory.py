@@ -43,8 +43,9 @@ class Inventory(Struct, frozen=True, gc=False, kw_only=True):
     """The projects for which the node has a Unix user, if it isolates projects."""
 
     def with_fitness(self, unfit_for_adapters: str) -> Inventory:
-        """Return the inventory with torch marked as unavailable if the node reports a reason why it cannot run
-        adapters.
+        """Return the inventory with torch marked as unavailable for adapters, if there is a reason.
+
+        ``unfit_for_adapters`` is the reason that the node reports, or "".
         """
         if not unfit_for_adapters:
             return self
@@ -58,7 +59,8 @@ class Inventory(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def secret_files(name: str) -> tuple[str, ...]:
-    """Return the possible file names of a secret: ``HF_TOKEN`` may be ``hf_token`` or ``hf-token`` under Docker and
-    Kubernetes.
+    """Return the possible file names of a secret.
+
+    Under Docker and Kubernetes, ``HF_TOKEN`` may be ``hf_token`` or ``hf-token``.
     """
     return (name, name.lower(), name.lower().replace("_", "-"))

@@ -65,8 +65,9 @@ def dividing_tiers(locations: Iterable[Location]) -> list[str]:
 
 
 def paths_of(locations: Collection[Location]) -> dict[Location, tuple[str, ...]]:
-    """Return a sort key for each location, under which the nodes of a domain are adjacent: its names, outermost tier
-    first.
+    """Return a sort key for each location that makes the nodes of a failure domain adjacent.
+
+    The key holds the zone, rack and switch names, outermost tier first.
     """
     order = [TIERS.index(tier) for tier in outermost_first(locations)]
     return {location: tuple([location[at] for at in order]) for location in set(locations)}

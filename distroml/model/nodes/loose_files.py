@@ -8,7 +8,10 @@ from typing import Final
 from msgspec import Struct
 
 MAX_RECORDS: Final = 20_000
-"""Limit on the records of a cluster. A node whose files do not fit reports that, and never counts as empty."""
+"""The maximum number of loose file records in a cluster.
+
+A node whose records do not fit reports that, and never counts as empty.
+"""
 
 
 class LooseKind(StrEnum):
@@ -40,8 +43,9 @@ class Directory(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class LooseFiles(Struct, frozen=True, gc=False, kw_only=True):
-    """The replicated record of a directory with loose files. Its id depends on the files, so a change creates a new
-    record.
+    """The replicated record of a directory with files that no commit covers.
+
+    Its id depends on the files, so a change creates a new record.
     """
 
     node: str
@@ -71,7 +75,7 @@ class DiskSearch(Struct, frozen=True, gc=False, kw_only=True):
     """A node's report on its last search for loose files."""
 
     drained_at: float | None = None
-    """The ``Node.changed_at`` of the drain during which it was made, if no job was left on the node."""
+    """The ``Node.changed_at`` of the drain during which the search ran, if no job was left on the node."""
     index: int = 0
     """The log index from which the state includes everything that this search found."""
     problem: str = ""

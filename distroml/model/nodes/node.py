@@ -43,7 +43,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     drained: bool = False
     """A drain was requested and not undone, so the node gets no ranks, whatever its status."""
     workers_since: int = 0
-    """The incarnation whose agent spawned the workers that run there; 0: this one."""
+    """The incarnation whose agent spawned the node's running workers, or 0 for the current one."""
     drain_deadline: float | None = None
     """When the node must be empty, in Unix seconds of the node's own clock."""
     failures: HostFailures = HostFailures()
@@ -60,9 +60,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def faulty_hosts(nodes: Mapping[str, Node], job: Job, generation: Generation) -> list[str]:
-    """Return the nodes of a generation that are set aside for its job, or where a rank's GPU is out of use for wrong
-    results.
-    """
+    """Return the nodes of a generation whose host or assigned GPU the job must avoid for wrong results."""
     names = set()
     for member in generation.members:
         node = nodes.get(member.node)

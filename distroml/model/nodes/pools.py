@@ -25,8 +25,9 @@ MAX_FORMER: Final = 256
 SUFFIX_DIGITS: Final = 8
 """The number of hexadecimal digits in a host's name, which has the form ``<pool>-<digits>``."""
 BROKE_EARLY: Final = "a new host broke"
-"""The prefix of ``Pool.failure`` when a host broke soon after joining. Another host joining then does not prove
-recovery.
+"""The prefix of ``Pool.failure`` when a host broke soon after joining.
+
+In that case, another host joining does not reset the pool's failure count.
 """
 LATER_RESULTS: Final = "results from after the backup"
 """The ``only_copy`` of a host that has not joined since a restore, so that nobody knows what it has."""
@@ -72,8 +73,9 @@ class PoolHost(Struct, frozen=True, gc=False, kw_only=True):
     requested_index: int = 0
     provider_id: str = ""
     only_copy: str = ""
-    """The data that might exist only on this host, such as ``checkpoints``. The host is not terminated while this is
-    set.
+    """The data that might exist only on this host, such as ``checkpoints``.
+
+    The host is not terminated while this is set.
     """
     drained_by_request: bool = False
     """Whether an operator drained the host before the pool did. The pool then does not undrain it for a job."""
@@ -160,7 +162,7 @@ class Pool(Struct, frozen=True, gc=False, kw_only=True):
     settings: PoolSettings
     hosts: dict[str, PoolHost] = {}
     former: tuple[str, ...] = ()
-    """Terminated hosts, the oldest first. A call that was delayed may still create one."""
+    """The names of terminated hosts, oldest first. A delayed provider call may still create one of them."""
     set_index: int = 0
     """The log index at which the settings were last set."""
     changed_index: int = 0

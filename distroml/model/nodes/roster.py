@@ -22,9 +22,7 @@ class Roster(Struct, frozen=True, gc=False, kw_only=True):
     """The vacant positions, in the order in which they were vacated."""
 
     def updated_for(self, nodes: Mapping[str, Node]) -> Roster:
-        """Return the roster updated to the nodes that are alive and have slots. Changes are applied in a deterministic
-        order.
-        """
+        """Return the roster updated, deterministically, to the nodes that are alive and have slots."""
         present = {
             name for name, node in nodes.items() if node.status is NodeStatus.ALIVE and node.slots
         }

@@ -19,13 +19,13 @@ from msgspec import Struct
 
 
 class Since(Struct, frozen=True):
-    """The cluster level that introduced a field. A field without one is of the first level."""
+    """A marker for the cluster level that introduced a field. Unmarked fields belong to the first level."""
 
     level: int
 
 
 class Scope(enum.Enum):
-    """The jobs that may set a field. A field without one has that of its section, or else ``ADAPTERS``."""
+    """A marker for the jobs that may set a field. The default is the section's, or else ``ADAPTERS``."""
 
     SCRIPTS = enum.auto()
     ADAPTERS = enum.auto()

@@ -15,8 +15,9 @@ MAX_WORKERS: Final = 1024
 MAX_COPIES: Final = 4
 MAX_INTERVAL_STEPS: Final = 1_000_000
 MAX_ROUND_STEPS: Final = 2000
-"""The maximum number of local steps between synchronizations. Their metrics are reported together and must fit a
-worker's buffer.
+"""The maximum number of local steps between synchronizations.
+
+Their metrics are reported together and must fit a worker's buffer.
 """
 
 STRATEGIES: Final[dict[str, tuple[str, ...]]] = {

@@ -45,7 +45,7 @@ def template_named(name: str) -> str | None:
 
 
 def known_names(unknown: str) -> str:
-    """Return a sentence about the names that exist, for an error about an unknown one."""
+    """Return a hint about the valid chat template names, for an error about the name ``unknown``."""
     if not (files := trl_files()):
         return f"Templates other than chatml come with TRL: {INSTALL_TRL}"
     advice = meant(unknown, ("chatml", *files, *_AXOLOTL_NAMES))
@@ -53,7 +53,7 @@ def known_names(unknown: str) -> str:
 
 
 def trl_name_of(source: str) -> str | None:
-    """Return TRL's name for a template. As in TRL, a final line break makes no difference."""
+    """Return the name of TRL's chat template with this source, or None. A final newline is ignored."""
     wanted = source.removesuffix("\n")
     for name, path in trl_files().items():
         if path.read_text("utf-8").removesuffix("\n") == wanted:
@@ -62,13 +62,13 @@ def trl_name_of(source: str) -> str | None:
 
 
 def training_name(name: str) -> str | None:
-    """Return the name of the variant that TRL keeps beside a template, in which responses are marked."""
+    """Return the name of TRL's variant of a chat template that marks assistant responses, or None."""
     variant = f"{name}_training"
     return variant if variant in trl_files() else None
 
 
 def trl_files() -> dict[str, Path]:
-    """Return TRL's templates by name. There are none without TRL, or with one of its early releases."""
+    """Return the paths of TRL's chat templates by name; empty if TRL is missing or too old."""
     package = importlib.util.find_spec("trl")
     if package is None or package.origin is None:
         return {}

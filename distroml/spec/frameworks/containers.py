@@ -19,7 +19,7 @@ _REFERENCE: Final = (
 
 
 class Reference(NamedTuple):
-    """The parts of an image's name. Those that it leaves out are empty."""
+    """The parts of a container image reference. Omitted parts are empty."""
 
     repository: str
     tag: str

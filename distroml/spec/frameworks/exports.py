@@ -23,7 +23,7 @@ class Exporter(NamedTuple):
     suffixes: tuple[str, ...]
     """The file suffixes of the supported outputs."""
     options: tuple[str, ...] = ()
-    """The optional fields of ``Export`` that it reads; the others are refused."""
+    """The optional fields of ``Export`` that the exporter supports. The others are rejected."""
     needs_optimizer: bool = False
     """Whether ``Export.weights`` always has the optimizer's tensors too, under ``optimizer.``."""
 
@@ -37,8 +37,10 @@ class Export(NamedTuple):
 
     spec: JobSpec
     weights: Path
-    """A safetensors file: the model's tensors under their own names, and under ``values/`` those of the adapter's attributes.
-    Its metadata ``values`` has the checkpoint's plain values, as JSON."""
+    """A safetensors file with the model's tensors and, under ``values/``, the adapter's tensor attributes.
+
+    Its metadata key ``values`` holds the checkpoint's non-tensor values as JSON.
+    """
     output: Path
     """A temporary path that does not exist yet. It is renamed to the user's path after the exporter returns."""
     dtype: str | None = None

@@ -41,17 +41,17 @@ def without_launcher(
     *,
     validate: Callable[[dict[str, Any]], object] = lambda document: None,
 ) -> tuple[dict[str, Any], list[str]]:
-    """Translate the launcher in a document's ``script`` into job fields. Return the new document and notes for the
-    user.
+    """Translate the launcher in a document's ``script`` into job fields.
 
-    ``NAME=value`` before the command becomes an environment variable, as in a shell. A launcher behind wrappers is
-    never rejected: if it cannot be translated, the workers run the command unchanged.
+    Returns the new document and messages for the user. ``NAME=value`` before the command becomes an environment
+    variable, as in a shell. A launcher behind wrappers is never rejected: if it cannot be translated, the workers run
+    the command unchanged.
 
     Args:
         document: a valid specification. The result must be validated again, because it includes the launcher's numbers.
         environ: the submitter's environment variables. The job's own variables take precedence.
         validate: a callback that raises InvalidSpec if a translation is not a valid job. A wrapped launcher is then
-            left as it is.
+            left unchanged.
 
     Raises:
         InvalidSpec: an option is unknown, is unsupported, or contradicts a field.
@@ -107,7 +107,10 @@ def _without_tool(
     environ: Mapping[str, str],
     validate: Callable[[dict[str, Any]], object],
 ) -> tuple[dict[str, Any] | None, list[str]]:
-    """Translate the command of a tool such as TRL, and return notes. The document is None if the command stays as it is."""
+    """Translate the command of a training tool such as TRL into job fields.
+
+    Returns the new document, or None if the command stays unchanged, and messages for the user.
+    """
     tool = tool_of(wrapped, variables_of(document.get("env", {})) | wrapped.variables)
     if tool is None:
         return None, []
@@ -162,7 +165,10 @@ def _notes_on_wrappers(document: Mapping[str, Any], wrapped: Wrapped, launcher: 
 def _with_defaults(
     document: Mapping[str, Any], wrapped: Wrapped, environ: Mapping[str, str]
 ) -> tuple[dict[str, Any], list[str]]:
-    """Translate a launcher with its ``PET_*`` variables. They are only defaults, so those that cannot be followed get a note."""
+    """Translate a launcher command, using its ``PET_*`` variables as defaults.
+
+    Variables that would make the translation fail are ignored, with a message for the user.
+    """
     own = variables_of(document.get("env", {})) | wrapped.variables
     known = {**environ, **own}
     # A shell would run on a node, which does not have the submitter's variables.
@@ -187,7 +193,10 @@ def _translated(
     defaults: Mapping[str, str],
     values: Mapping[str, str],
 ) -> tuple[dict[str, Any], list[str]]:
-    """Translate a command that has a launcher. ``values`` are those of ``$NAME`` in its options."""
+    """Translate a launcher command into job fields; return the document and messages for the user.
+
+    ``defaults`` are the ``PET_*`` variables. ``values`` are used to expand ``$NAME`` in the launcher's options.
+    """
     found = launcher_of(wrapped.command)
     assert found is not None
     launcher, interpreter, arguments = found
@@ -294,7 +303,10 @@ def _notes_on_defaults(
 
 
 def _set_variables(document: dict[str, Any], variables: Mapping[str, str]) -> list[str]:
-    """Add ``variables`` to the job's ``env``, except those that the cluster sets for each rank. Return notes."""
+    """Add ``variables`` to the job's ``env``, and return messages about those that were dropped.
+
+    Variables that the cluster sets for each rank are dropped.
+    """
     dropped = list(filter(is_set_by_cluster, variables))
     for name, value in variables.items():
         if name in document.get("secrets", ()):
@@ -320,7 +332,7 @@ def _set_recovery(document: dict[str, Any], settings: Mapping[str, str]) -> None
 def _set_workers(
     document: dict[str, Any], launcher: Launcher, settings: Mapping[str, str]
 ) -> list[str]:
-    """Set the numbers of workers and nodes where the launcher has them; returns notes."""
+    """Set the job's numbers of workers and nodes from the launcher's options; return messages for the user."""
     bounds = [_count(text, "nodes") for text in settings.get("nodes", "1").split(":", 1)]
     fewest_nodes, nodes = bounds[0], bounds[-1]
     if nodes != 1:
@@ -347,7 +359,7 @@ def _set_workers(
 def _set_one_node(
     document: dict[str, Any], launcher: Launcher, settings: Mapping[str, str], *, has_hosts: bool
 ) -> list[str]:
-    """Request one node if the command is meant for one machine, and return notes.
+    """Request one node if the command is meant for one machine, and return messages for the user.
 
     Its ranks may identify themselves by LOCAL_RANK or share a disk. The job's own fields take precedence over the
     launcher.

@@ -25,16 +25,17 @@ def split_options(
     *,
     unabbreviated: Collection[str] = (),
 ) -> tuple[list[tuple[str, Given]], list[str]]:
-    """Return the leading options with their full names, in order, and the remaining words.
+    """Return a launcher's leading options with their full names, in order, and the remaining arguments.
 
     An option may have ``_`` for ``-``, and may be shortened to any unambiguous prefix. A ``--`` ends the options.
 
     Args:
-        takes_value: the known options, such as ``--nnodes`` and ``-m``.
-        unabbreviated: those of them that have to be spelled out.
+        takes_value: map from each known option, such as ``--nnodes`` or ``-m``, to whether it takes a value.
+        program: the launcher's name, for error messages.
+        unabbreviated: the options that must be spelled out.
 
     Raises:
-        InvalidSpec: an option is unknown or ambiguous, lacks its value, or has one although it is a flag.
+        InvalidSpec: an option is unknown or ambiguous, its value is missing, or a flag has a value.
     """
     options, rest = [], list(arguments)
     while rest and rest[0].startswith("-") and (word := rest.pop(0)) != "--":

@@ -24,9 +24,9 @@ class Option(NamedTuple):
     name: str
     """The option's name without leading dashes, such as ``nproc-per-node``."""
     convert: Callable[[str], Any] | None = None
-    """Turns the text into the value, or raises ValueError. None makes the option a flag."""
+    """A function that parses the option's value or raises ValueError; None for a flag."""
     expected: str = "a valid value"
-    """Describes the values that it takes, for errors."""
+    """A description of the valid values, for error messages."""
     short: str = ""
     has_variable: bool = True
     """Whether its ``PET_*`` variable gives the default."""
@@ -40,10 +40,10 @@ class Option(NamedTuple):
         return f"PET_{self.dest.upper()}"
 
     def value_of(self, given: Given) -> Any:
-        """Convert the text that the option was given.
+        """Parse the option's raw value from the command line or environment.
 
         Raises:
-            InvalidSpec: it is no value of this option.
+            InvalidSpec: the value is invalid for this option.
         """
         try:
             return self.convert(given.text) if self.convert else bool(int(given.text))
@@ -172,7 +172,10 @@ def _ranks(text: str) -> frozenset[int]:
 
 
 def _filters(text: str) -> tuple[str, ...]:
-    """Split at commas, of which two stand for a literal one. No argument can contain a NUL."""
+    """Split a list at commas, treating ``,,`` as a literal comma.
+
+    NUL serves as a placeholder, because no argument can contain it.
+    """
     return tuple(part.replace("\0", ",") for part in text.replace(",,", "\0").split(","))
 
 

@@ -40,13 +40,13 @@ class _Counterpart(NamedTuple):
 
 
 def with_arguments_applied(spec: JobSpec, document: Mapping[str, Any]) -> JobSpec:
-    """Return ``spec`` with the job fields set that correspond to its ``huggingface.args`` or their defaults.
+    """Return ``spec`` with the job fields that its ``huggingface.args`` or their defaults imply.
 
     Args:
-        document: what ``spec`` was decoded from; only that tells whether a field with its default value was chosen.
+        document: the raw form of ``spec``, which shows whether a default value was set explicitly.
 
     Raises:
-        InvalidSpec: an argument is out of range or contradicts a field; names both.
+        InvalidSpec: an argument is out of range or contradicts a field.
     """
     assert spec.huggingface is not None
     check_choices(spec.huggingface)
@@ -99,7 +99,10 @@ def _counterparts(spec: JobSpec, section: HuggingFace) -> list[_Counterpart]:
 def _best_model_counterparts(
     spec: JobSpec, section: HuggingFace, document: Mapping[str, Any]
 ) -> list[_Counterpart]:
-    """Return the fields that rank checkpoints. Early stopping follows them, as in Trainer, unless it names its own metric."""
+    """Return the job fields that Trainer's best-model arguments set.
+
+    As in Trainer, early stopping uses the same metric unless it names its own.
+    """
     args, argument, field = section.args, "metric_for_best_model", "checkpointing.best_metric"
     if not args.keeps_best:
         return []
@@ -121,7 +124,10 @@ def _best_model_counterparts(
 
 
 def _whole_steps(interval: float) -> int | msgspec.UnsetType:
-    """Return an interval as an integer. A share of the run sets no field, since only workers know the number of steps."""
+    """Return a step interval as an integer, or UNSET if it is a fraction of the run.
+
+    Only the workers know the run's number of steps.
+    """
     return msgspec.UNSET if is_fraction(interval) else int(interval)
 
 

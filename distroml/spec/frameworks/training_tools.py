@@ -1,7 +1,7 @@
 """Recognizes the commands of training tools that start a launcher themselves, such as ``trl dpo``.
 
-On each worker of a job, such a command would start a rank for every GPU that it sees. So it is rewritten as the line that it
-stands for, which ``launchers`` then translates like any other.
+On each worker, such a command would start a rank for every visible GPU. It is therefore rewritten as the equivalent
+launcher or Python command, which ``launchers`` then translates.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LLAMA_FACTORY_DEFAULTS: Final = {
 
 
 class Tool(NamedTuple):
-    """A tool's command, and the line that does the same without the tool's own launcher."""
+    """A training tool's command, and an equivalent command that bypasses the tool's own launcher."""
 
     name: str
     line: Wrapped
@@ -53,7 +53,10 @@ def tool_of(wrapped: Wrapped, variables: Mapping[str, str]) -> Tool | None:
 
 
 def _trl_line(wrapped: Wrapped, folder: str) -> Wrapped:
-    """Move the options of torchrun or Accelerate, which TRL takes among the script's own, before the script."""
+    """Rewrite a ``trl`` command as an explicit Python, torchrun or Accelerate command.
+
+    TRL accepts launcher options among the script's own, so they are moved before the script.
+    """
     _, script, *arguments = wrapped.command
     of_torchrun, of_accelerate = _long_options("torchrun"), _long_options("accelerate", "launch")
     takes_value = of_torchrun | of_accelerate | {"--accelerate-config": True}
@@ -108,5 +111,5 @@ def _long_options(*command: str) -> dict[str, bool]:
 
 
 def _is_on(value: str) -> bool:
-    """Read a variable as LLaMA-Factory does."""
+    """Return whether LLaMA-Factory would treat an environment variable's value as true."""
     return value.lower() in ("true", "y", "1")

@@ -1,6 +1,4 @@
-"""Stripping variable assignments and wrappers from a command, as in ``A=1 nice uv run torchrun ...``, and reapplying
-them.
-"""
+"""Stripping and reapplying a command's variables and wrappers, as in ``A=1 nice uv run torchrun``."""
 
 from __future__ import annotations
 
@@ -24,9 +22,9 @@ class _Wrapper(NamedTuple):
     flags: str = ""
     """A pattern for the options that take no value. All others are taken to have one."""
     operands: int = 0
-    """How many words come between its options and the command."""
+    """The number of positional arguments between the wrapper's options and the command."""
     obstacles: str = ""
-    """A pattern for the options with which it cannot be run once for each rank."""
+    """A pattern for the options that prevent running the wrapper once per rank."""
 
 
 _CONDA: Final = _Wrapper("-[vs]+|--(no-capture-output|live-stream|verbose|dev)", 0, "--clean-env")
@@ -68,17 +66,20 @@ class Wrapped:
     prefix: list[str] = field(default_factory=list)
     """The wrappers that each rank is to be started with."""
     srun: list[str] = field(default_factory=list)
-    """``srun`` with its options, whose work the cluster does."""
+    """The ``srun`` call with its options, which is dropped because the cluster places the ranks."""
     shell: str = ""
     """The shell that reads the command, if any."""
     sources: list[str] = field(default_factory=list)
-    """The last words as that shell gets them, with their quotes."""
+    """The command's trailing arguments as written for the shell, with their quotes."""
 
     def around(self, start: Sequence[str], arguments: Sequence[str]) -> list[str]:
-        """Wrap a rank's command in the same way. The shell stays only if it has something to expand.
+        """Return a rank's command inside the same wrappers as the original command.
+
+        The shell is retained only if an argument needs expansion.
 
         Args:
-            arguments: the script's own, which are the last words of ``command``.
+            start: the rank's command up to the script's arguments.
+            arguments: the script's arguments, which are the last items of ``command``.
         """
         sources = self.sources[len(self.sources) - len(arguments) :]
         if not any(map(_EXPANDS.search, sources)):

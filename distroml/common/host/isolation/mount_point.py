@@ -12,9 +12,7 @@ from pathlib import Path
 PARENT = Path("/var/tmp")
 """The parent of all mount points. It exists on every host and is writable by any user."""
 _READ_ONLY = 0o500
-"""The mount point's mode. Outside the namespace, writes to a stored path should fail, since nothing would preserve the
-files.
-"""
+"""The mount point's mode, read-only because nothing preserves files written outside the namespace."""
 
 
 def mount_point_of(uid: int) -> Path:

@@ -83,8 +83,9 @@ class Namespace:
         return namespace
 
     def enter(self) -> None:
-        """Move this process into the namespace, which changes its working directory to ``/``. Call it between fork and
-        exec.
+        """Move this process into the namespace, which changes its working directory to ``/``.
+
+        Call this between fork and exec.
         """
         for descriptor in self.descriptors:
             call("setns", descriptor, 0)

@@ -40,7 +40,7 @@ def enter(sandbox: Sandbox) -> None:
     """Irreversibly confine this process, which must be single-threaded, and its future children.
 
     Raises:
-        OSError: the process may still be privileged, and must end.
+        OSError: confinement failed. The process may still be privileged and must exit.
     """
     user = sandbox.user
     unshare_mounts()
@@ -54,7 +54,7 @@ def enter(sandbox: Sandbox) -> None:
     # Drop all capabilities: under SECBIT_NO_SETUID_FIXUP they survive the change of user (capabilities(7)).
     call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
     call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
-    # Ranks share memory through /proc, which a change of user closes to them.
+    # Ranks share memory through /proc/PID, which a change of user makes inaccessible.
     call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
     os.umask(PRIVATE_UMASK)
     os.chdir(sandbox.home)
@@ -82,7 +82,7 @@ def _arrange(sandbox: Sandbox) -> None:
     """Set up the mounts that ``sandbox`` describes."""
     for device, copy in sandbox.devices.items():
         mount(copy, device, MS_BIND)
-        mount("none", device, MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NOEXEC)  # without its nodev
+        mount("none", device, MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NOEXEC)  # clears nodev
     wanted = {path: path for path in sandbox.shown if os.path.isdir(path)} | sandbox.replaced
     real = {os.path.realpath(target): source for target, source in wanted.items()}
     # Mount parents before children, and the target of a symlink before the symlink.

@@ -72,7 +72,7 @@ def dense_mappings(smaps: str) -> Iterator[tuple[int, int]]:
 def collapse_file(descriptor: int) -> None:
     """Back an in-memory file with as many huge pages as fit into its size.
 
-    Shared memory gets none by a page fault unless the administrator has asked for that, but it can be collapsed.
+    By default, page faults in shared memory allocate only small pages, but ``MADV_COLLAPSE`` can merge them.
     """
     page = page_bytes()
     size_bytes = page and os.fstat(descriptor).st_size // page * page

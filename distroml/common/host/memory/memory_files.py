@@ -11,10 +11,10 @@ CLOSE_ON_EXEC: Final = 1
 
 
 def create(name: str) -> int:
-    """Return the descriptor of a new, empty file.
+    """Create an empty in-memory file and return its descriptor.
 
     Raises:
-        OSError: the system has no such files, or no room for another.
+        OSError: ``memfd_create`` is unavailable or failed.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if not hasattr(libc, "memfd_create"):

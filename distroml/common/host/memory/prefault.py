@@ -37,10 +37,13 @@ class Span(NamedTuple):
 
 
 def used_by(sibling: int) -> Generator[Span, None, None]:
-    """Yield the ranges of this process's private mappings that ``sibling``, a fork of the same parent, has used.
+    """Yield the ranges of this process's private mappings that another fork of its parent has used.
+
+    Args:
+        sibling: the pid of the other process.
 
     Raises:
-        OSError: it has ended, or may not be inspected.
+        OSError: the sibling has exited, or may not be inspected.
     """
     with open(f"/proc/{sibling}/pagemap", "rb", buffering=0) as pagemap:
         for begin, end, access in _PRIVATE.findall(Path("/proc/self/maps").read_text()):

@@ -1,8 +1,7 @@
-"""Elections: pre-votes, leader stickiness ("loyalty"), counting each vote once, leadership
-transfer.
+"""Raft elections with pre-votes, leader stickiness, vote deduplication and leadership transfer.
 
-Replaces how the library starts an election and what it lets through to its vote handling; granting
-a vote and counting to a majority stay the library's.
+This module replaces how PySyncObj starts an election, and filters the messages that reach its vote handling. The
+library still grants votes and counts the majority.
 """
 
 from __future__ import annotations
@@ -22,9 +21,11 @@ from distroml.consensus.raft.rollbacks import Rollbacks
 from distroml.consensus.raft.voter_proofs import is_copy
 
 _STICKY_SHARE: Final = 0.9
-"""Fraction of the minimum election timeout for which a voter stays loyal after hearing the leader.
-It is below 1 so that the first follower to time out is not refused by one that heard the leader
-slightly later."""
+"""The fraction of the minimum election timeout during which a voter rejects candidates.
+
+The window starts at the leader's last message. It is below 1, so that the first follower to time out is not rejected by
+one that received that message slightly later.
+"""
 
 
 class Elections(Rollbacks):
@@ -36,8 +37,7 @@ class Elections(Rollbacks):
     pre_vote_term: int | None
     """The term for which a round of pre-votes is under way."""
     pre_vote_rounds: int
-    """Pre-vote rounds started by this node, each after hearing no leader for an election
-    timeout."""
+    """The number of pre-vote rounds that this node has started."""
     pre_vote_at: float
     supporters: set[str]
     """Voters that granted the current pre-vote or vote, this node included."""
@@ -78,9 +78,10 @@ class Elections(Rollbacks):
         return self.log.proven and self._majority(len(self.supporters))
 
     def is_unanimous(self, directories: dict[str, int]) -> bool:
-        """Return whether these votes win an election by unanimity (see `voter_proofs`).
+        """Return whether the votes win an election by unanimity (see `voter_proofs`).
 
-        This allows an election even if too few voters are proven to form a majority.
+        This allows an election even if too few voters are known to have intact data to form a majority. `directories`
+        maps each voter that granted its vote to its `unproven` nonce.
         """
         if not self._all_voters() <= directories.keys() or self.is_outdated():
             return False
@@ -113,7 +114,10 @@ class Elections(Rollbacks):
         return is_copy(self.unproven) or any(map(is_copy, self.directories.values()))
 
     def _accepted_nonce(self, node: Any) -> int:
-        """Return the nonce of the unproven directory from which a vote by `node` is accepted."""
+        """Return the data directory nonce for which `node` may vote although it may have lost data.
+
+        The result is 0 if there is none. See `voter_proofs`.
+        """
         if self._meets_copies():
             return self.directories.get(node.id, 0)
         return self.founder_nonce(node.id)
@@ -260,7 +264,7 @@ class Elections(Rollbacks):
         if request.term < self.term:
             self.emit(node, VoteReply(request.term, False, self.term, self.unproven))
             return
-        # Hazard L4: loyalty to a live leader, unless that leader itself wants the election.
+        # Hazard L4: ignore candidates while a leader is active, unless it requested the election.
         if request.term > self.term and not request.transfer and self._has_live_leader():
             return
         if self._refuses_as_forgetful(request):

@@ -83,12 +83,12 @@ class LibraryFields:
         self.emit(node, VoteGranted(term, self.unproven))
 
     def emit(self, node: Any, message: Message) -> None:
-        """Queue a message to be sent once the turn is durable."""
+        """Queue a message for `node`, to be sent at the end of this iteration of the Raft loop."""
         self.outbox.append((node.id, message))
 
     @property
     def unproven(self) -> int:
-        """The directory nonce that this node adds to its replies; 0 if it is proven."""
+        """The data directory nonce that marks this node's replies while it may have lost data, or 0."""
         return 0 if self.log.proven else self.log.nonce
 
     def is_outdated(self) -> bool:
@@ -111,8 +111,7 @@ class LibraryFields:
         return [*self.others, *self.learners.values()] if self.learners else self.others
 
     def adopt_term(self, term: int, vote: str | None) -> None:
-        """Adopt a term. It is a log record, so it is durable before any message of this turn is
-        sent."""
+        """Set the current term and vote. Both become durable before any queued message is sent."""
         cast(Any, self)._SyncObj__setCurrentTerm(term, vote)
 
     def set_role(self, role: int) -> None:

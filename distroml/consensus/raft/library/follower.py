@@ -104,7 +104,10 @@ class Following(Rollbacks):
         self.emit(node, AppendReply(self.term, accepted, next_index, self.unproven))
 
     def _shown_proven(self, message: Append) -> bool:
-        """Return whether the log contains a valid proof of this data directory (see `voter_proofs`)."""
+        """Return whether a leader's log entry confirms that this data directory has lost nothing.
+
+        See `voter_proofs`.
+        """
         log, commit = self.log, message.commit_index
         for command, index, term in log.special:
             if nonces_in(command).get(self.name) != log.nonce:

@@ -93,9 +93,9 @@ from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, new_nonce, p
 logger = logging.getLogger(__name__)
 
 APPLY_PER_TURN: Final = 1_024
-"""The maximum number of entries applied per turn, so that a long replay cannot block the loop."""
+"""The maximum number of entries applied per Raft loop iteration, so that a replay cannot block it."""
 APPLY_FOR_S: Final = 0.04
-"""The time limit for applying entries in one turn.
+"""The time limit for applying entries in one iteration of the Raft loop.
 
 With thousands of jobs an entry takes milliseconds, and a leader with late heartbeats is replaced.
 """
@@ -191,7 +191,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.election_deadline = now + (self.retry_s() if self.others else 0.0)
         self.compact_from = self.applied_index
         if not self.log.proven and self.log.nonce in (0, NEW_COPY):
-            # It is durable before this node sends anything.
+            # The nonce becomes durable before this node sends anything.
             self.log.set_nonce(new_nonce(rng, copy=is_copy(self.log.nonce)))
 
     # ------------------------------------------------------------------ inputs
@@ -295,7 +295,10 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             self.submissions.insert(0, entry)
 
     def _prove_electors(self) -> None:
-        """Put a proof for each unproven voter of a unanimous election into the leader's first entry."""
+        """Record in the leader's first entry that all voters of a unanimous election count toward quorums.
+
+        Only voters with a new or copied data directory need this (see `voter_proofs`).
+        """
         unproven = {name: nonce for name, nonce in self.votes_again.items() if nonce}
         if unproven:
             self.journal.no_op = proof(unproven)
@@ -362,7 +365,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         if since >= self.settings.compaction_entries or (full and since >= _COMPACT_AT_LEAST):
             self.compact(may_defer=True)
         elif self._costly is not None and self._costly.wants_snapshot:
-            # This one only shortens a restart: followers that are behind keep their entries.
+            # This snapshot only shortens a restart, so retain the entries for lagging followers.
             self.compact(keep=self.settings.compaction_entries, may_defer=True)
 
     def compact(self, keep: int = 0, *, may_defer: bool = False) -> None:

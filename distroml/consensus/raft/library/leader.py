@@ -30,7 +30,7 @@ from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.raft.voter_proofs import PROOF_PAUSE_S, nonces_in, proof
 
 _MESSAGES_PER_ROUND = 8
-"""The maximum number of append messages sent to one follower per turn."""
+"""The maximum number of append messages sent to one follower per iteration of the Raft loop."""
 _FOLLOWING_S = 10.0
 """The time without a reply after which a learner no longer holds back log compaction."""
 
@@ -83,7 +83,7 @@ class Replication(Rollbacks):
     progress: dict[Any, Progress]
     send_needed: bool
     appends: dict[tuple[int, int], Append]
-    """Messages of this round by (first index, limit): followers in step share them, encoded once."""
+    """A cache of `Append` messages by (first index, limit), so that followers share one encoding."""
     held_at: float
     """The time at which this leader last refreshed the `held` table (see `rollbacks`)."""
     held_is_new: bool
@@ -167,7 +167,7 @@ class Replication(Rollbacks):
         self.send_needed |= rounds.wants_turn
 
     def _send_heartbeat(self, node: Any) -> None:
-        """Send a learner a heartbeat, and queue it for a round if it is missing entries.
+        """Send a learner a heartbeat, and queue it for replication if it is missing entries.
 
         The heartbeat carries no entries, because those are subject to the send budget.
         """
@@ -312,10 +312,10 @@ class Replication(Rollbacks):
         progress.proof_index = max(proofs, default=0)
 
     def _prove(self, node: Any) -> None:
-        """Append a proof for an unproven voter.
+        """Append an entry that lets a voter with a new or copied data directory count toward quorums.
 
-        A second proof is appended only if the voter passed the first without seeing it committed, for example because
-        it arrived inside a Raft snapshot.
+        See `voter_proofs`. A second such entry is appended only if the voter passed the first without seeing it
+        committed, for example because it arrived inside a Raft snapshot.
         """
         progress = self.progress[node]
         seen = min(progress.match, self.commit_index) >= progress.proof_index

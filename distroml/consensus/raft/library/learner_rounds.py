@@ -22,7 +22,7 @@ A burst of one message per learner is allowed.
 MESSAGE_BYTES: Final = 64 * 1024
 """The payload size that costs as much of the budget as one extra message."""
 MESSAGES_PER_TURN: Final = 128
-"""The maximum number of messages to learners per turn, which bounds the delay for voters."""
+"""The maximum number of messages to learners per Raft loop iteration, to bound voters' delay."""
 _WORTH_A_TURN: Final = 16
 
 
@@ -58,7 +58,7 @@ class LearnerRounds:
         return name
 
     def spend(self, size_bytes: int) -> None:
-        """Count a message. The budget may fall below zero, which delays the next ones."""
+        """Charge a message to the budget, which may fall below zero and so delay the next messages."""
         cost = 1 + size_bytes / MESSAGE_BYTES
         self._budget -= cost
         self._turn_budget -= cost

@@ -35,7 +35,7 @@ from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, nonces_in
 
 LOCK_WAIT_S: Final = 2.0
 COPIED: Final = "copied"
-"""The name of a file that marks the directory as copied or rolled back, if that is undetectable."""
+"""The name of a file with which an operator marks a copy or rollback that cannot be detected."""
 QUARANTINED: Final = "quarantined"
 """The name of a file that records why no node may start with this log."""
 STAMP: Final = "stamp"
@@ -302,7 +302,8 @@ def _has_membership(image: LogImage, snapshot: Snapshot | None) -> bool:
 
 
 def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str) -> None:
-    """Raise StorageCorrupt if a voter's log was written under other founders. A log that records none always passes.
+    """Raise StorageCorrupt if the log's `recorded` founding voters differ from the configured ones. The check passes if
+    either set is empty.
 
     Majorities of two voter sets need not overlap: each could elect a leader and acknowledge without
     the other.

@@ -22,7 +22,7 @@ from distroml.common.host.reserve import Reserve
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
 STAMP_PAUSE_S = 0.05
-"""The minimum interval between stamps, so that a busy log does not pay for one on every write."""
+"""The minimum interval between rewrites of the copy detection file (`directory.STAMP`)."""
 
 
 class Disk(Protocol):

@@ -1,8 +1,7 @@
-"""One dedicated thread that performs a node's disk operations and tracks disk failures.
+"""A dedicated thread that performs Raft's disk operations and tracks disk failures.
 
-The event loop awaits it and runs no turn meanwhile. An operation that fails is tried again until it
-succeeds or the node stops: nothing after it may be acknowledged, so there is nothing else to do.
-A second thread encodes and writes large snapshots, for which no turn waits.
+The Raft loop waits for this thread. A failed operation is retried until it succeeds or the node stops, because nothing
+after it may be acknowledged. A second thread encodes and writes large Raft snapshots in the background.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class SyncThread:
         self._storage: Storage | None = None
         self._stopping = asyncio.Event()
         self.busy = False
-        """Whether a turn's operations are in progress, so that its changes are not yet durable."""
+        """Whether disk operations are in progress, so that the in-memory log is not yet durable."""
         self.trouble = ""
         """A description of the current disk problem; empty if there is none."""
         self.last_sync_ms = 0.0

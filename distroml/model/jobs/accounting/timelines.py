@@ -27,7 +27,7 @@ class FailureMark(Struct, frozen=True, gc=False, array_like=True):
     node: str | None
     observed_at: float
     lost_before_s: float
-    """The time lost to all earlier failures. The difference to the next mark is the cost of this failure."""
+    """The time lost to all earlier failures. The next failure's value minus this is this failure's cost."""
 
 
 class Period(Struct, frozen=True, gc=False, array_like=True):

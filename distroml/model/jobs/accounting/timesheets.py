@@ -9,8 +9,9 @@ from msgspec import Struct
 from distroml.model.jobs.incidents import FailureKind
 
 QUEUE_BUCKETS_S = (1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 43_200.0, 86_400.0)
-"""Upper bounds of the queue time histogram. They must never change, because the replicated state stores a count for
-each.
+"""The upper bounds of the queue time histogram.
+
+They must never change, because the replicated state stores a count for each.
 """
 
 
@@ -34,8 +35,9 @@ class Loss(Struct, frozen=True, gc=False):
     failures: int = 0
     seconds: float = 0.0
     steps: float = 0.0
-    """The lost steps. This is a float because scripts choose their step numbers, and integers in a Raft snapshot have
-    64 bits.
+    """The number of lost steps.
+
+    This is a float because scripts choose their step numbers, which could overflow a Raft snapshot's 64-bit integers.
     """
 
     def __add__(self, other: Loss) -> Loss:

@@ -1,4 +1,4 @@
-"""All checks of a fine-tune's specification, in their order."""
+"""The entry point for validating a Hugging Face fine-tune's specification."""
 
 from __future__ import annotations
 

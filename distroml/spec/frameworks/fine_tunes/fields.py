@@ -1,4 +1,4 @@
-"""Reading the fields of a fine-tune by their dotted paths, and refusing them by name."""
+"""Helpers that read a fine-tune's fields by dotted path and raise errors about them."""
 
 from __future__ import annotations
 

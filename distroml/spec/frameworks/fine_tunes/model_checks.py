@@ -20,7 +20,7 @@ QUANTIZATION: Final = "huggingface.quantization_config"
 QUANTIZED_FORM: Final = (
     "load_in_4bit", "load_in_8bit", "bnb_4bit_quant_type", "bnb_4bit_use_double_quant", "llm_int8_skip_modules",
 )  # fmt: skip
-"""The settings that decide what the stored tensors mean. The others only affect how layers compute."""
+"""The quantization settings that determine the stored format. The others affect only computation."""
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*\Z")
 
 
@@ -69,8 +69,9 @@ def check_model(spec: JobSpec, section: HuggingFace) -> None:
 
 
 def _check_attention(spec: JobSpec, name: str) -> None:
-    """Reject attention implementations that this job cannot train with. The nodes' Transformers validates the name
-    itself.
+    """Reject attention implementations that this job cannot train with.
+
+    Transformers validates the name itself, on the nodes.
     """
     field = "huggingface.attn_implementation"
     if "paged" in name:
@@ -114,19 +115,23 @@ def _check_quantization(config: Quantization) -> None:
 
 
 def check_quantized_training(spec: JobSpec, section: HuggingFace) -> None:
-    """Raise InvalidSpec if the job cannot train on a base that is quantized, be it by the job or in its files."""
+    """Raise InvalidSpec unless the job can train on a quantized base model.
+
+    This applies whether the job quantizes the model or its files are already quantized.
+    """
     if section.lora is None:
         refuse(
             "huggingface.lora",
             "is missing: the base is quantized, so its own weights cannot be trained",
         )
-    if getattr(spec, "param_dtype", None):  # a worker of d87c5ace lacks the field
+    if getattr(spec, "param_dtype", None):  # older workers' JobSpec has no such field
         refuse("param_dtype", "would round the scales of a quantized base; leave it out")
 
 
 def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
-    """Raise ``InvalidSpec`` if a LoRA adapter would be trained on the frozen weights of ``origin`` but exported for
-    other weights.
+    """Raise ``InvalidSpec`` if a LoRA job's base model differs from that of its ``init_from`` job.
+
+    The LoRA adapter would be trained on the frozen weights of that job, ``origin``, but exported for other weights.
     """
     own, source = spec.huggingface, origin.huggingface
     if own is None or source is None or own.lora is None:
@@ -136,7 +141,7 @@ def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
     )
     if source.lora is None:
         refuse("huggingface.lora", f"cannot be added to the job of init_from. {advice}")
-    # One of them may pin the commit that the other has found.
+    # One job may pin the commit that the other resolved by default.
     revisions = {own.revision, source.revision} - {None}
     if own.model != source.model or len(revisions) > 1:
         base = source.model + (f" at {source.revision}" if source.revision else "")

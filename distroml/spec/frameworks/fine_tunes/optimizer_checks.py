@@ -27,7 +27,7 @@ def optimizer_family(optim: str) -> str:
 
 
 def is_schedule_free(section: HuggingFace | None) -> bool:
-    """Return whether a job's optimizer keeps an average of the weights, which is the job's result."""
+    """Return whether a fine-tune uses a schedule-free optimizer, whose result is an average of weights."""
     return section is not None and (section.args.optim or "").startswith("schedule_free_")
 
 

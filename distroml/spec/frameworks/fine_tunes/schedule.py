@@ -17,8 +17,9 @@ _NO_ARGUMENTS: Final = Arguments()
 
 
 class Frequency(NamedTuple):
-    """A schedule of ``times`` evenly spaced events per ``steps`` steps, the last of which follows the final step of
-    each period.
+    """A schedule of ``times`` evenly spaced events in each period of ``steps`` steps.
+
+    The last event follows the period's final step.
     """
 
     times: int
@@ -71,7 +72,10 @@ def save_frequency(spec: JobSpec, batches_per_epoch: int | None) -> Frequency:
 
 
 def saves_milestones(spec: JobSpec) -> bool:
-    """Return whether a job saves at parts of an epoch or of the run. Such checkpoints are few, and none may be left out."""
+    """Return whether a job's checkpoints are scheduled per epoch or as a fraction of the run.
+
+    Such checkpoints are few, so none may be skipped.
+    """
     args = _arguments(spec)
     return bool(
         args.save_strategy == "epoch" or args.saves_per_epoch or is_fraction(args.save_steps)

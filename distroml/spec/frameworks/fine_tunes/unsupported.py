@@ -29,7 +29,7 @@ _FOR_OTHER_TOOLS: Final = {
     r"(image|video|audio|vision)s?(_\w+)?|vlm|(is_)?multimodal|processor_type|media_dir"
     r"|freeze_(vision_tower|multi_modal_projector|mm_modules)": "training on pictures or sound",
 }
-"""Keys and names of methods, each with the kind of training that it belongs to."""
+"""Map from patterns of other tools' keys and methods to the unsupported type of training they imply."""
 
 OUR_NAMES: Final = {
     "base_model|model_name_or_path": "huggingface.model",
@@ -58,7 +58,7 @@ OUR_NAMES: Final = {
     "peft_use_rslora": f"{_LORA}.use_rslora",
     "early_stopping_(patience|steps)": "early_stopping.patience",
 }
-"""Keys that a job has under another name."""
+"""Map from patterns of other tools' keys to the equivalent field of a job."""
 
 _INSTEAD: Final = {
     r"output_dir|overwrite_output_dir|push_to_hub|hub_\w+|save_only_model": "'distroml checkpoint export' writes the model",
@@ -85,7 +85,7 @@ _INSTEAD: Final = {
     r"stage": "pt and sft are the huggingface.task causal_lm, which is the default",
     r"plugins|liger_\w+|(use|enable)_liger_kernel|use_unsloth": f"run the tool that has it as a script; see {GUIDE}",
 }
-"""Keys whose purpose a job serves in another way."""
+"""Map from patterns of other tools' keys that have no equivalent field to advice on what to use."""
 
 
 def refuse_unsupported(document: Any, fields: Iterable[str]) -> None:
@@ -98,7 +98,7 @@ def refuse_unsupported(document: Any, fields: Iterable[str]) -> None:
         return
     written, known = list(_keys_of(document)), set(fields)
     unknown = [(path, name) for path, name, _ in written if path not in known]
-    # What needs another tool comes first, so that nobody renames ten keys before learning that.
+    # Report unsupported training methods first, so that users do not rename keys in vain.
     for path, name, value in written:
         if name in _KEYS_THAT_NAME_A_METHOD and isinstance(value, str):
             refuse_method(path, value)
