@@ -57,7 +57,7 @@ class Part(Enum):
     IN_PLACE = "recovery in place"
     """In-place recovery. If its APIs are missing, scripts restart instead."""
     SCRIPTS = "some hooks of standby processes"
-    """Scripts run without these, but a standby process waits in fewer places."""
+    """Optional hooks for scripts. Without them, a standby process has fewer points at which it can pause."""
 
 
 class _Private(NamedTuple):
@@ -92,13 +92,13 @@ def probe(*parts: Part) -> str:
 
 
 def require(*parts: Part) -> None:
-    """Raise ``DistroMLError`` unless the installed torch has all names of these parts."""
+    """Raise ``DistroMLError`` if the installed PyTorch is missing a private API that the features ``parts`` need."""
     if problem := probe(*parts):
         raise DistroMLError(problem)
 
 
 def warning() -> str:
-    """Return what a node reports about its torch: that names are missing, or else that it is too old; empty if all is well."""
+    """Return a warning if the installed PyTorch is missing private APIs or is too old, or else an empty string."""
     # Not ``packaging``: it sorts 2.8.0a0 before 2.8, and rejects versions such as 2.8.0.nv25.06.
     release = re.match(r"(\d+)\.(\d+)", torch.__version__)
     is_too_old = release is not None and (int(release[1]), int(release[2])) < OLDEST
@@ -304,7 +304,7 @@ TENSOR_HOOKS: Final = (
 backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[0])
 accumulation_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[1])
 lazy_clone: Callable[[Tensor], Tensor] = _object(Part.TRAINING, "torch:_lazy_clone")
-"""A copy that shares the memory until one of the two is written to."""
+"""Returns a copy-on-write clone of a tensor."""
 is_lazy_copy: Callable[[Tensor], bool] = _object(Part.TRAINING, "torch._C:_is_cow_tensor")
 """Returns whether a tensor is copy-on-write, which ends with its first write."""
 storage_id: Callable[[UntypedStorage], int] = attrgetter(
@@ -457,7 +457,7 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
 )
 """Returns a scaler's record of what each optimizer has done since the last ``update``."""
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
-"""Holds the processes of a loader with ``persistent_workers``."""
+"""The attribute in which a ``DataLoader`` with ``persistent_workers`` stores its iterator and worker processes."""
 LoaderIterator: type = _object(Part.CALLBACKS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
 INDEX_SAMPLER: Final = _attribute(
     Part.CALLBACKS, "DataLoader._index_sampler", lambda: DataLoader([])
@@ -526,7 +526,7 @@ _PASSES: Final = {
     "BACKWARD_INPUT": "I",
     "BACKWARD_WEIGHT": "W",
 }
-"""The letters of the kinds of actions that compute, by name: their values differ between releases."""
+"""The letter for each pipeline action that computes. The keys are enum names, since the values vary by release."""
 
 
 def schedule_orders(

@@ -83,7 +83,8 @@ def resume(source: BatchSource, run: Run, *, is_of_another_job: bool, rank: int)
     """Restore ``source`` to the data position of ``run``.
 
     Raises:
-        InvalidDataset: the run's own steps have read registered datasets in another order.
+        InvalidDataset: earlier steps used different registered datasets or a different order. If the state comes from
+            another job, rank 0 only logs this.
     """
     before, now = run.data, source.values()
     if run.state.step and before.get(ORDER_VALUE) != now.get(ORDER_VALUE):

@@ -70,11 +70,10 @@ MOVE_LIMIT_S = 2.0
 def main(plan: WorkerPlan, heir: socket.socket) -> int:
     """Run the worker and return the process's exit code.
 
-    The agent is notified only after the program has ended, so the files of a completed job are
-    complete.
+    The agent is notified only after the user's code has shut down, so the files of a completed job are complete.
 
     Args:
-        heir: where the last message is left, in case the process dies while the program ends.
+        heir: a socket to the forkserver, which forwards the final message if this process dies during shutdown.
     """
     strict = refuses_nondeterminism(plan.spec, plan.arithmetic)
     configure_torch(plan.threads, is_strict=strict)
@@ -141,10 +140,9 @@ class Worker:
         self.link.flush()
 
     def live(self) -> Finished:
-        """Work until the run is over for this process, and return the outcome.
+        """Build the model, train in each assigned generation, and return the message that reports the run's outcome.
 
-        Raises:
-            Exception: anything but a broken collective.
+        A broken collective makes the worker wait for the next generation. All other exceptions propagate.
         """
         self._become_program()
         self.prepared = prepare(

@@ -1,4 +1,4 @@
-"""The model in the checkpoint of ``init_from.weights_only``, for code that needs it before the ranks have met."""
+"""Reads the weights of ``init_from.weights_only`` for user code that needs them before the ranks connect."""
 
 from __future__ import annotations
 

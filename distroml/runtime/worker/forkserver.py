@@ -49,7 +49,7 @@ READ_BYTES = 65_536
 MAX_WORKERS = 1024
 MAX_UNSENT_FRAMES = 16_384
 FORK_AHEAD_AFTER_S = 0.4
-"""The ``NextWorker`` is forked this long after a spawn, when that worker has done its first step."""
+"""The delay before pre-forking the next worker, which leaves the latest one time for its first step."""
 LOG_MODE = 0o600
 """The permissions of a worker's log. It may contain secrets, which are masked only when it is read."""
 

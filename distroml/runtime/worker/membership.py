@@ -58,7 +58,7 @@ from distroml.runtime.worker.startup.settings.record import SETTINGS_VALUE
 from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 
 UNKNOWN_STEPS = 0
-"""Sent to the other ranks if the number of steps is known only when the data ends."""
+"""The step count that a rank sends to the others if the true count is known only when the data ends."""
 PATIENT_ARITHMETIC = 4
 """The first arithmetic version with a barrier after the final save. Older jobs may have ranks without it."""
 TRANSFER_REPORT_S = 0.25
@@ -303,7 +303,11 @@ class Membership:
         self._prepared.left_at = host_time()
 
     def _finish(self, training: Training, *, stopped: bool, moves: bool) -> WorkerOutcome:
-        """Save the last checkpoint and leave together. Unless the run ``moves`` or pauses, this waits for a store that fails."""
+        """Save the final checkpoint, synchronize with the other ranks, and return the run's outcome.
+
+        Store failures are retried unless ``moves`` is set, which means that the run is being paused or moved to other
+        nodes.
+        """
         checkpoint_step = training.save_last(None if moves else self._group.check)
         if self._prepared.plan.arithmetic >= PATIENT_ARITHMETIC:
             self._group.wait_for_slowest()  # a store outage may have delayed only some ranks
@@ -344,7 +348,7 @@ class Membership:
                 say(line)
 
     def _why_it_ended(self, training: Training, *, stopped: bool) -> str:
-        """Return the reason if the run has ended early or without any training; else an empty text."""
+        """Return why the run finished early or without training a step, or an empty string if it did neither."""
         if training.ended_early or stopped:
             return training.ended_early
         step, skips = training.state.step, training.run.control.skips

@@ -51,7 +51,7 @@ class Orders:
         self._vacated = 0
         """The newest generation that is to end with a checkpoint."""
         self.committed: Checkpoint | None = None
-        """The newest good checkpoint of the log, as far as this worker knows."""
+        """The latest valid committed checkpoint that this worker knows of."""
 
     def take(self, message: ToWorker) -> None:
         """Handle a message from the agent."""

@@ -83,7 +83,7 @@ class Prepared:
     """The state of the run, once this process has one."""
     checkpointer: Checkpointer | None = None
     committed: Callable[[], Checkpoint | None] = lambda: None
-    """The log's newest good checkpoint, as far as this process knows."""
+    """A callback that returns the latest valid committed checkpoint that this process knows of."""
     former: int = 0
     """The latest generation in which this worker completed the recovery, or 0."""
     left_at: float | None = None
@@ -116,7 +116,10 @@ class Prepared:
         return has_loaders or is_registered or bool(self.plan.datasets)
 
     def take_first_weights(self, of_job: OtherWeights | None) -> bool:
-        """Set the initial weights for the next generation. Return False if the process must prepare again for them."""
+        """Set the loader for the weights of ``init_from.weights_only``, unless the run has started.
+
+        Return False if the model must be rebuilt, because user code has already read the weights without them.
+        """
         if self.run is not None:
             return True
         first = first_weights_of(self.adapter)
@@ -129,7 +132,9 @@ class Prepared:
             compile_ahead(self.adapter, self.fresh, self.dataset)
 
     def reserve_memory(self, has_rank: Callable[[], bool]) -> None:
-        """Map the memory in which a spare's state will arrive, until it ``has_rank``."""
+        """Preallocate memory for the optimizer state that a data parallel spare will receive. Stop once ``has_rank()``
+        is true.
+        """
         if isinstance(self.strategy, DataParallel):
             self.landing.reserve(self.fresh, has_rank)
 
@@ -144,7 +149,7 @@ class Prepared:
             self.adapter.set_up(dist)
 
     def note_settings(self) -> None:
-        """Record what was built, after the first ``set_up`` and before any state is loaded into it."""
+        """Record the job's initial settings once, after the first ``set_up`` and before any state is loaded."""
         if self.settings is None and arithmetic_flags.applies_changed_settings():
             self.settings = settings_of(self.plan.spec, self.adapter, self.fresh)
             start = self.plan.spec.init_from
@@ -158,14 +163,15 @@ def prepare(
     of_job: OtherWeights | None = None,
     on_built: Callable[[FrameworkAdapter, nn.Module], None] | None = None,
 ) -> Prepared:
-    """Load the user's code, its data and its model; everything slow that needs no other rank.
+    """Load the user's code, and build its data and model. This is the slow startup work that needs no other rank.
 
-    All of it is seeded by the job's seed alone, so it comes out the same on each rank, whenever the rank prepares.
-    ``build_dataset`` and ``build_holdout`` begin with the same seed: a random split that both make is the same split.
+    Everything is seeded from the job's seed alone, so all ranks get the same result whenever they start.
+    ``build_dataset`` and ``build_holdout`` start with the same seed, so a random split is identical in both.
 
     Args:
-        tell: called once the process is under way.
+        tell: called first, to report that preparation has started.
         of_job: the weights of ``init_from.weights_only``, if the run is known to start from them.
+        on_built: called with the adapter and the new model, before the model moves to its device.
     """
     tell()
     arithmetic.use(plan.arithmetic)

@@ -20,7 +20,7 @@ STREAMS = (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w"))
 
 
 def start_in(code_dir: Path | None, python_path: str) -> None:
-    """Find modules and files as an interpreter does that was started in this directory, with this ``PYTHONPATH``."""
+    """Set the working directory and ``sys.path`` as if Python had started in ``code_dir`` with this ``PYTHONPATH``."""
     folders = [folder for folder in python_path.split(os.pathsep) if folder]
     if code_dir is not None:
         os.chdir(code_dir)
@@ -32,7 +32,7 @@ def start_in(code_dir: Path | None, python_path: str) -> None:
 
 
 def run_as(entrypoint: str | None) -> None:
-    """Have the process look like the program of ``entrypoint`` (``package.module:Class``)."""
+    """Set ``sys.argv`` and ``__main__`` as if the module of ``entrypoint`` (``package.module:Class``) ran with ``-m``."""
     name = entrypoint.partition(":")[0] if entrypoint else BUILT_IN
     spec = None
     with contextlib.suppress(Exception):  # the import will say what is wrong

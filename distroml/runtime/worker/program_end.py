@@ -36,7 +36,7 @@ _KEPT = (ModuleType, type, FunctionType, BuiltinFunctionType)
 
 
 class ProgramEnd:
-    """Ends the program in the main thread, watched by another one."""
+    """Shuts down the user's program in the main thread, while a watchdog thread enforces a time limit."""
 
     def __init__(self, limit_s: float = END_LIMIT_S) -> None:
         self.error: BaseException | None = None

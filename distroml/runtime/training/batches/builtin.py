@@ -84,7 +84,7 @@ class Synthetic:
         self._keeps = samples * features <= MAX_KEPT_VALUES
         if (
             self._keeps
-        ):  # filled as samples are first asked for: a worker starts without waiting for it
+        ):  # the cache is filled on demand, so that it does not delay the worker's startup
             self._present = np.zeros(samples, dtype=bool)
             self._inputs = torch.empty(samples, features)
             self._targets = torch.empty(samples, dtype=torch.int64)

@@ -27,9 +27,9 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_VARIABLES = 10_000
-"""One search looks at this many variables, the nearest ones first."""
+"""The maximum number of variables that one search visits, nearest first."""
 MAX_GENERATORS = 256
-"""One search returns at most this many generators, since each is seeded for every batch."""
+"""The maximum number of generators that one search returns, since each is seeded for every batch."""
 MAX_PROBED = 16
 """The number of containers too long to search whose last element is checked, in order to warn about generators."""
 
@@ -52,7 +52,11 @@ _were_read: set[str] = set()
 
 
 def find_generators(roots: Mapping[str, object], without: object = None) -> list[Variable]:
-    """Return the generators that ``roots`` lead to and ``seed_all`` does not seed. Log where the search was cut short."""
+    """Return the random generators reachable from ``roots`` that ``seed_all`` does not seed.
+
+    The search does not enter the object ``without``, and logs where it reaches a limit. The result is empty for jobs
+    whose arithmetic version predates this search.
+    """
     if not arithmetic_flags.seeds_all_data_generators():
         return []
     limits = Limits(MAX_VARIABLES, enters=lambda variable: variable.value is not without)
@@ -118,7 +122,7 @@ def read_seeded(
 
 @contextmanager
 def seeded(*words: int | str) -> Iterator[None]:
-    """Seed all generators from ``words``, around code that reads or collates samples."""
+    """Seed all random generators from the key ``words`` for a block that reads or collates samples."""
     seed_all(*words)
     with _restoring(_of_job):
         # By name, since the first state of ``random.Random()`` differs between processes.
@@ -160,7 +164,7 @@ class EpochGenerators:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Let the generators continue where this source's previous read has left them."""
+        """Switch the generators to the states left by this source's previous read, for the duration of the block."""
         with _restoring(self._generators):
             for state in self._states:
                 state.rewind()

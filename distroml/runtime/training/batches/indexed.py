@@ -32,7 +32,7 @@ from distroml.runtime.training.batches.sample_order import Indices, SampleOrder
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 
 _BUILT_IN = (Synthetic, TensorPairs, Windows)
-"""Datasets that draw nothing at random. Seeding for them would cost a small model several percent of a step."""
+"""The dataset types that use no randomness. Seeding for them would cost a small model several percent of a step."""
 
 
 @runtime_checkable
@@ -89,7 +89,7 @@ class BatchSource(Protocol):
     batches_per_epoch: int | None
     """The length of an epoch, or None if it is only known once the data is exhausted."""
     has_ids: bool
-    """Whether samples have ids that the ledger can record."""
+    """Whether samples have ids, from which ``ledger`` computes its digest of consumed samples."""
 
     def at(self, step: int, ranks: Ranks) -> list[LocalBatch]:
         """Return this rank's logical shards of the batch for ``step``, in order."""

@@ -1,8 +1,8 @@
 """The sample ledger: a rolling digest of the sample ids that each step consumed.
 
-Each logical shard's ids are hashed where they are read. The hashes are exchanged with the step's notes, and every rank
-chains them. The ledger is part of the state, so a repeated step counts once and a lost step does not count. Two runs
-with the same digest have seen the same samples in the same steps.
+Each logical shard's ids are hashed where they are read. The ranks exchange the hashes with the step's metadata, and
+every rank chains them. The ledger is part of the state, so a repeated step counts once and a lost step does not count.
+Two runs with the same digest have seen the same samples in the same steps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ def digest_ids(ids: bytes) -> tuple[float, float]:
 
 
 def advance(ledger: str, step: int, ids: Iterable[tuple[float, float]]) -> str:
-    """Return the ledger (a hexadecimal SHA-256) after ``step`` consumed ``ids``, which are in shard order."""
+    """Return the rolling SHA-256 digest ``ledger``, extended by one step.
+
+    ``ids`` holds the result of ``digest_ids`` for each logical shard, in shard order.
+    """
     chain = hashlib.sha256(ledger.encode())
     chain.update(struct.pack(">q", step))
     for high, low in ids:

@@ -24,7 +24,7 @@ from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.user_generators import OwnGenerators
 
 UNKNOWN = -1.0
-"""Sent to the other ranks instead of a number of batches that is not known."""
+"""The value that a rank sends to the others if it does not know its number of batches."""
 _NOTHING = object()
 
 

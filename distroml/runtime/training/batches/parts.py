@@ -80,7 +80,7 @@ def parts_of(
 def _cut_by_hook(
     own: Any, batch: Any, samples: int, spans: Sequence[tuple[int, int]]
 ) -> list[Any] | None:
-    """Return the parts that the adapter's ``slice_batch`` makes, or None if it has none for this purpose."""
+    """Split a batch with the adapter's ``slice_batch`` (``own``), or return None if that method is unsuitable."""
     if not is_slice_hook(own) or (first := own(batch, *spans[0])) is None:
         return None
     cut = [first, *(own(batch, *span) for span in spans[1:])]
@@ -124,7 +124,9 @@ def is_slice_hook(own: Any) -> bool:
 
 
 def has_packed_rows(batch: Any, samples: int, before: Any) -> bool:
-    """Return whether a loader seems to pack the rows of all samples into one tensor, going by the batch ``before``.
+    """Return whether a batch seems to concatenate a variable number of rows per sample, and warn if so.
+
+    The sign is a tensor that does not have one row per sample and differs from that of the previous batch, ``before``.
 
     ``parts_of`` would cut such a tensor wrongly whenever it happens to have as many rows as there are samples.
     """

@@ -1,4 +1,4 @@
-"""Batches of registered datasets, read ahead in lanes so that each logical shard needs only its own files."""
+"""Prefetched batches of registered datasets, ordered so that each logical shard needs only its own files."""
 
 from __future__ import annotations
 

@@ -71,11 +71,12 @@ class Checkpointer:
     """Saves this rank's share of the state in the background.
 
     In its methods, ``blob`` is the state common to all ranks, which is divided among them by size. ``pieces`` are the
-    pieces that this rank owns; only their tensors are saved.
+    parts of a sharded state that this rank owns; only their tensors are saved.
 
     The checkpointer and its buffers live as long as the process. ``join`` sets its rank in each generation.
 
     Args:
+        committed: returns the latest checkpoint that is known to be committed.
         constants: extra values to store in every checkpoint, which are not part of the state.
     """
 
@@ -145,7 +146,7 @@ class Checkpointer:
         """Preallocate the buffer for this rank's share before the first checkpoint is due.
 
         Raises:
-            DistroMLError: something in the state cannot be saved: better known now than then.
+            DistroMLError: part of the state cannot be saved. This is checked here so that the job fails early.
         """
         me = self._identity
         assert me is not None
@@ -255,7 +256,7 @@ class Checkpointer:
         return self._writer.durable == (self._identity.generation, step) or step == self._committed
 
     def is_committed(self, step: int) -> bool:
-        """Return whether the log has this job's checkpoint of ``step``, or a later one."""
+        """Return whether this job is known to have committed a checkpoint of ``step`` or a later step."""
         known = self._known()
         return known is not None and self._is_own(known) and known.step >= step
 
@@ -412,7 +413,7 @@ def model_of(blob: StateBlob) -> dict[str, Tensor]:
 def check_same_model(
     theirs: Mapping[str, Tensor], own: Mapping[str, Tensor], checkpoint: Checkpoint, hint: str = ""
 ) -> None:
-    """Check that the tensors of another job's checkpoint fit this job's model.
+    """Check that the tensors of another job's checkpoint (``theirs``) match those of this job's model (``own``).
 
     Args:
         hint: a sentence about the likely cause.

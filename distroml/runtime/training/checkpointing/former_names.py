@@ -20,7 +20,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 _BY_PARAMETER = (MODEL_PREFIX, OPTIMIZER_PREFIX, f"{VALUES_PREFIX}gradients/", STRATEGY_PREFIX)
 """The prefixes of tensors that are looked up by parameter name."""
 _PRIVATE = f"{STRATEGY_PREFIX}worker."
-"""The prefix of per-worker tensors. Like tensors nested in values, they are looked up through an outline."""
+"""The prefix of per-worker tensors. Stored values refer to these tensors by name, so they are not renamed."""
 
 
 def present_name(name: str) -> str:

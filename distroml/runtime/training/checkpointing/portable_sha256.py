@@ -1,6 +1,6 @@
-"""A SHA-256 that one process begins and another continues.
+"""A SHA-256 computation that one process can start and another can continue.
 
-``hashlib`` does not give out a hash's state. The OpenSSL that it is built on does, as the public structure ``SHA256_CTX``.
+``hashlib`` does not expose a hash's state, but the underlying OpenSSL does, as the public structure ``SHA256_CTX``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Converts a rank's pieces to their stored form, in which each region appears once under a unique name."""
+"""Converts a rank's pieces of a sharded state to stored form: each tensor region once, under a unique name."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 def stored_pieces(pieces: Sequence[StateBlob]) -> StateBlob:
-    """Return the tensors of all ``pieces`` by stored name, uncopied, without empty regions and without values.
+    """Merge the tensors of ``pieces`` into one blob, keyed by their names in the checkpoint.
+
+    The tensors are not copied. Empty regions and non-tensor values are omitted.
 
     Raises:
-        DistroMLError: a tensor does not fit its region, or two pieces have it with different bytes.
+        DistroMLError: a tensor does not fit its region, or two pieces hold different bytes for the same region.
     """
     stored = StateBlob({}, {})
     for piece in pieces:
@@ -39,5 +41,5 @@ def _parts(piece: StateBlob) -> Iterator[tuple[str, Tensor, Region]]:
             raise DistroMLError(f"'{name}' of shape {list(tensor.shape)} cannot be {region}.")
         if region.numel:
             yield stored_name(name, region), tensor, region
-        elif 0 in region.shape:  # all its regions are empty, and it must not get lost
+        elif 0 in region.shape:  # an empty tensor has only empty regions, but must still be saved
             yield name, tensor.new_empty(region.shape), Region.whole(region.shape)

@@ -154,7 +154,10 @@ class Carried:
             self._made[name] = _contents(thing) if isinstance(thing, nn.Module) else 0
 
     def dump(self, state: TrainState, aside: Aside) -> dict[str, Any]:
-        """Serialize the stateful attributes by name, except for objects that ``state`` already contains."""
+        """Serialize the stateful attributes by name, adding their tensors to ``aside``.
+
+        Unchanged models and objects that ``state`` already contains are omitted.
+        """
         components = self.beside(state)
         saved = {}
         for name, component in components.items():
@@ -189,7 +192,7 @@ class Carried:
         aside: dict[str, Tensor],
         device: torch.device | None,
     ) -> None:
-        """Restore the output of ``dump`` into an adapter of the same class."""
+        """Restore the output of ``dump``, whose tensors are in ``aside``, into an adapter of the same class."""
         components = self.beside(state)
         self._reset_unsaved(
             {name: component for name, component in components.items() if name not in saved}

@@ -56,7 +56,7 @@ seeds_all_data_generators: Final = _since(4)
 merges_only_certain_state: Final = _since(4)
 """A rule that was read from source applies only where it is certain, and of large tables only the changed rows are exchanged."""
 compares_losses: Final = _since(4)
-"""A loss's count, read or given as ``count=``, is a weight only if comparing the parts of a batch bears that out."""
+"""A loss's count, inferred or passed as ``count=``, is used as a weight only if comparing micro-batches confirms it."""
 checks_slice_hook: Final = _since(4)
 """An adapter's ``slice_batch`` is not used if it returns something else than the samples that it was asked for."""
 checks_spare_state: Final = _since(4)
@@ -78,7 +78,7 @@ saves_best_evaluations: Final = _since(4)
 overlaps_mesh_exchanges: Final = _since(4)
 """A mesh overlaps receiving activations and summing gradients with computation. Only communication changes."""
 copies_during_rounds: Final = _since(4)
-"""Local steps send large optimizer states to buddies during the next round. Only communication changes."""
+"""Local SGD replicates large optimizer states to buddy ranks during the next round. Only communication changes."""
 carries_variables: Final = _since(4)
 """Variables observed to change are compared across ranks, saved, and restored after an interrupted step."""
 buckets_by_layer: Final = _since(4)
@@ -94,6 +94,9 @@ stripes_transfers: Final = _since(4)
 hashes_state_once: Final = _since(4)
 """Each part of a sharded state is hashed by a single rank. Only communication changes."""
 exchanges_by_layer: Final = _since(4)
-"""``fsdp`` and ``zero`` exchange whole layers between accelerators, and beside the computation between CPUs. The bits are the same."""
+"""``fsdp`` and ``zero`` exchange whole layers on accelerators, and overlap exchanges with computation on CPUs.
+
+Results are bitwise identical.
+"""
 skips_unlearned_logits: Final = _since(4)
 """A fine-tune computes logits only where there is a label, which rounds differently."""

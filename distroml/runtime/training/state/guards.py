@@ -146,7 +146,7 @@ class ShardedSlots(defaultdict[Any, Any]):
 
 
 def state_is_sharded(used: str) -> DistroMLError:
-    """Return the error for code that wants an optimizer's whole state."""
+    """Return the error for code that needs a sharded optimizer's whole state. ``used`` names the offending expression."""
     return DistroMLError(
         f"{used} cannot be used: each worker has only a part of the optimizer's state. Checkpoints have all of it; if the "
         "training itself needs it, use distributed.strategy: data_parallel."

@@ -14,7 +14,7 @@ _warned: set[str] = set()
 
 
 def begin_job(*, is_strict: bool) -> None:
-    """Set the mode of the job that this process belongs to, and forget what was logged."""
+    """Set whether the job treats inference warnings as errors, and reset the record of logged messages."""
     global _is_strict
     _is_strict = is_strict
     _decided.clear()
@@ -27,19 +27,19 @@ def is_strict() -> bool:
 
 
 def decided(subject: str, text: str) -> None:
-    """Log a decision that the user has not declared."""
+    """Log ``text``, which describes something that the runtime inferred, once per ``subject``."""
     if subject not in _decided:
         _decided.add(subject)
         say(f"distroml: {text}")
 
 
 def unsure(subject: str, problem: str, fallback: str, advice: str) -> None:
-    """Warn that something could not be inferred. The last three arguments are full sentences.
+    """Warn, once per ``subject``, that the runtime could not infer something about the user's code.
 
     Args:
-        subject: identifies the variable or the question.
-        fallback: what the runtime does instead.
-        advice: has the declaration to paste.
+        problem: a sentence that describes what is uncertain.
+        fallback: a sentence that describes what the runtime does instead.
+        advice: a sentence that describes the fix, such as a declaration to paste.
 
     Raises:
         DistroMLError: the job is strict.

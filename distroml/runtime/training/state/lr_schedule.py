@@ -1,4 +1,4 @@
-"""A learning-rate scheduler of torch: one update per step, and its state as plain values."""
+"""Steps PyTorch learning rate schedulers, and serializes their state as plain values."""
 
 from __future__ import annotations
 

@@ -53,9 +53,9 @@ def dump(
     """Serialize an optimizer into ``<parameter>.<slot>`` tensors and plain values.
 
     Args:
-        named: the parameters of the models.
-        built: its groups as ``build_optimizer`` made them.
-        aside: takes the tensors that are inside of values.
+        named: the models' parameters by name.
+        built: the parameter names of each group, as ``build_optimizer`` created them.
+        aside: collects the tensors that are nested in values.
     """
     state = optimizer.state_dict()
     if not _is_usual(state):

@@ -31,7 +31,7 @@ def accelerator_in_use() -> ModuleType | None:
 
 
 def seed_all(*words: int | str) -> None:
-    """Seed all generators from a hash of ``words``, before training or evaluation code runs."""
+    """Seed the global random generators and the registered user generators from a hash of the key ``words``."""
     digest = hashlib.sha256(repr(words).encode()).digest()
     seed = int.from_bytes(digest[:8], "big") >> 1
     torch.default_generator.manual_seed(seed)

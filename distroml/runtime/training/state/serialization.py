@@ -47,8 +47,10 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 )
 
 USER_EXACT = "user_exact"
-"""Key of the exact ``TrainState.values``, if ``user``, which first-version workers read, cannot
-hold them all."""
+"""The key of the lossless encoding of ``TrainState.values``.
+
+It is present only if the older encoding under ``user``, which workers of the first release read, loses information.
+"""
 PLAIN_VALUES = frozenset(
     (
         "user", USER_EXACT, "model", "optimizer", "optimizers", "scheduler", "schedulers", "carried", "dtypes", "problems",

@@ -57,7 +57,7 @@ class Controls:
 
 
 class OwnGenerators:
-    """Generators by the path on which they were found, such as ``dataset.transform.rng``."""
+    """The random generators found in user objects, keyed by paths such as ``dataset.transform.rng``."""
 
     def __init__(self, **owners: object) -> None:
         self._kept: dict[str, Controls] = {}

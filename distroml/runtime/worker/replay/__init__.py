@@ -1,1 +1,1 @@
-"""The process of ``distroml replay``: a job's own step loop on one rank, without a node, and what watches it."""
+"""The ``distroml replay`` process, which reruns and inspects a job's steps on a single rank without a node."""

@@ -1,7 +1,7 @@
-"""``python -m distroml.runtime.worker.replay DIRECTORY [pdb]``, as ``distroml.sdk.replay`` starts it.
+"""The entry point ``python -m distroml.runtime.worker.replay DIRECTORY [pdb]``, started by ``distroml.sdk.replay``.
 
-It reads ``order.json`` there, and leaves ``report.json`` or ``problem.json``. With ``pdb`` it computes the same once more, and
-stops at what the report names: only afterwards is it known which value was the first that did harm.
+It reads ``order.json`` from the directory, and writes ``report.json`` or ``problem.json``. With ``pdb``, it repeats the
+replay and breaks at the report's finding. Two runs are needed because the first harmful value is known only afterwards.
 """
 
 from __future__ import annotations

@@ -161,7 +161,7 @@ class ReplayRank(Membership):
 
 
 def _first_to_ask(spec: JobSpec, step: int) -> int:
-    """Return the step count at which to request a stop, so that training ends with ``step`` or its round."""
+    """Return the step count at which to request a stop, so that training ends with ``step`` or its local SGD round."""
     match spec.distributed.kind:
         case "local_sgd" | "diloco":
             every = spec.distributed.sync_every_n_steps

@@ -1,4 +1,4 @@
-"""Opens pdb at a place that an earlier replay of the same step has found."""
+"""Opens pdb at the layer, loss or gradient where an earlier replay of the same step found a problem."""
 
 from __future__ import annotations
 

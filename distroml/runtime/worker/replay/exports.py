@@ -95,7 +95,8 @@ def as_checkpoint(export: Export, store: Path) -> Checkpoint:
         strategy=export.strategy,
         backend=export.backend,
         has_optimizer=any(name.startswith(OPTIMIZER_PREFIX) for name in header.places),
-        # A job refuses changed code. A replay reports it, since one adds prints to find a cause.
+        # Drop the record of the code: a job rejects changed code, but a replay only reports it, since users add prints
+        # to debug.
         values={name: value for name, value in header.values.items() if name != CODE_VALUE},
         shards=(shard,),
         tensors=tuple(tensors),

@@ -1,4 +1,4 @@
-"""One replay: sets the process up as a worker's, and has the job's own loop train up to the step."""
+"""Runs one replay: sets up the process like a worker, and runs the job's training loop up to the requested step."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Replay:
         if spec.backend == NCCL and not usable_gpus():
             say("The job ran on GPUs. This machine has none, so its processor computes.")
             spec, self.computed.has_moved_to_cpu = _on_cpu(spec), True
-        # A batch that was left out is the one that somebody wants to see.
+        # Compute the requested step even if the job skipped it, since the user wants to inspect that batch.
         configured = given_skips(spec)
         skips = step_ranges.merged(configured, inputs.skips)
         self.computed.is_skipped = bool(step_ranges.range_of(skips, self._order.step))

@@ -93,7 +93,7 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def report_of(order: Order, computed: Computed, recorded_digests: Mapping[int, str]) -> Report:
-    """Compare what was computed with what the job has recorded."""
+    """Build a replay's report by comparing its losses and state digests with those that the job recorded."""
     last = order.step - computed.is_skipped
     losses = {
         step: (float.fromhex(order.losses[step]), loss)

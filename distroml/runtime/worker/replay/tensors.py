@@ -68,7 +68,10 @@ def _inside(value: Any) -> list[Any]:
 
 
 def flaw_in(value: Any) -> Flaw | None:
-    """Return the flaw of the first non-finite tensor in ``value``, preferring one that cannot be a mask."""
+    """Locate the NaNs or infinities of the first non-finite tensor in ``value``, or return None if there is none.
+
+    A tensor that only has ``-inf`` may be a mask, so any other non-finite tensor takes precedence.
+    """
     flaws = (flaw for tensor in tensors_in(value) if (flaw := _flaw_of(tensor)))
     return min(flaws, key=lambda flaw: flaw.may_be_mask, default=None)
 

@@ -48,14 +48,14 @@ class _Target(NamedTuple):
 
 @dataclass
 class _Part:
-    """One batch of ``train_step``, which a pipeline runs once for each stage."""
+    """The observations for one micro-batch. A pipeline passes it to ``train_step`` once per stage."""
 
     shard: int
     number: int
     samples: int
     batch: Any
     batch_flaw: Flaw | None
-    """The flaw in the batch as it was read, before any layer could change it in place."""
+    """The non-finite values in the batch as it was read, before any layer could change it in place."""
     events: list[_Event] = field(default_factory=list)
     spoils: bool = False
     """Whether its loss, or the gradient of a weight, is not finite."""
@@ -132,7 +132,10 @@ class Watch:
         return returned
 
     def finding(self) -> Finding | None:
-        """Return the first finding, preferring parts that affect the step's result. Placeholder batches are ignored."""
+        """Return the step's first non-finite value, or None. Placeholder batches are ignored.
+
+        Micro-batches whose loss or weight gradients are affected take precedence.
+        """
         parts = [part for _, part in sorted(self._parts.items()) if part.samples]
         for part in sorted(parts, key=lambda part: not part.spoils):
             if (event := part.first()) is not None:
@@ -194,7 +197,9 @@ class Watch:
             yield
 
     def _is_compiled(self, layer: nn.Module) -> bool:
-        """A break in a compiled graph would change the bits, and the compiler's own modules are no layers."""
+        """Return whether a call belongs to compiled code, which is not inspected since a graph break would change
+        results.
+        """
         if torch.compiler.is_compiling():
             return True
         return isinstance(layer, torch.fx.GraphModule) and layer not in self._names
@@ -252,7 +257,11 @@ class Watch:
     def _note(
         self, part: _Part, what: What, flaw: Flaw, layer: nn.Module | None, detail: str = ""
     ) -> bool:
-        """Keep the first event of each kind, since all that follows is spoilt too. Returns whether the debugger is to open."""
+        """Record a non-finite value if it is the first of its type in ``part``, and return whether to open the
+        debugger.
+
+        Later ones are merely consequences of the first.
+        """
         event = _Event(self._count, what, flaw, layer, detail)
         if any(
             (earlier.what, _is_grave(earlier)) == (what, _is_grave(event))

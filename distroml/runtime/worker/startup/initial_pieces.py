@@ -1,7 +1,8 @@
-"""Makes the first pieces of a sharded model, of which each rank initializes only a share.
+"""Initializes a sharded model's weights, dividing the work among the ranks.
 
-A module's random numbers come as one sequence, so whoever needs some rows of it has to draw them all. But they are keyed by the
-module's name. So one rank draws each module and sends the others their rows, and the weights stay the same.
+A module's random numbers form one sequence, so a rank that needs only some rows would still have to draw them all.
+Since the sequence is seeded by the module's name, one rank can initialize each module and send the others their rows
+without changing the weights.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ SHARED_FROM_BYTES = 64 * 1024 * 1024
 
 
 def initial_pieces(strategy: Strategy, state: TrainState) -> dict[int, StateBlob]:
-    """Make the pieces of a new state that this rank owns. All ranks call it.
+    """Create this rank's pieces of the initial sharded state. All ranks must call this together.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -41,7 +42,11 @@ def initial_pieces(strategy: Strategy, state: TrainState) -> dict[int, StateBlob
 
 
 def plan_draws(sizes: Mapping[str, int], world_size: int) -> list[list[list[str]]]:
-    """Return rounds, each with the names of one module's parameters per rank. Modules of a round are about equally large."""
+    """Assign the modules to ranks for initialization, in rounds of one module per rank.
+
+    ``sizes`` holds each parameter's bytes, and ``result[round][rank]`` lists parameter names. Modules are ordered by
+    size to balance each round.
+    """
     by_module: dict[str, list[str]] = {}
     for name in sizes:
         by_module.setdefault(name.rpartition(".")[0], []).append(name)
@@ -74,7 +79,9 @@ def _draw_and_exchange(
     names_by_rank: list[list[str]],
     parts: dict[int, dict[str, Tensor]],
 ) -> None:
-    """Draw this rank's module of a round, and add this rank's rows of all the round's modules to ``parts``."""
+    """Initialize this rank's module for one round, exchange rows with the other ranks, and add those received to
+    ``parts``.
+    """
     group, layout, pieces = (
         strategy.rank_context.group,
         strategy.rank_context.layout,

@@ -66,7 +66,7 @@ class MemoryCheck:
                 say(MemoryNote(estimate.describe(), estimate.share > 1).line(of_gpu=of_gpu))
 
     def explain(self, error: str) -> str:
-        """Add the estimate to the summary of an error, if that is about a lack of memory."""
+        """Append the memory estimate to ``error`` if it is an out-of-memory message."""
         for of_gpu, estimate in self._fullest.items():
             if (_GPU_IS_FULL if of_gpu else _HOST_IS_FULL).search(error):
                 return f"{shortened(error, QUOTED_ERROR_BYTES).rstrip('.')}. {estimate.describe()}"
@@ -85,7 +85,7 @@ class MemoryCheck:
 
 
 def _memories(plan: WorkerPlan, device: torch.device) -> Iterator[Memory]:
-    """List the memories of known size that limit this worker."""
+    """Yield the known memory limits of this worker: its GPU, its cgroup and its node."""
     own, *neighbours = _loads(plan)
     if device != CPU:
         properties = torch.get_device_module(device).get_device_properties(device)
@@ -103,7 +103,10 @@ def _memories(plan: WorkerPlan, device: torch.device) -> Iterator[Memory]:
 
 
 def _loads(plan: WorkerPlan) -> list[Load]:
-    """Return the loads of the ranks on this node, this one's first. A spare takes itself for rank 0, alone on its node."""
+    """Return how many logical shards and state pieces each rank on this node holds, starting with this rank.
+
+    A spare assumes that it is rank 0 and alone on its node.
+    """
     spec, workers = plan.spec, plan.spec.resources.workers
     join = plan.join or Join(
         generation=0, rank=0, local_rank=0, world_size=workers, checkpoint=None

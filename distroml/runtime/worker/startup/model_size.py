@@ -33,8 +33,9 @@ def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
 def certain_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
     """Return a lower bound on the model's size on the adapter's device.
 
-    Weights that are there already may share memory, or map a file. Subclasses may be quantized on their way. An adapter's
-    own code may leave any weight without a gradient, and may convert a sharded model before it gets memory.
+    Weights already on the device are not counted, since they may share memory or map a file. Neither are parameter
+    subclasses, which may be quantized when moved. A custom adapter may leave any weight without a gradient, and may
+    convert a sharded model before it is allocated.
     """
     likely = likely_size(adapter, model)
     if adapter.spec.distributed.kind in MODEL_SHARDING_STRATEGIES and _has_own_optimizer(adapter):
@@ -62,9 +63,10 @@ def _has_own_optimizer(adapter: FrameworkAdapter) -> bool:
 
 
 def _reached_bytes(model: nn.Module) -> int:
-    """Find the weights of a Transformers model that any text gives a gradient, by a pass on the meta device.
+    """Return the total size of the weights of a Transformers model that text input produces gradients for.
 
-    It leaves out a vision tower, for example. A model whose path depends on values cannot run there, and gives 0.
+    This runs a pass on the meta device, and so excludes a vision tower, for example. It returns 0 if the pass fails, as
+    it does with data-dependent control flow.
     """
     try:
         twin = copy.deepcopy(model).to("meta").eval()

@@ -1,4 +1,4 @@
-"""A process that is forked before anybody asks for it, and waits to be told which worker it is.
+"""A pre-forked process that waits to become the next worker.
 
 Forking a process that has torch loaded takes 15 ms, its first page faults take longer, and all ranks of a job would wait for
 both when one is replaced.

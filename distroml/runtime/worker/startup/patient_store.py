@@ -11,10 +11,10 @@ from distroml.runtime.training.communication.rendezvous import RendezvousStore
 
 
 class PatientStore(RendezvousStore):
-    """Holds Gloo back, once this rank's address is published, until all ranks have published theirs.
+    """A rendezvous store that blocks after publishing this rank's address until all ranks have published theirs.
 
-    So Gloo's timeouts, which also apply to each connection, begin when the last rank has come. A start that stands still is
-    ended by the coordinator, which aborts the wait.
+    Gloo's timeouts, which also apply to each connection, therefore start only when the last rank arrives. If the
+    startup stalls, the coordinator aborts the wait.
     """
 
     def __init__(

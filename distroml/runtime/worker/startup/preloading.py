@@ -13,15 +13,16 @@ MAX_REASON_BYTES = 300
 
 
 def preload_for_scripts() -> None:
-    """Import what the workers of scripts and starters need, which includes neither torch nor numpy."""
+    """Import the modules that script workers and starter processes need, which excludes PyTorch and NumPy."""
     import distroml.runtime.script.entry
     import distroml.runtime.worker.startup.stacks.starter  # noqa: F401
 
 
 def preload() -> str:
-    """Import what the workers of adapters need, so that a first step neither waits for an import nor finds a broken one.
+    """Import the modules that adapter workers need, so that a first step neither waits for an import nor fails on one.
 
-    Returns what is wrong with the installed torch, if anything. Only the jobs that need one of its missing names fail for that.
+    Return a warning about the installed PyTorch, or '' if there is none. A missing private API fails only the jobs that
+    need it.
     """
     import torch
     import zstandard  # noqa: F401

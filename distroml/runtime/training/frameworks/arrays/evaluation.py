@@ -1,4 +1,4 @@
-"""Held-out samples in fixed chunks, whose sums are added in chunk order: the result does not depend on the number of ranks."""
+"""Evaluates held-out samples in fixed chunks, summed in order, so the result is independent of the world size."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ Read = Callable[[], Any]
 
 
 class Place(NamedTuple):
-    """One variable, as a search has found it."""
+    """A variable found by a search, with its value at that time and a callback that reads it again."""
 
     name: str
     """The variable's name in messages, which also keys the seed of a generator."""
@@ -97,7 +97,10 @@ class Kept:
         self._seeded = Counter[str]()
 
     def places(self, owners: Mapping[str, object]) -> Places:
-        """Return the variables reachable from the adapter and ``owners``. In libraries, only generators count."""
+        """Return the variables reachable from the adapter and the named objects in ``owners``, by path.
+
+        Inside library objects, only random generators are included.
+        """
         roots = {"adapter": self._adapter, **owners}
         places: Places = {}
         holders = {id(root): _Found(name, root, 0) for name, root in reversed(roots.items())}

@@ -16,7 +16,10 @@ from distroml.runtime.training.frameworks.arrays.engine import Arrays
 ALIGNMENT_BYTES = 64
 """The alignment below which TensorFlow aborts. PyTorch allocations meet it, but gradients in a bucket may not."""
 _OF_SIZE = {1: "uint8", 2: "int16"}
-"""Stand-ins for bfloat16 and the types of 8 bits, which torch and NumPy do not convert. The frameworks register them by name."""
+"""Integer dtypes, by size in bytes, through which bfloat16 and float8 data is passed between PyTorch and NumPy.
+
+Neither library converts these types directly. JAX and Keras register them with NumPy by name.
+"""
 _ONLY_BY_NAME = ("bfloat16", "float8")
 
 

@@ -49,7 +49,7 @@ class ArrayModel(nn.Module):
         return Weights(*(as_arrays(self._group(names)) for names in self._names))
 
     def loss_with(self, found: Gradients) -> Tensor:
-        """Return a loss tensor whose backward pass produces the precomputed gradients."""
+        """Return a loss tensor whose backward pass produces the precomputed gradients in ``found``."""
         trained = self.trained
         gradients = [as_tensor(gradient, name) for name, gradient in found.of_trained.items()]
         parameters = [trained[name] for name in found.of_trained]
@@ -71,9 +71,10 @@ class _KnownGradients(torch.autograd.Function):
 
 
 class StepSums(nn.Module):
-    """Sums over all parts and shards of one batch. They travel with the statistics, and are not saved.
+    """Accumulates metric sums over all micro-batches and shards of a global batch.
 
-    Buffers become means that are weighted by samples, so each shard keeps its sums per sample.
+    The sums are non-persistent buffers, so they are exchanged in every step but not saved. The exchange averages
+    buffers, weighted by sample count, so each shard stores its sums divided by its number of samples.
     """
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]]) -> None:

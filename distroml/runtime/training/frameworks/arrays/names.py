@@ -1,4 +1,7 @@
-"""The names of arrays in checkpoints: ``model.<weight>`` and ``optimizer.<first weight>.<slot>``, which have no further dots."""
+"""Escapes array names for checkpoints, which store ``model.<weight>`` and ``optimizer.<first weight>.<slot>``.
+
+The weight and slot names must not contain dots.
+"""
 
 from __future__ import annotations
 

@@ -90,9 +90,10 @@ class ArrayOptimizer(Optimizer):
 
 
 def matching_slots(saved: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> dict[str, str] | None:
-    """Return the name of the saved slot from which each of ``own`` continues, or None if they are of different optimizers.
+    """Map each optimizer slot in ``own`` to the saved slot to restore it from, or return None if the optimizers differ.
 
-    Weight decay or a schedule moves the moments within an Optax chain, and adds or removes single numbers such as a count.
+    Adding weight decay or a schedule moves the moments within an Optax chain, and adds or removes scalars such as a
+    count. Scalars without a match are therefore omitted.
     """
 
     def role(name: str, slot: Tensor) -> tuple[str, str]:

@@ -25,7 +25,8 @@ class Traces:
     """Runs every trace with identically seeded global generators, and warns if it changes other state.
 
     Args:
-        remedy: what the framework offers instead.
+        kept: finds the Python variables to compare before and after a trace.
+        remedy: framework-specific advice to include in the warning.
     """
 
     def __init__(self, kept: Kept, seed: int, remedy: str) -> None:
@@ -37,13 +38,14 @@ class Traces:
         owners: Mapping[str, object],
         again: Callable[[], object] | None = None,
     ) -> Result:
-        """Call ``trace``, which uses the adapter and ``owners``.
+        """Call ``trace``, then warn about and try to undo its Python side effects. Return its result.
 
         Args:
-            again: traces once more without effect, if ``trace`` cannot.
+            owners: the objects, besides the adapter, whose variables are checked.
+            again: repeats the trace without side effects, if ``trace`` itself cannot be called twice.
 
         Raises:
-            DistroMLError: the next trace may give another graph, and the job is strict.
+            DistroMLError: the next trace may produce a different graph, and the job is strict.
         """
         before = self._kept.places(owners)
         with _same_draws(self._seed):
@@ -57,7 +59,7 @@ class Traces:
                 path, before[path]
             )  # the next trace could not use a value of this graph
         if paths and not spent:
-            # A cache or a note, such as ``self.training = train``, stays as it is now. A counter does not.
+            # A second trace leaves a cache or a flag (``self.training = train``) unchanged, but advances a counter.
             with _same_draws(self._seed):
                 (again or trace)()
             for path in changed(after, self._kept.places(owners)):

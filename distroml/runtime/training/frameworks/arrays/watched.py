@@ -41,8 +41,9 @@ class Watch:
     """Monitors an indexed dataset for state that reading advances and a recovery would lose.
 
     Args:
-        data: as the user has made it.
-        read_first: gives a batch of the first samples.
+        kept: finds the Python variables to monitor.
+        data: the user's dataset.
+        read_first: returns a batch of the first samples.
     """
 
     def __init__(self, kept: Kept, seed: int, data: object, read_first: Callable[[], Any]) -> None:
@@ -55,7 +56,9 @@ class Watch:
         """The variables that each read advances. What the checks' own reads do to them is undone."""
 
     def begin(self) -> None:
-        """Warn if reading depends on what was read before. Like all checks, it leaves the generators in any state."""
+        """Start monitoring, and warn if samples depend on earlier reads. The caller must reseed the generators
+        afterwards.
+        """
         self._kept.seed_generators(before := self._places())
         self._seeded(self._read_first)  # it may fill a cache, or make a generator
         self._kept.seed_generators(self._places())

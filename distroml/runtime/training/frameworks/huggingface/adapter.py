@@ -1,6 +1,7 @@
 """The adapter of ``framework: huggingface``.
 
-The model is built on the meta device and gets its weights as by ``init_from.file``, so no worker of ``fsdp`` ever holds all.
+The model is built on the meta device and loads its weights like ``init_from.file``, so under ``fsdp`` no worker ever
+holds the whole model.
 """
 
 from __future__ import annotations
@@ -245,7 +246,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
     def set_up(self, dist: Dist) -> None:
         if arithmetic_flags.checks_samples_first() and dist.group.generation == 1:
             self._check_samples(dist)
-        # Once the run has its state, an empty module takes the model's place there.
+        # ``first.model`` is replaced by an empty module once the run has its state.
         self._report_reading(lambda first: type(first.model) is not nn.Module)
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
         self._have_same_weights = all(digest == own for digest in dist.all_gather(own))

@@ -55,7 +55,7 @@ def export(request: Export) -> None:
         raise InvalidRequest("--merge is for a job with huggingface.lora.", field="--merge")
     transformers.logging.disable_progress_bar()
     with warnings.catch_warnings():
-        # PEFT warns of the name of a temporary folder, and of tied weights, which are parted here.
+        # PEFT warns about the temporary folder's name, and about tied weights, which the export unties.
         warnings.filterwarnings("ignore", module="peft")
         _export(request, section)
 
@@ -179,13 +179,13 @@ def _put(model: nn.Module, name: str, value: Tensor) -> None:
 def _merged(model: Any) -> Any:
     for module in model.modules():
         if isinstance(module, peft.tuners.lora.LoraLayer):
-            # A copy, since what is tied to this weight has not had the LoRA; float32, so that the sum is rounded once.
+            # Copy the weight, so that weights tied to it do not get the LoRA update. Use float32 to round only once.
             base, name = module.get_base_layer(), getattr(module, "parameter_name", "weight")
             weight = getattr(base, name).to(torch.float32, copy=True)
             setattr(base, name, nn.Parameter(weight, requires_grad=False))
     settings = copy.deepcopy(vars(model.config))
     merged = model.merge_and_unload(safe_merge=True)
-    # PEFT may have changed what it says of ties. In place, since the inner models have the same object.
+    # Undo PEFT's changes to the weight-tying settings, in place because the inner models share this config.
     vars(merged.config).update(settings)
     return merged
 
@@ -204,7 +204,7 @@ def _write_whole(
         _refuse_lost_ties(model)
     else:
         _part_from_lost_sources(model)
-    # It names code in the base's repository, which was not trained and which the export lacks.
+    # ``auto_map`` refers to code in the base's repository, which training did not use and the export omits.
     vars(model.config).pop("auto_map", None)
     more = {name: _cast(tensor, dtype) for name, tensor in unused.items()}
     model.save_pretrained(output, state_dict=model.state_dict() | more)
@@ -246,7 +246,7 @@ def _part_from_lost_sources(model: Any) -> None:
 
 
 def _refuse_lost_ties(model: Any) -> None:
-    """Raise InvalidRequest if weights differ that version 4 ties whenever it loads the model, whatever the file has."""
+    """Raise ``InvalidRequest`` if two weights differ that Transformers 4 would tie when it loads the model."""
     with torch.device("meta"):
         as_loaded = type(model)(copy.deepcopy(model.config))
     own = model.state_dict(keep_vars=True)

@@ -1,4 +1,4 @@
-"""The model of a task, without weights: its configuration, its attention and its LoRA."""
+"""Builds a fine-tune's model on the meta device, with the job's config, attention implementation and LoRA adapter."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from distroml.spec.frameworks.huggingface_section import (
 
 
 class _Kind(NamedTuple):
-    """A task by its names in Transformers and PEFT."""
+    """The names that Transformers and PEFT use for one fine-tuning task."""
 
     auto_class: str
     mapping: str
@@ -49,10 +49,10 @@ _KINDS: Final = {
     ),
 }
 _HEADS: Final = ("classifier", "score")
-"""Ends of the names of modules that PEFT trains and saves by itself for a classification."""
+"""Name suffixes of the classification heads, which PEFT trains and saves automatically."""
 _SLICED: Final = ("colwise", "rowwise")
 _BIDIRECTIONAL: Final = ("xlnet", "bert-generation")
-"""Encoders of which Transformers has no masked model."""
+"""The encoder model types for which Transformers has no masked LM class."""
 _CAUSAL_ON_TEXT: Final = ("llava", "mistral3", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
 """Multimodal types without a causal LM class that are known to be causal LMs on text-only input."""
 
@@ -89,7 +89,8 @@ def _tasks_of(config: Any) -> list[str]:
     ]
     if config.model_type in _CAUSAL_ON_TEXT and CAUSAL not in known:
         known.append(CAUSAL)
-    # Transformers also builds a causal model of these: an encoder that sees what it is to predict, or half a model.
+    # Transformers offers causal LM classes for these too, but an encoder would see its targets, and an encoder-decoder
+    # would lose its encoder.
     sees_all = MASKED in known or config.model_type in _BIDIRECTIONAL
     is_encoder = sees_all and not getattr(config, "is_decoder", False)
     unfit = CAUSAL if is_encoder or config.is_encoder_decoder else MASKED
@@ -110,7 +111,7 @@ def empty_model(section: HuggingFace, config: Any, **options: Any) -> Any:
             return auto_class.from_config(config, **options)
     if section.task == CAUSAL and config.model_type == "llama4":
         config = config.text_config  # version 5 takes it by itself
-    # There only constructors compute buffers, such as rotary frequencies, so these need memory from the start.
+    # In Transformers 4, only constructors compute buffers such as rotary frequencies, so buffers need real memory.
     with accelerate.init_empty_weights(include_buffers=False):
         model = auto_class.from_config(config, **options)
     model.tie_weights()
@@ -123,11 +124,13 @@ def stored_quantization(config: Any) -> dict[str, Any] | None:
 
 
 def model_to_train(section: HuggingFace, config: Any, *, is_deterministic: bool) -> Any:
-    """Return an ``empty_model`` with the job's attention. Raises InvalidSpec if the model or this node lacks that."""
+    """Build an ``empty_model`` with the job's attention implementation, or raise ``InvalidSpec`` if that is
+    unavailable.
+    """
     if section.attn_implementation is None:
         return empty_model(section, config)
     if is_deterministic:
-        os.environ["FLASH_ATTENTION_DETERMINISTIC"] = "1"  # its kernels do not ask torch
+        os.environ["FLASH_ATTENTION_DETERMINISTIC"] = "1"  # its kernels ignore PyTorch's setting
     try:
         return empty_model(section, config, attn_implementation=section.attn_implementation)
     except (ValueError, ImportError, KeyError) as error:
@@ -153,7 +156,8 @@ def declare_pad_token(section: HuggingFace, model: Any, pad: int) -> None:
     Setting it before the build would freeze that token's embedding, and it may also be the EOS token.
 
     Raises:
-        InvalidSpec: it has an encoder, and another pad token. RoBERTa and others count positions from that.
+        InvalidSpec: the job changes the pad token of a model with an encoder. RoBERTa and others derive positions from
+            that token.
     """
     text = model.config.get_text_config()
     own = getattr(text, "pad_token_id", None)
@@ -161,7 +165,7 @@ def declare_pad_token(section: HuggingFace, model: Any, pad: int) -> None:
         text.pad_token_id = pad
     elif CAUSAL in _tasks_of(model.config):
         if section.args.pad_token or section.task == CLASSIFICATION:
-            text.pad_token_id = pad  # by which such a classifier finds the last token
+            text.pad_token_id = pad  # a causal classifier uses it to find the last token
     elif section.args.pad_token and own != pad:
         raise _wrong("args.pad_token", f"{section.model} was trained with its own; leave it out")
 
@@ -202,7 +206,7 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
 
 
 def check_targets(lora: Lora, tuned: Any) -> None:
-    """Raise InvalidSpec for a setting that has had no effect on a PEFT model, or not the one that it states."""
+    """Raise ``InvalidSpec`` if a LoRA target, pattern or layer setting did not take effect in the PEFT model ``tuned``."""
     parameters = tuned.targeted_parameter_names
     targets = [*tuned.targeted_module_names, *parameters]
     for end in lora.target_parameters or ():

@@ -1,1 +1,1 @@
-"""``framework: tensorflow``: a compiled Keras 3 model as an engine for the bridge of ``arrays``, and its export."""
+"""Training and export of compiled Keras 3 models, for jobs with ``framework: tensorflow``."""

@@ -91,7 +91,7 @@ def read(description: str) -> Architecture:
 def rebuild(architecture: Architecture, custom_objects: Mapping[str, Any]) -> keras.Model:
     """Rebuild the compiled model with fresh weights. Keras rejects a config that contains code."""
     config = json.loads(architecture.config)
-    compiled = config.pop("compile_config")  # its optimizer is built for what is trainable
+    compiled = config.pop("compile_config")  # compiled below, once the trainable weights are known
     with keras_compat.sharing_objects(), keras.saving.custom_object_scope(dict(custom_objects)):
         model = keras.saving.deserialize_keras_object(config, safe_mode=True)
         for weight, is_trainable in zip(model.weights, architecture.trainable, strict=False):

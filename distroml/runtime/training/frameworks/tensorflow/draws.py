@@ -44,7 +44,10 @@ def seed_globals(seed: int) -> None:
 
 @cache
 def key_by_place() -> None:
-    """Enable position-based seeding for the whole process. Call this only in workers, which serve one job."""
+    """Seed ``keras.random`` by the position in the run, and reject ``tf.random``, outside of ``left_alone``.
+
+    This affects the whole process, so call it only in workers, which serve one job.
+    """
     keras_compat.wrap_draws(_Seeds().next, _seeds_of_kernel)
 
 

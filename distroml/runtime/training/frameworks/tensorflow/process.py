@@ -9,7 +9,7 @@ def configure(threads: int) -> None:
     os.environ["KERAS_BACKEND"] = "tensorflow"  # which wins over a host's keras.json
     import tensorflow as tf
 
-    # Sums are split by the number of threads, which would be that of the host's processors.
+    # The summation order depends on the thread count, which defaults to the host's CPU count.
     tf.config.threading.set_intra_op_parallelism_threads(threads)
     tf.config.threading.set_inter_op_parallelism_threads(1)
     tf.config.experimental.enable_op_determinism()

@@ -1,4 +1,4 @@
-"""Which values of attributes are state, as opposed to references to the model, open files and the like."""
+"""Distinguishes attribute values that are training state from references to the model, open files and the like."""
 
 from __future__ import annotations
 
@@ -73,7 +73,10 @@ def has_state_dict(thing: object) -> bool:
 
 
 def marks_set_up(place: Place, carried: Container[int]) -> bool:
-    """Return whether an attribute guards per-process setup, such as opening a file or registering a hook."""
+    """Return whether an attribute guards per-process setup, such as opening a file or registering a hook.
+
+    ``carried`` holds the IDs of objects that are saved with the state. Creating those does not count as setup.
+    """
     if None in place.guards:
         return True
     guarded = (table_of(*guard).get(guard[1]) for guard in place.guards if guard)

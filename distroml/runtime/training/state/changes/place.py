@@ -126,11 +126,11 @@ def is_number(value: object) -> bool:
 def with_inferred_rule(
     place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool
 ) -> Place:
-    """Return a copy of ``place`` with the merge rule inferred from ``changes``.
+    """Return a copy of ``place``, a buffer or attribute, with the merge rule inferred from ``changes``.
 
     Args:
-        exchanges: the adapter exchanges values itself, so it may add up the workers' figures for the log.
-        steers: further state is derived from it after ``dist.backward``.
+        exchanges: whether the adapter runs its own collectives, and so may sum logged metrics itself.
+        steers: whether other state is derived from the value after ``dist.backward``.
     """
     early = [change for change in changes if change.key in change.found.early]
     late = [found.late[key] for found, key, _ in changes if key in found.late]

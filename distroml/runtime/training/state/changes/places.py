@@ -63,8 +63,11 @@ class Places:
 
     Build this from a fresh training state, so that all workers get the same result.
 
+    Args:
+        beside: the adapter's attributes that have a ``state_dict``.
+
     Raises:
-        DistroMLError: the adapter's ``state_rules`` name no rule, or nothing that is there.
+        DistroMLError: the adapter's ``state_rules`` contain an invalid rule, or a name that matches nothing.
     """
 
     def __init__(
@@ -177,7 +180,7 @@ class Places:
 
 
 def _named(pattern: str, places: Iterable[Place]) -> dict[Key, Place]:
-    """Return the places that match. A path names itself, also if it has brackets."""
+    """Return the buffers and attributes whose path equals ``pattern`` or matches it as a glob."""
     return {
         (id(place.owner), place.name): place
         for place in places

@@ -36,7 +36,7 @@ MAX_DEPTH = 6
 MAX_CALLS = 200
 """The maximum total number of calls to analyze from one entry point."""
 DIST = Term(thing=object())
-"""The argument ``dist``."""
+"""The abstract value of the ``dist`` argument."""
 _OF_DIST = {
     "rank": DATA, "shard": DATA, "local_rank": DATA, "samples": terms.COUNT, "world_size": Term(BatchDependence.SHAPE, BatchReduction.OTHER),
 }  # fmt: skip
@@ -128,17 +128,18 @@ def sources(keys: Iterable[Key]) -> set[Key]:
 
 
 def attributes(keys: Iterable[Key]) -> set[Key]:
-    """Return the ``sources``, whether they were used before or after their update."""
+    """Return the attributes that ``keys`` refer to, without the suffixes for updated values and branch conditions."""
     return {(owner, name.rstrip("'?")) for owner, name in keys}
 
 
 def read(
     function: Callable[..., Any], arguments: Sequence[Term], *, is_late: bool = False
 ) -> Findings:
-    """Analyze a call of ``function``, treating parameters beyond ``arguments`` as batch data.
+    """Statically analyze which attributes a call of ``function`` reads and writes.
 
     Args:
-        is_late: it is called after ``dist.backward``.
+        arguments: the abstract values of the first parameters. The remaining ones are treated as batch data.
+        is_late: whether the call happens after ``dist.backward``.
     """
     reader = _Reader(is_late)
     try:
@@ -167,7 +168,7 @@ class _Reader:
         self._caller_may_have_returned = False
         self._calls_left = MAX_CALLS
         self._reach = Reach.OWN
-        """The combined reach of the operands evaluated so far in the current expression or statement."""
+        """Whether any operand evaluated so far in this expression or statement includes data from other ranks."""
         self._exchanged: set[object] = set()
         """The ``memory`` that a collective may have changed in place."""
         self._discarded: set[ast.expr] = set()
@@ -382,7 +383,7 @@ class _Reader:
         return term
 
     def _with_reach(self, node: ast.expr, term: Term) -> Term:
-        """Return ``term`` with the reach of its operands, and with a token for its memory."""
+        """Annotate ``term`` with whether its operands include other ranks' data, and with a token for alias tracking."""
         self._reach |= term.reach
         if term.needs and not self._exchanged.isdisjoint(term.memory):
             self._reach |= Reach.MAYBE_ALL_RANKS

@@ -55,7 +55,7 @@ class Rule(StrEnum):
 
     @property
     def adds(self) -> bool:
-        """Whether merging equal values gives another value."""
+        """Whether the rule sums the parts, so that even equal values merge into a different one."""
         return self in (Rule.SUM, Rule.TOTAL)
 
     @property
@@ -80,10 +80,10 @@ _OF_OVERWRITTEN = {
 
 
 def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
-    """Infer the merge rule for the attribute ``key`` from the term that is assigned to it.
+    """Infer the merge rule for the attribute ``key`` from ``new``, the abstract value assigned to it.
 
     Args:
-        is_whole: it holds integers or booleans.
+        is_whole: whether the attribute is an integer or boolean tensor.
     """
     use, over = new.uses.get(key), new.over
     if not new.needs:
@@ -159,7 +159,10 @@ def merged(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor | 
 
 
 def fallback(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor:
-    """Return the mean of ``rows`` that their rule does not cover, or the first of them if they are integers."""
+    """Merge ``rows`` after their rule has failed: use the weighted mean for floats, and the first row otherwise.
+
+    Under ``ELEMENTS``, this applies only to the elements that were set to conflicting values.
+    """
     mean = _mean(rows, shares)
     if rule is not Rule.ELEMENTS:
         return mean

@@ -50,7 +50,7 @@ class Shared:
 
     @property
     def is_reshaped(self) -> bool:
-        """Whether its value no longer has the form in which it is exchanged."""
+        """Whether the current value no longer has the dtype and shape in which it is exchanged."""
         value = self.place.value
         return not isinstance(value, Tensor) or (value.dtype, value.shape) != self.form
 

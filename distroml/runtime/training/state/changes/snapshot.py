@@ -47,7 +47,8 @@ class Snapshot:
     It omits per-worker values and values that carry over from one micro-batch to the next.
 
     Args:
-        trained: the modules whose parameters and buffers others take care of.
+        places: the buffers and attributes that steps are known to change.
+        trained: the modules whose parameters and buffers are restored elsewhere.
     """
 
     def __init__(self, places: Places, trained: Iterable[nn.Module]) -> None:
@@ -61,7 +62,7 @@ class Snapshot:
         for owner in (*self._trained, places.adapter):
             self._tables.append((owner, dict(vars(owner))))
         self._depths: dict[int, int] = {}
-        """How many more levels are remembered of each object that the search has yet to enter."""
+        """The remaining nesting depth to copy for each object that the search has yet to enter."""
         self._add(places.beside.things().values())
         values = []
         for place in places.all.values():
@@ -114,7 +115,7 @@ class Snapshot:
                 del now[name]
 
     def _add(self, values: Iterable[Any]) -> None:
-        """Remember these values and what they hold."""
+        """Record ``values`` and their nested contents for rollback."""
         if roots := self._to_enter(values, contents.MAX_NESTING):
             view = View(lambda variable: enumerate(self._remember(variable.value)))
             variables(
@@ -122,7 +123,7 @@ class Snapshot:
             )
 
     def _to_enter(self, values: Iterable[Any], depth: int) -> list[Any]:
-        """Remember the tensors among ``values``, and return the other objects that are new."""
+        """Record the tensors among ``values`` for rollback, and return the other objects that still need a visit."""
         new = []
         for value in values:
             if isinstance(value, contents.SCALARS) or id(value) in self._seen:
@@ -136,7 +137,7 @@ class Snapshot:
         return new
 
     def _remember(self, value: Any) -> list[Any]:
-        """Remember what one object holds directly, and return the members that the search is to enter."""
+        """Record an object's direct contents for rollback, and return the members to visit next."""
         depth = self._depths.pop(id(value))
         if isinstance(value, np.ndarray):
             self._undo += [partial(np.copyto, value, value.copy())] * value.flags.writeable
@@ -198,7 +199,7 @@ def _is_kept(place: Place | None) -> bool:
 
 
 def _is_large_table(value: object) -> bool:
-    """Return whether a value costs too much to copy in each step, unless some code is known to change it."""
+    """Return whether an array, list or dict is too large to copy in every step as a precaution."""
     if isinstance(value, np.ndarray):
         return value.nbytes > contents.MAX_MARKED_BYTES
     is_long = isinstance(value, (list, dict)) and len(value) > MAX_COPIED_MEMBERS

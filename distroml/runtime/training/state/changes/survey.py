@@ -38,9 +38,9 @@ from distroml.runtime.training.torch_compat import (
 )
 
 OF_ADAPTER = "self"
-"""What the paths of the adapter's attributes begin with."""
+"""The path prefix of the adapter's attributes."""
 MAX_HELPER_DEPTH = 3
-"""Objects within objects that are searched for the owner of an attribute."""
+"""The maximum nesting depth of helper objects that are searched for an attribute's owner."""
 
 
 class Survey:
@@ -92,7 +92,7 @@ class Survey:
 
     @property
     def findings(self) -> list[Findings]:
-        """What was read of each function, including ``evaluate`` and ``set_up``."""
+        """The analysis results of every function, including ``evaluate`` and ``set_up``."""
         return [*self._findings, self._of_evaluation, self._of_set_up]
 
     def attributes(self) -> Iterator[Place]:
@@ -121,7 +121,7 @@ class Survey:
                     changes[meant].append((found, key))
         used = _used(self._findings)
         exchanges = any(finding.exchanges for finding in (*self._findings, self._of_evaluation))
-        # Of a class that changes nothing only one layer was read.
+        # Only one instance of a layer class without side effects was analyzed, so match by class.
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         steering = self._steering(used)
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
@@ -170,7 +170,7 @@ class Survey:
                     yield more
 
     def _find_helpers(self) -> None:
-        """Add the objects of the user's whose attributes a step changes."""
+        """Register the user's helper objects whose attributes a step changes."""
         changed = {
             owner for finding in self._findings for owner, _ in (*finding.early, *finding.late)
         }
@@ -289,7 +289,7 @@ def _read_layers(layers: list[nn.Module]) -> Iterator[Findings]:
 
 
 def _hooks(owner: object, around: str) -> list[Any]:
-    """Return the user's hooks of a module or an optimizer."""
+    """Return all hooks of a module or optimizer for the method named ``around`` (``"forward"`` or ``"step"``)."""
     tables = (
         table
         for name, table in vars(owner).items()

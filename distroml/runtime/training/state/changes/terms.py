@@ -123,7 +123,7 @@ _SCATTERED = {"sum": "index_add", "add": "index_add", "amax": "maximum", "amin":
 
 
 def opaque(terms: Iterable[Term]) -> Term:
-    """Return the term for an unknown function of ``terms``."""
+    """Return the abstract result of applying an unknown function to ``terms``."""
     terms = list(terms)
     over = _common(terms)
     return Term(
@@ -134,7 +134,7 @@ def opaque(terms: Iterable[Term]) -> Term:
 
 
 def added(left: Term, right: Term) -> Term:
-    """Return the term for ``left + right``."""
+    """Return the abstract value of ``left + right``."""
     uses = {}
     for key in {*left.uses, *right.uses}:
         found = [term.uses[key] for term in (left, right) if key in term.uses]
@@ -146,7 +146,7 @@ def added(left: Term, right: Term) -> Term:
 
 
 def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
-    """Return the term for ``left * right``, or for ``left / right`` if ``divides`` is set."""
+    """Return the abstract value of ``left * right``, or of ``left / right`` if ``divides`` is set."""
     uses = {}
     for term, other in ((left, right), (right, left)):
         for key, use in term.uses.items():
@@ -175,7 +175,7 @@ def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
 
 
 def extreme(use: Use, terms: Sequence[Term]) -> Term:
-    """Return the term for the element-wise maximum or minimum of ``terms``."""
+    """Return the abstract value of the element-wise maximum or minimum of ``terms``, as ``use`` selects."""
     uses = {
         key: use if found in (Use.SAME, Use.SCALED, use) else Use.OTHER
         for term in terms
@@ -185,7 +185,7 @@ def extreme(use: Use, terms: Sequence[Term]) -> Term:
 
 
 def indexed(old: Term, index: Term, new: Term) -> Term:
-    """Return the term for ``old`` after ``old[index] = new``."""
+    """Return the abstract value of ``old`` after ``old[index] = new``."""
     if not index.needs:  # what is known of the new elements holds, and the others stay
         over = _common([old, new])
         rest = dict.fromkeys(old.uses, Use.OTHER) if over is BatchReduction.SUM else {}
@@ -196,7 +196,7 @@ def indexed(old: Term, index: Term, new: Term) -> Term:
 
 
 def either(term: Term, other: Term) -> Term:
-    """Return the term for a value that comes from either of two branches."""
+    """Join the abstract values from two branches into one that covers both."""
     if term is other:
         return term
     uses = dict(term.uses)
@@ -212,7 +212,7 @@ def either(term: Term, other: Term) -> Term:
 
 
 def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term:
-    """Return the term for a call of a PyTorch or built-in function. A method's receiver is the first argument."""
+    """Return the abstract result of a PyTorch or built-in function. A method's receiver is the first argument."""
     everything = [*arguments, *named.values()]
     if not everything:
         return Term()

@@ -102,7 +102,7 @@ def derived_from(
     """Return the tensors outside the model that depend on ``roots``, in creation order.
 
     Args:
-        owners: where most of them will be. The others, such as those in closures, take longer to find.
+        owners: the objects to search first. Finding tensors elsewhere, such as in closures, needs a slower heap scan.
     """
     own = {tensor.untyped_storage() for tensor in weights_of(model)}
     chosen = descendants({origin for at, origin in origins.alive().items() if at not in own}, roots)

@@ -27,11 +27,10 @@ ATTRIBUTE = "_distroml_derived"
 
 
 class _Saved:
-    """Derived tensors that nothing else saves; the adapter carries it like any attribute with a ``state_dict``.
+    """A stateful adapter attribute that checkpoints the derived tensors that nothing else saves.
 
     Args:
-        tensors: by name.
-        on_saving: called when they become a part of the state.
+        on_saving: called when the tensors become part of the training state.
     """
 
     def __init__(self, tensors: dict[str, Tensor], on_saving: Callable[[], None]) -> None:

@@ -86,7 +86,7 @@ class FirstWeights:
         self.used: set[Origin] = set()
         """The values of the model's tensors, and of their copies, that other tensors may depend on."""
         self.has_missed = False
-        """Whether weights were used while this process could not have the right ones."""
+        """Whether code used the weights while those of ``init_from`` were unavailable to this process."""
         self._relations, self._initializer = Relations(), Initializer(self._adapter, model, {})
         self._copies: set[Tensor] = set()
         self._given: Mapping[str, Any] | None = None
@@ -161,7 +161,9 @@ class FirstWeights:
                     hollow(parameter, device)
 
     def _serve_copies(self) -> None:
-        """Load the initial weights now if ``build_model`` has used some, beyond the model's ``state_dict``."""
+        """Update the copies that ``build_model`` made of the weights, first loading ``init_from`` if anything depends
+        on it.
+        """
         relations, weights = self._relations, self._listed()
         listed = set(weights)
         for tensor, copy in relations.copies.items():
@@ -208,9 +210,9 @@ class FirstWeights:
         return tensor in self._copies
 
     def placeholders(self) -> dict[str, Tensor]:
-        """Return the model's tensors that still wait for ``init_from``, each under its first name.
+        """Return the zero-filled model tensors that await the weights of ``init_from``, each under its first name.
 
-        Anything may be written into them, since every way to a state overwrites them.
+        Callers may write anything into them, since loading any state overwrites them.
         """
         if not self._zeroed or type(self.model).load_state_dict is not nn.Module.load_state_dict:
             return {}
@@ -381,7 +383,7 @@ class FirstWeights:
     # --- values for tensors without any ------------------------------------------------------------------------
 
     def of_hollow(self, parameters: Collection[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each hollow parameter with its initial values, one at a time."""
+        """Yield initial values for ``parameters``, which have no memory, as (parameter, values) pairs one at a time."""
         if parameters:
             self._open()
         return self._values(parameters)

@@ -14,7 +14,7 @@ from distroml.runtime.training.state.initialization.pretrained import hugging_fa
 from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
 
 _ancestors: ContextVar[tuple[nn.Module, ...]] = ContextVar("around", default=())
-"""The modules from the model down to the one that gets values; ``init_module`` is only given one of them at a time."""
+"""The modules from the root down to the one being initialized. ``init_module`` receives only one at a time."""
 
 
 @contextmanager
@@ -50,6 +50,7 @@ def initialize(module: Any) -> None:
             if how in (True, "gaussian"):
                 module.reset_lora_parameters(name, how)
     elif owner is not None:
-        # It may look for the weight of an inner layer that has been wrapped since. That layer has had its turn.
+        # The initializer may look for the weight of an inner layer that has since been wrapped. That layer is
+        # initialized separately.
         with suppress(AttributeError):
             owner._init_weights(module)

@@ -52,10 +52,10 @@ def reset(module: nn.Module) -> None:
 
 
 class Initializer:
-    """Runs the adapter's ``init_module`` for one model.
+    """Computes the initial values of a meta-device model, one module at a time, with the adapter's ``init_module``.
 
     Args:
-        constants: see ``reset``.
+        constants: the constants that constructors filled tensors with, which ``reset`` applies again.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Initializer:
         """Yield each ``wanted`` tensor with initial values. The first module that has a tied tensor initializes it.
 
         Raises:
-            DistroMLError: nothing sets one of them; names it.
+            DistroMLError: nothing initializes a tensor, and ``may_stay_unset`` does not allow zeros for it.
         """
         if not wanted:
             return
@@ -218,10 +218,12 @@ def _is_set(initialized: Tensor, blank: Tensor) -> bool:
 
 
 def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
-    """Check that the model has no tensors on the meta device but parameters, buffers and ``known`` ones.
+    """Check that the model's only meta tensors are parameters, buffers or among ``known``.
+
+    Other meta tensors inside a list, tuple or dict cause only a warning.
 
     Raises:
-        DistroMLError: names one.
+        DistroMLError: a plain attribute or a TorchScript module is on the meta device, so it cannot be initialized.
     """
     plain, own = plain_names(model), {tensor for _, tensor in tensors_of(model)}
     for path, module in model.named_modules():
@@ -264,7 +266,7 @@ def is_recomputed(module: nn.Module, leaf: str) -> bool:
 
 
 def guard_meta_modules(modules: Mapping[str, nn.Module]) -> None:
-    """Make modules beside the model fail if they are called without values: some of torch's functions would return garbage."""
+    """Make ``modules`` raise if called with weights on the meta device, where some PyTorch functions return garbage."""
     for name, module in modules.items():
         if isinstance(module, AveragedModel) and module.n_averaged.is_meta:
             module.n_averaged = torch.zeros_like(module.n_averaged, device="cpu")

@@ -1,4 +1,4 @@
-"""Materializes hollow parameters while code reads them, and frees them when it moves on to others."""
+"""Materializes parameters without memory ("hollow") while code reads them, and frees them afterwards."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class OnDemand:
     """An ``Origins.before_use`` hook that loads each weight just before its first use.
 
     Args:
-        weights: the model's tensors, hollow or not.
-        on_read: called before the first use of each.
-        value_of: gives the values of a hollow one.
-        used: takes the origins of those that are used.
+        weights: the model's tensors, with or without memory.
+        on_read: called before the first use of each weight.
+        value_of: returns the values of a weight that has no memory.
+        used: the set to which the origins of used weights are added.
     """
 
     def __init__(

@@ -66,7 +66,7 @@ class Origins(TorchFunctionMode):
         self.before_use: Callable[[str, list[Tensor]], None] | None = None
         """Called before the function of this name reads or changes the elements of these tensors."""
         self.as_numbers: set[Origin] = set()
-        """The values that have left torch, as by ``item``."""
+        """The values that were converted to Python or NumPy numbers, for example by ``item``."""
         self._now: WeakKeyDictionary[UntypedStorage, Origin] = WeakKeyDictionary()
         self._count = 0
 

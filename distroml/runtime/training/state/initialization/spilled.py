@@ -37,7 +37,7 @@ _directory: str | None = None
 
 
 def spill_to(directory: str) -> None:
-    """Prefer this directory from now on, since the one for temporary files is often in memory itself."""
+    """Spill tensor copies to ``directory`` if it is writable. The default temporary directory is often in memory."""
     global _directory
     _directory = directory if os.access(directory, os.W_OK | os.X_OK) else None
 
@@ -57,7 +57,7 @@ class Spilled:
 
 
 def spilled(tensors: dict[str, Tensor]) -> Spilled:
-    """Copy the tensors to the disk; into memory if disk space is short."""
+    """Copy tensors to a temporary file, or into memory if the disk is too full or the write fails."""
     size_bytes = buffer_bytes(tensors)
     if size_bytes:
         try:

@@ -160,7 +160,10 @@ def _added_by_peft(outline: Outline) -> list[str]:
 
 
 def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
-    """Return the values in the file of a whole model or of its base, and the notes to log."""
+    """Return the weights that the file at ``path`` provides by ``state_dict`` name, and the messages to log.
+
+    With ``writes``, also copy them into the model.
+    """
     placement, own = placed(outline, path), outline.own
     mapped = placement.values.copy()
     vars(mapped).update(vars(placement.values))

@@ -25,7 +25,7 @@ INSIDE = "model/"
 def dump(
     model: nn.Module, built: AsBuilt, aside: Aside
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Serialize a model into tensors, named without wrappers, and values that describe all other changes.
+    """Serialize a model into its ``state_dict`` tensors, and values that describe other changes since it was ``built``.
 
     Args:
         aside: takes the tensors that are inside of values, and those that its ``state_dict`` leaves out.

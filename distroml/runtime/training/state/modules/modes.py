@@ -12,11 +12,10 @@ from torch import nn
 
 
 def begin_to_train(model: nn.Module) -> None:
-    """Switch modules that are in eval mode only by default to training mode; leave the user's
-    choices alone.
+    """Switch modules that seem to be in eval mode only by default to training mode.
 
-    That is a model whose root evaluates, and a part of it that a ``from_pretrained`` returns in eval mode, unless all of its
-    parameters are frozen.
+    This applies to the whole model if its root is in eval mode, and to submodules that have ``from_pretrained`` and
+    trainable parameters. Other modules stay in the mode that the user chose.
     """
     if not model.training:
         model.train()

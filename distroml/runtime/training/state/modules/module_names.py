@@ -63,6 +63,6 @@ def own_names(saved: Iterable[str], own: Collection[str]) -> dict[str, str]:
 
 
 def fitted(saved: Mapping[str, T], own: Collection[str]) -> dict[str, T]:
-    """Re-key saved entries with ``own_names``."""
+    """Rename the entries of ``saved`` to match the model's names in ``own``, ignoring wrapper prefixes."""
     names = own_names(saved, own)
     return {names[name]: value for name, value in saved.items()}

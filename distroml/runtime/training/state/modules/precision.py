@@ -21,9 +21,10 @@ def computing_in(precision: str, device_type: str) -> AbstractContextManager[obj
 
 
 def gathered_dtype(parameter: torch.Tensor, param_dtype: str | None) -> torch.dtype:
-    """Return the type that a parameter has while a model computes with ``param_dtype``.
+    """Return the dtype in which a parameter is used when the model computes with ``param_dtype``.
 
-    Vectors keep theirs: they are small, and those of norms must match their running statistics.
+    Only float32 parameters with several dimensions are cast. Vectors are small, and those of normalization layers must
+    match their running statistics.
     """
     is_rounded = parameter.dtype == torch.float32 and parameter.dim() > 1
     return _DTYPES[param_dtype] if param_dtype and is_rounded else parameter.dtype
@@ -49,7 +50,7 @@ class LossScale:
     """The number of steps without overflow since the scale last changed."""
 
     def note(self, *, finite: bool) -> None:
-        """Record whether a step's gradients were finite."""
+        """Adjust the scale after a step, depending on whether its gradients were finite."""
         if not finite:
             self.scale, self.good_steps = max(1.0, self.scale / 2), 0
         elif self.good_steps + 1 == GROWTH_STEPS:

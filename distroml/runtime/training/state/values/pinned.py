@@ -53,7 +53,10 @@ class PinnedMemory:
         )
 
     def copy(self, tensors: Sequence[Tensor], *, waits: bool = True) -> list[Tensor]:
-        """Return contiguous copies, after one wait for each device. Without ``waits`` they are only queued on its current stream."""
+        """Copy device tensors into the pinned buffer, and return contiguous views of the copies.
+
+        With ``waits``, synchronize once per device. Otherwise the copies are only queued on the current streams.
+        """
         self.make_room(tensors)
         for view, tensor in zip(self._views, tensors, strict=True):
             view.copy_(tensor.detach(), non_blocking=True)
@@ -96,9 +99,10 @@ def copies_to_write(
 
 
 def pack(sizes: Sequence[int], blocks: Sequence[int]) -> tuple[list[int], list[tuple[int, int]]]:
-    """Place tensors of these sizes in ``blocks`` and as many more as it takes; all in bytes.
+    """Pack tensors of the byte ``sizes`` into memory blocks, adding to the existing ``blocks`` as needed.
 
-    Torch rounds pinned memory up to a power of two and keeps what is freed. So blocks have such sizes, are shared, and stay.
+    PyTorch rounds pinned allocations up to a power of two and caches freed ones. Blocks therefore have such sizes, hold
+    several tensors, and are never freed.
 
     Returns:
         The sizes of all blocks, and each tensor's block and offset.

@@ -77,11 +77,9 @@ _TAGS = frozenset((*_UNTAGGED, _ITEMS, _TENSOR, _ARRAY))
 
 
 class Aside:
-    """Collects what is not a plain value: tensors, each once under a unique name, and objects that
-    cannot be saved.
+    """Collects the tensors that ``to_plain`` extracts from a value, and describes the objects that it cannot encode.
 
-    Args:
-        prefix: of all names.
+    Each tensor is stored once, under a unique name that starts with ``prefix``.
     """
 
     def __init__(self, prefix: str = "") -> None:
@@ -106,11 +104,11 @@ class Aside:
 def to_plain(value: Any, name: str, aside: Aside) -> Any:
     """Encode ``value`` as JSON-compatible data.
 
-    Dataclasses and what else msgspec can write become dicts, lists and text.
+    Dataclasses and other types that msgspec supports become dicts, lists and strings.
 
     Args:
-        name: of the value, for errors and for its tensors, such as ``optimizer/state/0/exp_avg``.
-        aside: takes the tensors and arrays, and is notified of what has no plain form.
+        name: the value's path, such as ``optimizer/state/0/exp_avg``, used in errors and tensor names.
+        aside: collects tensors and arrays, and records the values that cannot be encoded.
     """
     kind = type(value)
     if value is None or kind in (bool, str):
@@ -162,8 +160,8 @@ def from_plain(
     """Decode the output of ``to_plain``. Most dict and list subclasses become plain dicts and lists.
 
     Args:
-        tensors: those that were put aside.
-        device: where those go that were on an accelerator; None: all stay on the CPU.
+        tensors: the tensors that ``to_plain`` extracted, by name.
+        device: the device for tensors that were on an accelerator, or None to leave them on the CPU.
     """
     if isinstance(value, list):
         return [from_plain(item, tensors, device) for item in value]

@@ -26,10 +26,10 @@ def flatten(
     """Split ``value`` into a plain structure and its tensors, whose names depend only on that structure.
 
     Args:
-        whole: gives the plain tensor for each one in ``value``.
+        whole: converts each tensor in ``value`` to the plain tensor to send.
 
     Raises:
-        DistroMLError: something in it cannot be sent.
+        DistroMLError: ``value`` contains an unsupported type.
     """
     aside = Aside()
     return _structure(value, aside, whole), aside.tensors

@@ -76,7 +76,7 @@ def as_stored(name: str, tensor: Tensor) -> Tensor:
 
 
 def all_as_stored(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Apply ``as_stored`` to each, and also return the original dtypes of those that it changed.
+    """Convert tensors to their checkpoint form with ``as_stored``, and also return the original dtypes that changed.
 
     Raises:
         DistroMLError: as ``as_stored``.

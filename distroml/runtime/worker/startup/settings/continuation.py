@@ -70,14 +70,15 @@ class InitialSetup:
 
 
 class Continuation:
-    """One load of another job's checkpoint: restore ``blob``, and then call ``apply``.
+    """Adapts another job's checkpoint to this job's settings. Restore ``blob``, and then call ``apply``.
 
     Args:
-        saved: the checkpoint, or its common part.
-        say: takes the lines for the job's log.
+        own: this job's initial settings, optimizers and schedulers.
+        saved: the checkpoint, or the unsharded part of a sharded one.
+        say: writes a line to the job's log.
 
     Raises:
-        InvalidSpec: the job has another optimizer, which cannot begin in the middle of a run.
+        InvalidSpec: the job has a different optimizer that cannot start in the middle of a run.
     """
 
     def __init__(self, own: InitialSetup, saved: StateBlob, say: Callable[[str], None]) -> None:
@@ -97,7 +98,7 @@ class Continuation:
             self.blob = own.schedulers.put_into(self.blob)
 
     def needs(self, name: str) -> bool:
-        """Return whether a piece is to have this tensor of the checkpoint."""
+        """Return whether to load the checkpoint tensor ``name``. The state of a replaced optimizer is skipped."""
         is_slot = self._own.optimizers.has_tensor(name) or name.startswith(WORKER_PREFIX)
         return not (self._has_new_optimizers and is_slot)
 
@@ -261,7 +262,9 @@ class Continuation:
     def _apply_to_helpers(
         self, before: Settings, restored: Settings, helpers: Mapping[str, Any]
     ) -> None:
-        """Set the numbers in their states that this job has changed and training has not, such as an average's decay."""
+        """Apply changed settings, such as an EMA's decay, to the adapter's stateful helpers, unless training modified
+        them.
+        """
         for path in record.differing(before.values, self._now.values):
             owner, _, key = path.rpartition(".")
             is_constant = path in before.values and restored.values.get(path) == before.values[path]

@@ -36,7 +36,7 @@ Finding = tuple[str, str]
 def warnings_for(
     spec: JobSpec, adapter: FrameworkAdapter, settings: Settings, total_steps: int | None
 ) -> Iterator[str]:
-    """Yield a line for each field that differs from its default and has no effect."""
+    """Yield a warning for each non-default field of ``spec`` that appears to have no effect."""
     user = adapter.user if isinstance(adapter, Bridge) else adapter
     reasons = dict(_overruled(spec, adapter, total_steps))
     if spec.entrypoint is not None:
@@ -50,7 +50,7 @@ def warnings_for(
 
 
 def why_nothing_is_trained(spec: JobSpec, first_step: int, last_step: int, skips: Ranges) -> str:
-    """Return why a job that went from one step to another has trained none; empty if it has."""
+    """Return why a job trained no step between ``first_step`` and ``last_step``, or '' if it trained any."""
     skipped = step_ranges.after(step_ranges.until(skips, last_step), first_step)
     if last_step - first_step > step_ranges.count(skipped):
         return ""

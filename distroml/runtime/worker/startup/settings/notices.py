@@ -61,7 +61,10 @@ def suspects(before: Settings | None, now: Settings) -> str:
 
 
 def of_fields(before: Settings, now: Settings, *, continues: bool) -> Iterator[str]:
-    """Yield lines that name the changed fields, and what follows from them."""
+    """Yield log lines about the fields that differ between two jobs, and their consequences.
+
+    ``continues`` is true if this job resumes the other's run, and false if it takes only the weights.
+    """
     if changes := changed_fields(before, now):
         yield f"{_NOTE} this job changes {_listed(list(changes.values()))}."
     if continues and (paths := [path for path in changes if path.startswith(_OF_THE_ORDER)]):
@@ -115,17 +118,17 @@ def of_options(
 
 
 def of_value(name: str, old: Any, new: Any) -> str:
-    """Return the line for a change that was applied."""
+    """Return the log line that reports a setting's change from ``old`` to ``new``."""
     return f"{_NOTE} {name} is {new} in place of {old}."
 
 
 def of_new_schedule(kind: str) -> str:
-    """Return the line for a scheduler that cannot be brought to the run's step."""
+    """Return the log line for a scheduler of class ``kind`` that restarts because it cannot be fast-forwarded."""
     return f"{_NOTE} {kind} starts from its beginning, since the step alone does not say where it would be."
 
 
 def of_unknown_option(option: str, kept: Any, asked: Any) -> str:
-    """Return the warning for an option that differs for an unknown reason."""
+    """Return the warning that an optimizer option retains its saved value ``kept`` instead of this job's ``asked``."""
     return (
         f"{_WARNING} {option} stays {kept}, although this job builds its optimizer with {asked}. The checkpoint is of an "
         "earlier release, and does not say whether training has made that difference. To change the option, continue for one "

@@ -74,7 +74,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def settings_in(values: Mapping[str, Any]) -> Settings | None:
-    """Return the record among a checkpoint's values. Those of release d87c5ace and before have none."""
+    """Return the settings recorded in a checkpoint's values, or None for those of release d87c5ace and earlier."""
     text = values.get(SETTINGS_VALUE)
     return None if text is None else msgspec.convert(json.loads(text), Settings)
 
@@ -164,7 +164,7 @@ def comparable(value: Any, depth: int = MAX_DEPTH) -> Any:
 
 
 def differing(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """Return the keys of ``now`` whose values are new."""
+    """Return the keys of ``now`` that are missing from ``before`` or have a different value there."""
     return [key for key, value in now.items() if key not in before or before[key] != value]
 
 

@@ -133,7 +133,7 @@ def _swapped(
 
 
 def _compact(tensor: Tensor) -> Tensor:
-    """Return a copy that takes no memory. If the elements differ, that is one on the meta device."""
+    """Return a constant tensor as one expanded element, and any other tensor as a meta tensor without values."""
     if tensor.is_meta or not tensor.numel():
         return tensor
     first = tensor.detach()[(0,) * tensor.ndim].clone().expand(tensor.shape)

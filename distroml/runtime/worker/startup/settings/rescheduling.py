@@ -46,7 +46,10 @@ class FirstState:
         lr_schedule.load(scheduler, self._parts[0], copy.deepcopy(self._tensors))
 
     def assign(self, scheduler: Any, keys_by_part: Sequence[Sequence[str]]) -> None:
-        """Give a scheduler, and those inside it, the first values of some keys."""
+        """Reset selected state keys of a scheduler and its nested schedulers to their initial values.
+
+        ``keys_by_part`` has one list of keys per scheduler.
+        """
         parts = zip(schedulers_in(scheduler), self._parts, keys_by_part, strict=True)
         for part, plain, keys in parts:
             first, state = from_plain(plain, copy.deepcopy(self._tensors)), part.state_dict()
@@ -96,7 +99,9 @@ def apply_changes(
     *,
     starts_over: bool,
 ) -> None:
-    """Apply the differences between the parameter groups and schedulers that two jobs have built.
+    """Update a restored optimizer and its schedulers with the settings that this job changes.
+
+    ``before`` and ``now`` are the initial parameter group options of the other job and of this one.
 
     Args:
         starts_over: the optimizer or its schedulers were replaced, so the restored rates mean nothing.
@@ -148,7 +153,7 @@ def _new_options(group: Options, old: Options, new: Options, *, rewinds: bool) -
     if old_peak == new_peak:
         options.pop("lr", None)
     elif isinstance(old_peak, int | float) and isinstance(new_peak, int | float) and old_peak:
-        # What plateaus or the user's code have made of the rate stays, as a factor.
+        # Preserve the factor by which a plateau scheduler or user code has scaled the rate.
         options["lr"] = new_peak * (float(group["lr"]) / old_peak)
     return options
 

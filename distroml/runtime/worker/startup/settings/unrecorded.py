@@ -43,7 +43,7 @@ def group_as_built(
         may_count: the optimizer may keep its progress in them.
     """
     built, unknown = dict(saved), []
-    # One of another library may set any option, and keeps the old peak where nobody could change it.
+    # A third-party scheduler may set any option, and stores the old peak rate where it cannot be changed.
     has_foreign = not all(isinstance(scheduler, LRScheduler) for scheduler in schedulers)
     is_written |= has_foreign
     for option in differing(saved, now):

@@ -46,7 +46,10 @@ class Sharing(NamedTuple):
 
 
 def sharing_of(plan: WorkerPlan, stack: Stack) -> Sharing:
-    """Decide who shares a forkserver. It hands down the control groups and mounts of the starter that has launched it."""
+    """Decide which workers may share a forkserver, and how long it may stay idle.
+
+    Sharing is limited because workers inherit the cgroups and mounts of the process that launched the forkserver.
+    """
     if plan.cgroups:
         return Sharing((plan.run_id, plan.worker), idle_s=0.0)
     if plan.sandbox is not None or stack.prefix:
@@ -57,7 +60,7 @@ def sharing_of(plan: WorkerPlan, stack: Stack) -> Sharing:
 
 
 class StackClient:
-    """Gets one worker from the forkserver of a stack: ``reserve``, ``start``, then ``wait``."""
+    """A client of the forkserver in a job's own Python environment. Call ``reserve``, ``start`` and then ``wait``."""
 
     _connection: socket.socket
     _frames: FrameReader[_Reply]
@@ -79,11 +82,13 @@ class StackClient:
         self._entry = Entry(Path(plan.environments_dir).with_name("forkservers") / name)
 
     def reserve(self, check: Callable[[], None]) -> None:
-        """Return when a process with all imports waits to become the worker.
+        """Block until the forkserver has a process ready to become the worker, launching the forkserver if necessary.
+
+        ``check`` is called periodically during the wait.
 
         Raises:
-            InvalidSpec: adapters cannot run in this stack.
-            Unavailable: its forkserver keeps ending.
+            InvalidSpec: adapters cannot run in the job's Python environment.
+            Unavailable: the forkserver exits repeatedly.
         """
         for _ in range(ATTEMPTS):
             self._connection = self._entry.connect(self._launch, check)
@@ -104,7 +109,7 @@ class StackClient:
         )
 
     def start(self, spawn: Spawn, log: int, heir: socket.socket) -> None:
-        """Tell the reserved process which worker it is."""
+        """Start the worker by sending the reserved process its spawn request, log and final-message socket (``heir``)."""
         # Interpreters that the adapter starts must find DistroML beside the job's own modules.
         if "PYTHONPATH" in spawn.env:
             path = self._stack.environment({}, spawn.env)["PYTHONPATH"]

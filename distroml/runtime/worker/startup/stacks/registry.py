@@ -25,7 +25,7 @@ BACKLOG: Final = 1024
 
 
 class Entry:
-    """The files of one forkserver."""
+    """The socket, log and idle marker files through which one forkserver is found and tracked."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

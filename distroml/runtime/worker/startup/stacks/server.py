@@ -1,4 +1,4 @@
-"""The forkserver of a stack: it runs in that stack's Python, imports its torch once, and forks a worker for each starter.
+"""The forkserver for a job's own Python environment: imports PyTorch once, and forks a worker per starter process.
 
 On a starter's connection:
 
@@ -41,7 +41,11 @@ CHECK_EVERY_S: Final = 0.5
 
 
 class StackForkserver:
-    """Serves starters until it has been idle for ``idle_s``, too many others are idle, or the node's forkserver is gone."""
+    """The event loop that forks a worker for each starter process that connects.
+
+    Once it has no workers, it exits after ``idle_s`` seconds, or earlier if too many other forkservers are idle or the
+    node's forkserver is gone.
+    """
 
     def __init__(
         self, listener: socket.socket, entry: Entry, *, node_pid: int, idle_s: float, warning: str
@@ -132,7 +136,7 @@ def _exists(pid: int) -> bool:
 
 
 def _turn_away(listener: socket.socket, reason: str) -> None:
-    """Tell the starters that wait why they get no worker."""
+    """Reject all pending connections with an ``Unfit`` message that contains ``reason``."""
     while select.select([listener], [], [], 0)[0]:
         with listener.accept()[0] as starter, contextlib.suppress(OSError):
             starter.sendall(encode_frame(Unfit(reason=reason)))

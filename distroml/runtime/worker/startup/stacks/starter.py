@@ -33,7 +33,7 @@ SPARE_PAUSE_S = 60.0
 
 
 def main(spawn: Spawn, log: int, heir: socket.socket) -> int:
-    """Have the worker run in its job's stack, and return the exit code for this process."""
+    """Run the worker in its job's own Python environment, wait for it, and return its exit code."""
     starter = _Starter(spawn.plan)
     try:
         starter.report_progress()
@@ -55,7 +55,10 @@ def main(spawn: Spawn, log: int, heir: socket.socket) -> int:
 
 
 class _Starter:
-    """Talks to the agent in the worker's name. Of all orders it keeps only ``Join``: the agent repeats the others."""
+    """The connection to the agent on behalf of a worker that does not exist yet.
+
+    Only ``Join`` is stored for the worker, because the agent repeats its other orders.
+    """
 
     def __init__(self, plan: WorkerPlan) -> None:
         self.plan = replace(plan, starter=os.getpid())
@@ -65,7 +68,7 @@ class _Starter:
         self.link = ControlLink(plan.control_path, self._take, hello=self._hello)
 
     def report_progress(self) -> None:
-        """Show the coordinator that the start goes on. Builds and imports have their own time limits."""
+        """Report that the startup is still in progress. Builds and imports have their own time limits."""
         join, lasted_s = self.plan.join, int(time.monotonic() - self._began_s)
         position = Position(0, WorkerPhase.SPAWNING, 0, 0, signs_of_life=lasted_s)
         if join is not None:

@@ -27,10 +27,11 @@ _FACTORY_ERRORS: Final = (ImportError, ValueError, TypeError, NotImplementedErro
 def build(
     model: nn.Module, groups: list[dict[str, Any]], knobs: Hyperparameters, args: Arguments
 ) -> Optimizer:
-    """Build the optimizer for these parameter groups, or for those that the factory chooses.
+    """Build the optimizer ``args.optim`` for ``groups``, unless Transformers' factory supplies its own parameter
+    groups.
 
     Raises:
-        InvalidSpec: Transformers does not know it, its library is missing, or it would ignore an argument.
+        InvalidSpec: the optimizer is unknown, its library is missing, or it would ignore an argument.
     """
     known = tuple(name.value for name in transformers.training_args.OptimizerNames)
     if args.optim not in known:

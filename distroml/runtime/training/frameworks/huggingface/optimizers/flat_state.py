@@ -29,7 +29,7 @@ def library_of(kind: type) -> str:
 
 
 def with_flat_state(kind: type[Optimizer]) -> type[Optimizer]:
-    """Return a subclass whose state can be saved and sharded, or the class itself if it needs no help."""
+    """Return an optimizer subclass whose state is flattened between steps, or ``kind`` itself if none is needed."""
     library = library_of(kind)
     if library not in (*_BY_PARAMETER, _STATE_IN_GROUPS):
         return kind
@@ -56,7 +56,7 @@ def with_flat_state(kind: type[Optimizer]) -> type[Optimizer]:
 
 
 def flatten(slots: Slots, library: str) -> None:
-    """Replace each of the library's objects among a parameter's slots by one slot for each of its attributes."""
+    """Replace each object from ``library`` in a parameter's optimizer state with one entry per attribute."""
     for slot in [slot for slot, value in slots.items() if library_of(type(value)) == library]:
         value = slots.pop(slot)
         if hasattr(value, "__tensor_flatten__"):

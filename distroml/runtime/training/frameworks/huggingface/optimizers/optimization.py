@@ -1,4 +1,4 @@
-"""The optimizer and the schedule that Transformers' Trainer makes of the same arguments."""
+"""Builds the optimizer and learning rate scheduler that Transformers' Trainer would use for the same arguments."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> 
 
 
 def schedule_for(optimizer: Optimizer, args: Arguments, steps: int) -> Any:
-    """Build the schedule for a run of so many steps. Raises InvalidSpec if ``lr_scheduler_kwargs`` do not fit."""
+    """Build the learning rate scheduler for ``steps`` steps. Raise ``InvalidSpec`` for invalid ``lr_scheduler_kwargs``."""
     count = warmup_steps(args, steps)
     try:
         return get_scheduler(

@@ -55,7 +55,7 @@ class TaskData(Registered):
 
 @contextmanager
 def naming_samples(dataset: Dataset) -> Iterator[None]:
-    """Turn ``Unfit`` into an error that names its sample, which is the first one unless it has a number."""
+    """Convert ``Unfit`` to an ``InvalidDataset`` that names the bad sample, or sample 0 if the error has no index."""
     try:
         yield
     except Unfit as error:
@@ -63,10 +63,10 @@ def naming_samples(dataset: Dataset) -> Iterator[None]:
 
 
 def first_useful_sample(task: Task, dataset: Dataset) -> Sample:
-    """Return the first sample with something to learn.
+    """Return the first valid sample that has a training target.
 
     Raises:
-        InvalidDataset: there is none among the first ones, so the dataset does not fit the job.
+        InvalidDataset: there is none among the first ``TRIED_SAMPLES`` samples.
     """
     tried = dataset[:TRIED_SAMPLES]
     for sample in tried:
@@ -129,7 +129,7 @@ class Preflight:
                     yield from zip(share.ids.tolist(), share.samples, strict=True)
 
     def _within(self, limit_s: float, dataset: Dataset, samples: Numbered) -> Numbered:
-        """Yield each sample that may be bad once, until the time is up."""
+        """Yield the distinct samples that need a full validity check, until ``limit_s`` seconds have passed."""
         began_s = reported_s = time.monotonic()
         seen: set[int] = set()
         for number, sample in samples:

@@ -21,7 +21,7 @@ from distroml.spec.frameworks.huggingface_section import DEFAULT_MAX_LENGTH
 Sample = Mapping[str, Any]
 Batch = dict[str, Tensor]
 Row = dict[str, Any]
-"""One sequence of a batch: lists of tokens, or of what belongs to each."""
+"""One tokenized sequence of a batch, with fields such as ``input_ids`` and ``labels``."""
 
 LABELS: Final = "labels"
 TRIED_SAMPLES: Final = 64
@@ -81,7 +81,7 @@ class Task:
         return False
 
     def why_unfit(self, sample: Sample) -> str:
-        """Return what keeps a sample out of a batch, as the rest of a sentence about it; empty if nothing does."""
+        """Return why a sample is unusable, as a phrase such as "cannot be tokenized", or '' if it is valid."""
         try:
             for row in self.rows(sample):
                 self._check_tokens(

@@ -57,7 +57,7 @@ SEPARATE_BY_POSITIONS: Final = frozenset(
         "falcon",
     )
 )
-"""Models whose attention is known to end where positions restart. All others get a row for each packed document."""
+"""The model types that separate packed documents by ``position_ids``. Other models get one row per document."""
 _USUAL: Final = (packed.INPUT_IDS, "tokens", *USUAL_FIELDS, "prompt", "text")
 
 
@@ -156,7 +156,10 @@ class CausalTask(Task):
         return {"input_ids": ids[:end], LABELS: [*_labels(ids, learned)[1:end], IGNORED]}
 
     def _alpaca_format(self, sample: Sample) -> str | None:
-        """Return how to read a sample as an Alpaca row. Unless the job says so, every other form comes first."""
+        """Return the Alpaca format to read a sample with, or None if it is not read as an Alpaca row.
+
+        Unless the job sets ``dataset_format``, text, chat and token fields take precedence.
+        """
         if self.args.dataset_format or self.inputs or "instruction" not in sample:
             return self.args.dataset_format
         if any(sample.get(name) is not None for name in _usual_fields(sample)):

@@ -84,10 +84,10 @@ class Chats:
             self._warn_of_missing_tokens()
 
     def tokens(self, sample: Mapping[str, Any], field: str | None) -> Tokens:
-        """Tokenize a chat as SFTTrainer does. Raises ``Unfit``.
+        """Return a chat's token IDs and loss mask, as SFTTrainer computes them. Raise ``Unfit`` if the chat is invalid.
 
         Args:
-            field: has the messages; None: ``prompt`` and ``completion`` do.
+            field: the field that holds the messages, or None to use ``prompt`` and ``completion``.
         """
         args = self._args
         if args.completion_only_loss and field is not None:
@@ -107,18 +107,22 @@ class Chats:
             return self._tokens(self._chat_of(sample, "messages"), only_responses=only_responses)
 
     def renders(self, sample: Mapping[str, Any], field: str, *, only_responses: bool) -> bool:
-        """Check a chat without tokenizing it, which takes longest. Return False if that is not enough. Raises ``Unfit``."""
+        """Validate a chat by rendering it, which is much faster than tokenizing it.
+
+        Return True if the chat is valid, and False if only tokenizing can decide. Raise ``Unfit`` if it is invalid.
+        """
         chat = self._chat_of(sample, field)
         template = self._template_for(chat, only_responses=only_responses)
         if not chat.answers or (only_responses and not template.has_marks):
-            return False  # without marks, a token may span a prompt and its response
+            return False  # without generation tags, a token may span prompt and response
         self._rendered(template, chat, only_responses=only_responses)
         return True
 
     def end_of_turn(self) -> list[int]:
         """Return the special token that ends a response, if there is one."""
         if self.training_template:
-            # The last that is learned. An earlier one may end only a part of a response, such as its reasoning.
+            # Use the last token that is trained on. An earlier one may end only part of a response, such as its
+            # reasoning.
             chat = _in_parts(_PROBE_CHAT) if self._needs_parts else _PROBE_CHAT
             text, spans = answers.by_marks(self._templates["training"], chat)
             turn = text[: spans[-1][1]].rstrip()
@@ -147,7 +151,7 @@ class Chats:
         only_responses = self._args.assistant_only_loss
         if only_responses and not self.training_template:
             return self._tokens(chat, only_responses=True)
-        # TRL's templates need not have one mark for each response, so the prompt is told by its tokens.
+        # TRL's templates may not tag each response separately, so the prompt is identified by its tokens.
         whole = _with_all_answers(chat) if only_responses else chat
         ids, learned = self._tokens(whole, only_responses=only_responses)
         template = self._template_for(chat, only_responses=only_responses)
@@ -174,7 +178,7 @@ class Chats:
     def _rendered(
         self, template: Template, chat: Chat, *, only_responses: bool
     ) -> answers.Rendered:
-        """Return the text of a chat, and with ``only_responses`` where these are in it."""
+        """Render a chat to text. With ``only_responses``, also locate the responses in that text."""
         if not only_responses and any(message.get("weight") == 0 for message in chat.messages):
             raise Unfit(f"has a message with the weight 0, which needs {ARGS}.assistant_only_loss")
         if not (only_responses and chat.answers):
@@ -188,7 +192,9 @@ class Chats:
         return rendered
 
     def _without_unlisted_tools(self, template: Template, chat: Chat) -> Chat:
-        """Let ``tools`` pass, as TRL does, under a template that writes only their calls, such as DeepSeek's."""
+        """Exempt ``tools`` from validation if the template renders only tool calls, like DeepSeek's. TRL allows this
+        too.
+        """
         writes_only_calls = (
             "tools" in chat.variables
             and template.mentions("tool_calls")
@@ -264,7 +270,7 @@ def _advising_a_job() -> Iterator[None]:
 
 
 def _for_a_job(advice: str) -> str:
-    """Return the advice for ``prepare``, with the job's fields in place of that command's flags."""
+    """Rewrite a message of ``distroml dataset prepare`` to name job fields instead of that command's flags."""
     for flag, field in _FIELDS_FOR_FLAGS.items():
         advice = advice.replace(flag, field)
     return advice

@@ -30,7 +30,7 @@ from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
 
 MAX_SCANNED: Final = 200_000
-"""Samples that a worker reads at its start to find the classes."""
+"""The size of the largest dataset, in samples, that a worker scans at startup to find its classes."""
 _AT_ONCE: Final = 1024
 _USUAL: Final = ("label", "labels")
 

@@ -19,8 +19,8 @@ class Labels:
     """A classifier's problem type, and the mapping from dataset labels to model outputs.
 
     Args:
-        names: of the model's outputs, in their order.
-        numbered: the names that the dataset's numbers stand for; empty: each for its own digits.
+        names: the class name of each model output, in order.
+        numbered: the class name for each integer label. If empty, label 3 is the class "3".
     """
 
     problem_type: str
@@ -69,9 +69,9 @@ def labels_for(
     """Infer the problem type and class names. Raise ``Unfit`` if the labels are ambiguous or invalid.
 
     Args:
-        classes: the names that the dataset has for its numbers, if any.
-        known: those of the pretrained model's outputs, if it is a classifier.
-        values: reads the labels of the samples; only as many as are needed.
+        classes: the dataset's names for its integer labels, if any.
+        known: the pretrained model's class names, if it is a classifier.
+        values: returns a lazy iterable of the samples' labels.
     """
     if section.problem_type == REGRESSION:
         return Labels(REGRESSION, ("LABEL_0",))
@@ -117,7 +117,7 @@ def _multi_hot(value: Any) -> Unfit:
 
 
 def _distinct(values: Iterable[Any]) -> dict[Any, int]:
-    """Return each label with the number of its first sample. Stop at a fraction, which settles that there are no classes."""
+    """Map each distinct label to the index of its first sample. Stop at a fractional label, which implies regression."""
     first_samples: dict[Any, int] = {}
     for number, value in enumerate(values):
         for label in value if isinstance(value, list) else [value]:

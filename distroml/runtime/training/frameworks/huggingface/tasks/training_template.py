@@ -79,7 +79,7 @@ class ChatCompanions(Companions):
             say("huggingface: TRL differs on this node; the job keeps the masks that it began with")
 
     def _warn_of_changed_tokens(self, files: Mapping[str, bytes]) -> None:
-        """Warn if a row that another job has trained for an added token no longer belongs to that token."""
+        """Warn if an added token of the ``init_from`` job is missing or has a different ID in this job's tokenizer."""
         known = self.tokenizer.get_vocab()
         for token in json.loads(files.get("tokenizer.json", b"{}")).get("added_tokens", ()):
             text, number = token["content"], token["id"]

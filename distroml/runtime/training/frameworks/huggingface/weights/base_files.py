@@ -44,7 +44,7 @@ def read(folder: Path) -> dict[str, bytes]:
 
 
 def split(files: Mapping[str, bytes]) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """Separate the files of a state into those that the job has made and the originals."""
+    """Split a training state's files into those that the job generated and the pretrained model's originals."""
     own = {name: data for name, data in files.items() if not name.startswith(PREFIX)}
     originals = {name.removeprefix(PREFIX): files[name] for name in files if name not in own}
     return own, originals

@@ -49,11 +49,13 @@ class Companions:
     def record(
         self, config: Any, generation: Any, lora: Any, more: Mapping[str, bytes], *, is_part: bool
     ) -> None:
-        """Save the tokenizer and these configurations, of which the last two may be None.
+        """Serialize the tokenizer and the model, generation and LoRA configs into this object's state.
+
+        ``generation`` and ``lora`` may be None.
 
         Args:
-            more: further files.
-            is_part: whether ``config`` is that of a language model within the pretrained one.
+            more: additional files to store, by name.
+            is_part: whether the trained model is only the language model of a multimodal base.
         """
         with tempfile.TemporaryDirectory() as scratch:
             self.tokenizer.save_pretrained(scratch)

@@ -1,7 +1,7 @@
 """Reinserts a separately trained language model into its multimodal parent for export.
 
-Of models such as Qwen 3.5 and Llama 4, ``AutoModelForCausalLM`` builds only the language model, which saves a job the memory of
-the rest. But servers load the class that config.json names, and there the same modules have other names.
+For models such as Qwen 3.5 and Llama 4, ``AutoModelForCausalLM`` builds only the language model, which saves memory.
+But inference servers load the class that config.json names, in which the same modules have different names.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class Multimodal:
     """A multimodal model on the meta device, with the paths of its language model's modules.
 
     Args:
-        config: that with which the base is loaded; unlike that of ``model``, it says how the files are quantized.
-        paths: where ``model`` has each child of the language model.
+        config: the base model's config. Unlike ``model.config``, it includes the quantization settings.
+        paths: the path in ``model`` of each child module of the language model.
     """
 
     def __init__(self, model: Any, config: Any, paths: Mapping[str, str]) -> None:
@@ -88,7 +88,11 @@ class Multimodal:
         return self._paths[child] + dot + rest
 
     def other_weights(self, folder: Path) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Read the weights outside of the language model, and those that only servers use, as for speculative decoding."""
+        """Read the base weights outside the language model from ``folder``.
+
+        Return the weights that the multimodal model uses, and separately those that it does not, such as heads for
+        speculative decoding.
+        """
         as_stored = self.model
         if stored := getattr(self.config, "quantization_config", None):
             as_stored = copy.deepcopy(self.model)
@@ -107,7 +111,7 @@ class Multimodal:
         return quantization.dequantized(as_stored, others), unused
 
     def adapter_weights(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return an adapter's tensors under their names in both models.
+        """Return each tensor of a LoRA adapter under two names: in the language model and in the multimodal model.
 
         Loaders skip a tensor whose name they do not know. With only one set of names, the adapter would load into the other class
         too, and have no effect there.
@@ -118,7 +122,10 @@ class Multimodal:
         }
 
     def adapter_settings(self, tuned: Any) -> dict[str, Any]:
-        """Return the changes to a PEFT model's adapter_config.json after which it selects the same modules in both models."""
+        """Return the adapter_config.json overrides that select the same modules in the language and multimodal models.
+
+        ``tuned`` is the PEFT model that was trained.
+        """
         lora, modules = tuned.active_peft_config, tuned.targeted_module_names
         parameters = tuned.targeted_parameter_names
         changes: dict[str, Any] = {}

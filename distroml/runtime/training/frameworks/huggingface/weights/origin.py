@@ -23,9 +23,9 @@ class Origin:
     """Best-effort access to a checkpoint's pretrained model from the exporting machine.
 
     Args:
-        state: that of the checkpoint's ``Companions``.
-        originals: the model's files that are in the checkpoint.
-        may_be_part: whether the trained model may be a part of the pretrained one. Only that is worth a download.
+        state: the state dict of the checkpoint's ``Companions``.
+        originals: the pretrained model's files that the checkpoint contains.
+        may_be_part: whether the trained model may be part of a multimodal base. Only then are missing files downloaded.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A quantized base for a LoRA: which layers are quantized, and with which settings."""
+"""Selects and quantizes the frozen layers of a LoRA adapter's base model."""
 
 from __future__ import annotations
 
@@ -108,14 +108,15 @@ def quantize(
     chosen: Collection[str] | None,
     is_trained: Callable[[str], bool],
 ) -> bytes:
-    """Replace the layers of a model on the meta device that are to be quantized, and return the contents of ``CONFIG_FILE``.
+    """Replace linear layers of a meta-device model with quantized ones, and return the contents of ``CONFIG_FILE``.
 
     Args:
-        chosen: the layers to quantize, unless they are new, tied or trained. None: those that are quantized in ``folder``.
-        is_trained: says whether a layer is trained whole.
+        chosen: the layers to quantize unless they are new, tied or trained, or None for those stored quantized in
+            ``folder``.
+        is_trained: returns whether the named layer is fully trained.
 
     Raises:
-        InvalidSpec: there is no such layer, or one that is stored quantized is to be trained.
+        InvalidSpec: there is no layer to quantize, or the job trains a layer that is stored quantized.
     """
     weights = _linear_weights(model)
     pretrained = placed(Outline(model), folder)

@@ -1,7 +1,8 @@
-"""Frozen linear layers of 4 and 8 bits, which quantize and compute with the functions of bitsandbytes.
+"""Frozen 4-bit and 8-bit linear layers built on the functional API of bitsandbytes.
 
-Its own modules keep their scales outside of their parameters, cannot load their ``state_dict``, and rewrite their tensors as they
-run. These keep everything in plain frozen parameters, which are saved, sharded, sent and checked like any others.
+The modules of bitsandbytes store their scales outside their parameters, cannot load their ``state_dict``, and rewrite
+their tensors as they run. The layers here use only plain frozen parameters, which are saved, sharded, sent and checked
+like any others.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class QuantizedLinear(nn.Linear, EncodedLayer):
     """
 
     def __init__(self, layer: Any, config: Any) -> None:
-        nn.Module.__init__(self)  # that of Linear would make a weight
+        nn.Module.__init__(self)  # Linear.__init__ would allocate a weight
         self._is_transposed = not isinstance(layer, nn.Linear)
         self._config, self._dtype = config, layer.weight.dtype
         self._shape = self.transposed_like_source(layer.weight).shape

@@ -1,7 +1,8 @@
-"""A digest of the settings from which a job's tokenizer and configuration files are made.
+"""Hashes the settings that determine a job's tokenizer and configuration files.
 
-It is stored with these files, and tells a job whether those of a state are its own. So the digest of a specification must never
-change: it is that of the JSON which release d87c5ace wrote for the section, and later fields are added only where they are set.
+The digest is stored with these files, so that a job can tell whether a restored state has its own settings. A
+specification's digest must therefore never change: it covers the JSON that release d87c5ace wrote for the section, plus
+newer fields only if they are set.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _FIRST_ARGUMENTS: Final[dict[str, Any]] = {
 
 
 def settings_sha256(section: HuggingFace) -> str:
-    """Return a digest that is equal for jobs which make the same files of the same model."""
+    """Return the SHA-256 of the settings that determine a fine-tune's tokenizer and configuration files."""
     settings = _values(section, _FIRST_FIELDS, _LATER_FIELDS)
     settings["args"] = _FIRST_ARGUMENTS | _values(section.args, (), _TOKENIZER_ARGUMENTS)
     if section.lora is not None:

@@ -51,7 +51,7 @@ def fetch(section: HuggingFace) -> Source:
 
 
 def described(section: HuggingFace, folder: Path) -> Source:
-    """Identify the model in a folder. Raises InvalidSpec if it is incomplete."""
+    """Compute the digests of the pretrained model in ``folder``. Raise ``InvalidSpec`` if files are missing."""
     if not folder.is_dir():
         raise refusal(section, "is no folder on this node; every node needs it")
     if not (folder / "config.json").is_file():
@@ -105,7 +105,7 @@ def download(section: HuggingFace, *, with_weights: bool = True) -> Path:
             snapshot_download(section.model, revision=section.revision, allow_patterns=_TEXTS)
         )
         for kind in _WEIGHTS if with_weights else ():
-            # By its commit, since the branch may move between two requests.
+            # Pin the commit, since the branch may move between two requests.
             snapshot_download(section.model, revision=folder.name, allow_patterns=kind)
             if _files(folder, kind):
                 break
@@ -136,7 +136,7 @@ def _denial(error: OSError) -> str | None:
 
     This checks the HTTP status, because mirrors omit the hub's error codes and the client treats a 403 as an outage.
     """
-    # Before version 1 of the client, the error for an outage is one of HTTP too, but without a response.
+    # Before version 1, the client also raises an HTTP error for an outage, but one without a response.
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), None)
     if status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):

@@ -64,10 +64,10 @@ class Terms:
 def scales_of(
     divisors: Sequence[Divisor], share: float, shares_of_counts: Sequence[float] | None = None
 ) -> list[float]:
-    """Return the scale of each loss term for a micro-batch with the given ``share`` of the samples.
+    """Return the scale of each loss term for a micro-batch that has the fraction ``share`` of the samples.
 
     Args:
-        shares_of_counts: for each term, the part's share of the batch's count; None: the runtime weights the part by that.
+        shares_of_counts: the micro-batch's fraction of each term's count, or None if the runtime already weights by it.
     """
     if not share:  # a stand-in, which has no weight
         return [1.0] * len(divisors)

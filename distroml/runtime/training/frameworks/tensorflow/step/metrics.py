@@ -73,7 +73,7 @@ class Metrics:
         loss: tf.Tensor,
         before: list[tuple[tf.Tensor, tf.Tensor]],
     ) -> tf.Tensor:
-        """Update the metrics with a batch whose loss has been computed, and return the new sums."""
+        """Update the metrics with a batch and its loss, and return the new sums. ``before`` is the result of ``put``."""
         model, (inputs, targets, weights) = self._model, batch
         first = next(tensor for tensor in keras.tree.flatten(inputs) if tensor is not None)
         samples = tf.shape(first)[0]

@@ -19,8 +19,8 @@ class OptimizerStep:
     Keras has no stateless step on TensorFlow, so this assigns the variables, steps, and reads them back.
 
     Args:
-        names: of the trainable weights.
-        connected: for each of them, whether the loss depends on it. Keras does not even decay the others.
+        names: the names of the trainable weights.
+        connected: whether the loss depends on each weight. Keras skips the others, even for weight decay.
     """
 
     def __init__(self, model: keras.Model, names: Sequence[str], connected: Sequence[bool]) -> None:

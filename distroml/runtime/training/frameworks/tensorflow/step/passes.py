@@ -58,7 +58,7 @@ class Traced:
     graph: tracing.Graph
     divisors: list[Divisor]
     is_one_term: bool
-    """Whether nothing else in the loss depends on the batch."""
+    """Whether the loss has a single term, apart from weight regularizers."""
     written: list[keras.Variable]
     """The weights that a pass changes, such as the statistics of BatchNormalization."""
 
@@ -117,9 +117,9 @@ class Passes:
         """Run a traced pass with the given weights, and return the results as NumPy arrays.
 
         Args:
-            seed: decides what random layers draw.
-            scales: of the terms of the loss; None: 1.
-            sums: where the metrics begin; None: at 0.
+            seed: the seed for random layers.
+            scales: a factor for each loss term (default 1).
+            sums: the initial metric state (default 0).
         """
         for name, adapted in self._adapted.items():
             if not np.array_equal(weights[name], adapted, equal_nan=True):

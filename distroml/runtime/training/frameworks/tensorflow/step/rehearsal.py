@@ -1,4 +1,4 @@
-"""Runs a new model on an example, to learn whether and how the parts of a batch can be put together."""
+"""Dry-runs a Keras model to determine whether and how the results of its micro-batches can be combined."""
 
 from __future__ import annotations
 

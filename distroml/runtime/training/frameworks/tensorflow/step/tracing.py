@@ -1,4 +1,4 @@
-"""Graphs of a step, and the state that they change."""
+"""Chooses input signatures for tracing TensorFlow graphs, and finds the state that a graph changes."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def usual_shapes(model: keras.Model, example: Batch) -> Shapes:
 
 
 def signature_of(batch: Batch, usual: Shapes) -> Any:
-    """Return the specs for which ``batch`` is traced: a dimension is fixed where it has its usual size.
+    """Return the tensor specs to trace ``batch`` with. A dimension is static only if its size matches ``usual``.
 
-    TensorFlow's own choice depends on the batches that a process has seen. Another graph may round differently, so a worker
-    that replaces another must come to the same one from the batch alone.
+    TensorFlow's own choice depends on the batches that a process has seen. Different graphs may round differently, so a
+    replacement worker must derive the same graph from the batch alone.
     """
 
     def spec(path: tuple[Any, ...], array: Any) -> tf.TensorSpec | None:

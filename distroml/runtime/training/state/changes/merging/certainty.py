@@ -24,7 +24,7 @@ _MERGING_AFTER_ROUNDS = ("local_sgd", "diloco")
 def withdraw_uncertain_rules(
     proposed: Mapping[Key, Place], findings: Sequence[Findings], spec: JobSpec
 ) -> dict[Key, Place]:
-    """Return the places with the rules that apply to them. Declared rules always do."""
+    """Return the ``proposed`` buffers and attributes with uncertain merge rules removed. Declared rules are retained."""
     evidence, places = _Evidence(findings, spec), dict(proposed)
     for key, place in proposed.items():
         if place.rule is Rule.LOCAL and evidence.is_share_of_count(key):

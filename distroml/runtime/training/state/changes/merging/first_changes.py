@@ -15,7 +15,7 @@ MAX_COMPARED_MEMBERS = 64
 
 
 class FirstChanges:
-    """Holds the undeclared places of a job that are not exchanged and have not changed yet."""
+    """Reports unmerged buffers and attributes without a declared rule when they first change."""
 
     def __init__(self, places: Places) -> None:
         self._waiting = [

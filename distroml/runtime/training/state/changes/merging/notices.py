@@ -25,7 +25,7 @@ KEPT_PER_WORKER = "Each worker keeps its own value, as under DDP."
 
 
 def log_rule(place: Place) -> None:
-    """Log the rule that was read from the source."""
+    """Log the merge rule that source analysis inferred for a buffer or attribute."""
     if place.is_declared or place.rule not in _EFFECTS:
         return
     is_merged_attribute = not place.is_buffer and place.rule is not Rule.LOCAL
@@ -75,7 +75,9 @@ def warn_of_same_change(place: Place) -> None:
 
 
 def warn_of_updates_in_turn(place: Place) -> None:
-    """Warn of a value without a rule, in a step that merges nothing with other workers."""
+    """Warn that a value without a merge rule is updated once per micro-batch, so it may depend on how batches are
+    split.
+    """
     fallback = "It is updated for each part of a batch, so it may depend on accumulate and on the number of workers."
     of_buffer = Rule.MEAN if _has_mean(place) else Rule.SUM
     warn(place, place.why_no_rule, fallback, of_buffer if place.is_buffer else Rule.LOCAL)
@@ -93,7 +95,12 @@ def warn_of_new_form(place: Place, fallback: str) -> None:
 
 
 def warn(place: Place, problem: str, fallback: str, suggested: Rule) -> None:
-    """Warn once about ``place``. ``problem`` is the predicate of a sentence, and ``fallback`` a whole one."""
+    """Warn once about a buffer or attribute, and suggest a merge rule to declare.
+
+    Args:
+        problem: a phrase that follows the value's name, such as "depends on the worker".
+        fallback: a sentence that describes what the runtime does instead.
+    """
     allowed = [rule for rule in DECLARED if rule is not Rule.LOCAL or not place.is_saved_buffer]
     guesses.unsure(
         place.path,
@@ -104,7 +111,7 @@ def warn(place: Place, problem: str, fallback: str, suggested: Rule) -> None:
 
 
 def declaration(path: str, rule: Rule) -> str:
-    """Return the line to paste into an adapter."""
+    """Return the ``state_rules`` assignment with which an adapter declares ``rule`` for ``path``."""
     return f'state_rules = {{"{path}": "{rule}"}}'
 
 

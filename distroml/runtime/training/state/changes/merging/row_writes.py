@@ -1,6 +1,6 @@
-"""Observes which rows of a table a step writes, which saves comparing all of them afterwards.
+"""Records which rows of a large tensor (a ``Table``) a step writes, to avoid comparing all rows afterwards.
 
-It only saves time: a table notices any other write by itself.
+This is only an optimization: ``Table`` also detects writes that are not recorded here.
 """
 
 from __future__ import annotations

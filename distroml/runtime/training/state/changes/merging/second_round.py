@@ -1,6 +1,7 @@
-"""Exchanges variable-size state: changes to large tables, and buffers whose shape has changed.
+"""Exchanges variable-size state: changes to large tensors ("tables"), and buffers whose shape has changed.
 
-The shards' packed rows say whether there is any, so most steps need no second round.
+This needs a second collective. The step's first, fixed-size exchange shows whether any shard has such changes, so most
+steps skip it.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _Encoded = tuple[str, list[int], bytearray]
 
 
 class SecondRound:
-    """Tracks one rank's large tables through a step, and exchanges each shard's changes with the other ranks.
+    """Tracks one rank's large state tensors through a step, and exchanges each shard's changes with the other ranks.
 
     Args:
-        gather: None if there is only one shard.
+        gather: the all-gather of the shards' messages, or None if there is only one shard.
     """
 
     def __init__(self, gather: Gather | None) -> None:
@@ -52,7 +53,9 @@ class SecondRound:
             self._tables[shared.path] = table
 
     def observing(self) -> AbstractContextManager[object]:
-        """Return the context in which to run a step. An accelerator compares a table fast enough without it."""
+        """Return a context that records which rows of CPU tables a step writes. On accelerators, comparing is fast
+        enough.
+        """
         written = [
             table
             for table in self._tables.values()
@@ -73,7 +76,7 @@ class SecondRound:
             table.restore()
 
     def begin_part(self, samples: int, *, adding: bool) -> None:
-        """Prepare for a part of a shard; ``adding`` if it is not the shard's first one."""
+        """Prepare for a micro-batch of ``samples`` samples. ``adding`` is true unless it is the first of its shard."""
         if not adding:
             self._messages.append({})
             self._samples = []
@@ -95,16 +98,19 @@ class SecondRound:
 
     @property
     def is_needed(self) -> bool:
-        """Whether this rank needs a second round."""
+        """Whether this rank has changes to send, or tables that it has not yet compared with those of other ranks."""
         return self._unverified or any(self._messages)
 
     def end_alone(self) -> None:
-        """Finish the step of the only shard."""
+        """Finish a step without an exchange, in a job that has a single logical shard."""
         for table in self._tables.values():
             table.end_alone()
 
     def exchange(self, holders: Sequence[int]) -> list[_Message]:
-        """Return the messages of the shards that have samples. All ranks call it together."""
+        """All-gather the shards' changes, and return those of ``holders``, the shards that have samples.
+
+        All ranks must call this together.
+        """
         if self._unverified:
             self._send_unequal_tables_whole()
         messages = self._gathered(self._messages)

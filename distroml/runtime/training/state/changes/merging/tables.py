@@ -20,7 +20,7 @@ from distroml.runtime.training.state.changes.shared import Shared
 from distroml.runtime.training.torch_compat import version_of
 
 MAX_PACKED_BYTES = 256 * 1024
-"""A tensor up to this size that steps change is cheaper to exchange whole than in a second round."""
+"""The size up to which a changing tensor is cheaper to exchange whole than as a patch in a second collective."""
 MAX_BLOCK_BYTES = 256
 FIRST_COMPARED_STEPS, COMPARE_EVERY_N_STEPS = 3, 64
 """The schedule for fully comparing an apparently constant table whose writes cannot be detected."""
@@ -35,7 +35,7 @@ class Patch(NamedTuple):
 
 
 def is_table(shared: Shared) -> bool:
-    """Return whether ``shared`` is large, and steps may well leave most of it unchanged."""
+    """Return whether a tensor should be exchanged as patches: it is large, and steps may change only part of it."""
     if shared.rule in (Rule.MEAN, Rule.TOTAL) or type(shared.first) is not Tensor:
         return False
     return shared.nbytes > (MAX_PACKED_BYTES if shared.place.changes_early else MAX_CACHE_BYTES)
@@ -188,7 +188,11 @@ class Table:
         return self._written.unique() if len(self._written) else self._written
 
     def _new_stamp(self) -> object:
-        """Return the tensor's stamp. For a constant in the memory of numpy or of a mapped file, trust its version counter for a while."""
+        """Return a token that changes when the tensor is written to.
+
+        For an apparently constant tensor in NumPy or file-mapped memory, the version counter is trusted between
+        periodic full comparisons.
+        """
         tensor = self.shared.present()
         stamp = stamp_of(tensor)
         is_trusted = self._seems_constant and self._steps > FIRST_COMPARED_STEPS

@@ -19,7 +19,7 @@ _tokens: WeakKeyDictionary[UntypedStorage, object] = WeakKeyDictionary()
 
 
 class Unwatched:
-    """The stamp of a tensor whose writes cannot be noticed. It equals no other stamp."""
+    """The result of ``stamp_of`` for a tensor whose writes cannot be detected. No two instances are equal."""
 
 
 def stamp_of(tensor: Tensor) -> object:

@@ -156,7 +156,9 @@ class Inventory:
         return self.originals.find(address.owner) if address.owner in self._owners else None
 
     def is_in_helper(self, address: Address) -> bool:
-        """Return whether a variable belongs to an object with one purpose, unlike the adapter, a layer or a module."""
+        """Return whether a variable belongs to a nested helper object, rather than the adapter, a layer or a Python
+        module.
+        """
         return "/" in address.owner and not info_of(type(self.owner_of(address))).is_layer
 
     def read(self, address: Address) -> Any:
@@ -171,7 +173,7 @@ class Inventory:
             members.delete(owner, address.name)
 
     def hooks(self) -> dict[str, object]:
-        """Return the hooks of layers and optimizers that are not the runtime's, by name."""
+        """Return the layer and optimizer hooks that are defined in user code, by name."""
         owners = *self._state.model.named_modules(), *optimizers_of(self._state).items()
         return {
             f"{path}.{name}.{at}".lstrip("."): hook

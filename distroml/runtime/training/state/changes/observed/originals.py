@@ -27,10 +27,10 @@ class Originals:
         self._weights: dict[int, Callable[[], Any]] = {}
 
     def add(self, key: str, value: object, *, is_apart: bool = False) -> str:
-        """Register an object and return its key. One that is known keeps its earlier key.
+        """Register an object and return its key. An object that is already registered retains its earlier key.
 
         Args:
-            is_apart: its contents are variables of their own, or are restored in another way.
+            is_apart: whether the object's contents are tracked or restored separately.
         """
         if (known := self.key_of(value)) is not None:
             return known
@@ -58,7 +58,7 @@ class Originals:
         return self._objects[key]() if key in self._objects else None
 
     def is_apart(self, value: Any) -> bool:
-        """Return whether changes inside of a value do not count for the variable that holds it."""
+        """Return whether a value's contents are tracked separately, and so excluded from its holder's fingerprint."""
         if self.key_of(value) in self._apart or self._is_weight(value):
             return True
         return info_of(type(value)).kind == "generator" and is_seeded(value)
@@ -71,7 +71,7 @@ class Originals:
         )
 
     def mark(self, value: object, budget: int) -> object:
-        """Return ``marks.mark_of`` a value, or its identity if it cannot be read."""
+        """Return a value's fingerprint (see ``marks.mark_of``), or its identity if reading it fails."""
         try:
             return mark_of(value, self.is_apart, budget)
         except Exception:

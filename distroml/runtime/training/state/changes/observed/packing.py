@@ -50,7 +50,7 @@ class TooLarge(NotCopied):
 
 @dataclass(frozen=True)
 class Packed:
-    """A copy of a value."""
+    """A serialized copy of a variable's value."""
 
     data: bytes
     cost_bytes: int
@@ -62,7 +62,11 @@ class Packed:
 
 
 def pack(value: object, originals: Originals, max_bytes: int) -> Packed:
-    """Copy a value. Raises ``NotCopied``, and nothing else, if that is not possible."""
+    """Serialize a value, referring to objects in ``originals`` by key.
+
+    Raises:
+        NotCopied: the value exceeds ``max_bytes`` or cannot be serialized for any other reason.
+    """
     packer = _Packer(originals, max_bytes)
     try:
         return Packed(msgspec.msgpack.encode(packer.node(value)), max_bytes - packer.room_bytes)

@@ -14,7 +14,7 @@ from distroml.runtime.training.state.changes.observed.risks import named
 from distroml.runtime.training.state.changes.observed.tracker import Tracker
 
 MAX_SAVED_BYTES = 256 * 2**20
-"""The variables on which all ranks agree are saved up to this total."""
+"""The maximum total size of the saved variables that are equal on all ranks."""
 
 
 class Saved(msgspec.Struct, omit_defaults=True):
@@ -56,7 +56,7 @@ class Variables:
         return bool(self.arrived or (self.is_carried and (self.tracker.tracked or self.unmerged)))
 
     def dump(self) -> bytes:
-        """Return the variables as of the last step boundary. That is empty for most jobs."""
+        """Serialize the tracked variables as of the last step boundary. The result is empty for most jobs."""
         if self.arrived is not None or not self.is_carried:
             return self.arrived or b""
         saved = Saved(
@@ -89,7 +89,7 @@ class Variables:
         self.mirrors = {at: by_shard for at, by_shard in saved.by_shard if len(by_shard) == shards}
         values = dict(saved.values) | {at: by_shard[shard] for at, by_shard in self.mirrors.items()}
         lost = {*saved.lost, *saved.differing} - values.keys()
-        # An index that came back without its list could fail the job.
+        # Restore a helper object completely or not at all: an index without its list could crash the job.
         partial = {at.owner for at in lost if tracker.inventory.is_in_helper(at)}
         lost |= {at for at in values if at.owner in partial}
         tracker.track([*values, *self.agreed, *self.differing])

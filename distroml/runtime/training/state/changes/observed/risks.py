@@ -43,7 +43,7 @@ MAY_SHRINK: Final = Risk(
 
 
 def of_obstacle(obstacle: str) -> Risk:
-    """Return the risk of a variable that cannot be copied."""
+    """Return the risk report for a variable that cannot be copied for the reason ``obstacle``."""
     return Risk(
         obstacle, "create it in build_model, of numbers, tensors, containers or your own objects"
     )

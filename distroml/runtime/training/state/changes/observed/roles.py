@@ -84,7 +84,9 @@ class Roles:
         )
 
     def is_weight(self, owner: Any, name: str) -> bool:
-        """Return whether it is a parameter, a persistent buffer or a sublayer of a model that is saved."""
+        """Return whether attribute ``name`` of ``owner`` is a parameter, persistent buffer or submodule of a saved
+        model.
+        """
         if id(owner) not in self.layers:
             return False
         parameters, buffers, layers = members.tables_of(owner)
@@ -101,7 +103,7 @@ class Roles:
         if place.rule is Rule.LOCAL and not (
             place.is_declared or (place.keeps_samples and place.is_used)
         ):
-            # What is used after it was appended to looks like a log, and is a replay buffer.
+            # A list that is appended to looks like a log, but if training also reads it, it is a replay buffer.
             is_pool = place.is_used and held.kind == "container" and "append" in held.defines
             return Role.UNSAVED if is_pool and members.length_of(value) else Role.SCRATCH
         if places.is_own(place):

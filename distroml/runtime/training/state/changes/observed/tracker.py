@@ -32,7 +32,7 @@ MAX_FALSE_ALARMS = 4
 
 @dataclass
 class Tracked:
-    """A variable that has changed."""
+    """The initial value, latest copy and tracking status of a variable that has changed."""
 
     first: Packed | NotCopied
     is_common: bool
@@ -45,7 +45,7 @@ class Tracked:
     """Whether it was seen to change before ``dist.backward`` while it had no copy."""
     is_too_large: bool = False
     obstacle: str = ""
-    """A clause that says why no other process can be given its value."""
+    """The reason why the value cannot be copied to another process, or '' if it can."""
 
 
 class Tracker:
@@ -54,10 +54,10 @@ class Tracker:
     def __init__(self) -> None:
         self.tracked: dict[Address, Tracked] = {}
         self.failure = ""
-        """Why not all variables are watched."""
+        """The reason why some variables cannot be tracked, or '' if all can."""
         self.inventory = Inventory()
         self._set_up: dict[Address, object] = {}
-        """The marks of what this process has set up for itself, such as a file and the flag that it is open."""
+        """Fingerprints of per-process setup variables, such as an open file and the flag that marks it as open."""
         self._scratch: set[Address] = set()
         self._hooks = self._false_alarms = 0
         self._has_stepped = self._is_scanned = False
@@ -89,14 +89,18 @@ class Tracker:
         self.renew_copies(is_thorough=scans)
 
     def renew_copies(self, *, is_thorough: bool = False) -> None:
-        """Bring the marks and the copies of the tracked variables up to date."""
+        """Refresh the fingerprints and copies of the tracked variables.
+
+        With ``is_thorough``, even variables with an unchanged fingerprint are copied again.
+        """
         room_bytes = MAX_KEPT_BYTES
         for address, entry in self.tracked.items():
             if entry.is_common or entry.obstacle:
                 continue
             before, entry.mark = entry.mark, self._mark(address)
             entry.changes += before != entry.mark
-            # A mark may miss a change, but what was made once, such as a mask, is not worth a copy in each step.
+            # A fingerprint may miss a change, but a value that was set only once, such as a mask, is not worth copying
+            # in every step.
             is_due = is_thorough or entry.changes > 1 or before != entry.mark or entry.kept is None
             if is_due and not entry.is_too_large:
                 former, entry.kept = entry.kept, self.copy_of(address, room_bytes)
@@ -147,7 +151,7 @@ class Tracker:
             self._add(address, self.inventory.role_of(address, roles))
 
     def copy_of(self, address: Address, max_bytes: int) -> Packed | None:
-        """Copy a variable's present value, unless it is too large or has an obstacle."""
+        """Serialize a variable's current value. Return None if it exceeds ``max_bytes`` or cannot be serialized."""
         try:
             return pack(self.inventory.read(address), self.inventory.originals, max_bytes)
         except TooLarge:

@@ -10,7 +10,7 @@ from distroml.runtime.training.state.values.variables.kinds import info_of
 
 
 def warn_if_unmerged(address: Address, inventory: Inventory, places: Places) -> None:
-    """Warn unless the variable has a rule or needs none.
+    """Warn about a variable that changed during training and needs a merge rule, but has none.
 
     That the ranks agree on it proves nothing: each may have counted its own samples.
     """

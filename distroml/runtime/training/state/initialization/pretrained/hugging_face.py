@@ -78,7 +78,7 @@ def converted(
         convert = partial(_convert, model, by_pattern[parts[0][1]], target, parts)
         try:
             shapes = convert({name: saved[name].to("meta") for name, _ in parts})
-        except Exception:  # they are of another model, and will be named as such
+        except Exception:  # they belong to a different model, and are reported as unexpected
             yield from ((name, name, saved[name]) for name, _ in parts)
             continue
         for name, shape in shapes.items():

@@ -22,12 +22,12 @@ WRAPPED = {
     LAYER: "base_layer",
     SAVED_COPY: "original_module",
 }
-"""The wrappers of peft, each with the child that it was put around."""
+"""PEFT's wrapper classes, each with the name of the child that it wraps."""
 INDEPENDENT = frozenset(
     {"LORA", "ADALORA", "IA3", "LOHA", "LOKR", "OFT", "BOFT", "VERA"}
     | {"PROMPT_TUNING", "PREFIX_TUNING", "P_TUNING"}
 )
-"""The methods of peft whose first values are known not to depend on the weights of the base."""
+"""The PEFT methods whose initial values are known not to depend on the base weights."""
 MAX_IN_WRAPPER = 12
 """The maximum number of tensors in a module that can still be a single LoRA layer."""
 

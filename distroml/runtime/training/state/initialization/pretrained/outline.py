@@ -1,7 +1,7 @@
-"""A model's tensors and modules, under all names that a file may have for them.
+"""Indexes a model's tensors and modules under every name that a weights file may use.
 
-A file may be older than what was put around the model's layers: data parallel wrappers, peft, or a LoRA written by hand.
-A *prefix* is what the names of a module's tensors begin with: its path and a dot, or nothing for the model.
+The file may have been saved before the model was wrapped for data parallelism, PEFT or a hand-written LoRA. A module's
+*prefix* is its path followed by a dot, or '' for the root.
 """
 
 from __future__ import annotations

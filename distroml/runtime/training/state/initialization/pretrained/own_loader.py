@@ -1,6 +1,6 @@
-"""Run a model's own loader, and note what it copies into which tensor.
+"""Runs a model's ``load_state_dict`` and records what it copies into each tensor.
 
-So modules that know their older formats, and hooks, take effect, also where parameters have no memory.
+Load hooks and modules that convert older formats therefore work even for parameters that have no memory.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Loaded:
     """The file's shape of each tensor whose shape differs from the model's."""
     errors: list[str] = field(default_factory=list)
     has_reported: bool = False
-    """Whether it has reported what is missing and unexpected."""
+    """Whether the loader got far enough to report missing and unexpected keys."""
 
 
 def has_memory(tensor: Tensor) -> bool:

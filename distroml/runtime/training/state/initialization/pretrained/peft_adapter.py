@@ -94,8 +94,10 @@ class SavedAdapter:
     def load(self, *, writes: bool) -> dict[str, Any]:
         """Load the LoRA adapter through PEFT, and return its tensors by ``state_dict`` name.
 
+        The model's tensors are modified only if ``writes`` is true.
+
         Raises:
-            InvalidSpec: the model's adapter has other tensors.
+            InvalidSpec: the saved tensors do not match the model's LoRA adapter.
         """
         saved = dict(next(iter(state_dicts(self._file).values())))
         load = partial(

@@ -32,10 +32,10 @@ MAX_PREFIXES = 3
 
 @dataclass
 class Placed:
-    """A file's tensors under the model's own names, or names that its loader may take."""
+    """The tensors of a weights file, renamed for the model's ``load_state_dict``."""
 
     roots: list[str]
-    """The own prefixes of the modules that the file is for."""
+    """The ``state_dict`` prefixes of the modules that the file loads into."""
     key: str
     """The key path of the ``state_dict`` within the file, or '' if it was unambiguous."""
     values: OrderedDict[str, Any] = field(default_factory=OrderedDict)
@@ -111,7 +111,7 @@ def _unwrapped(name: str) -> str:
 
 
 def _roots(outline: Outline, names: Mapping[str, str]) -> Iterator[str]:
-    """Yield the known prefixes of the modules that the file may be for."""
+    """Yield the name prefixes of the modules that a file with these tensor ``names`` might belong to."""
     yield from dict.fromkeys([*outline.transformers, ""])
     firsts = {name.partition(".")[0] for name in names}
     inside = tuple(outline.transformers)

@@ -24,14 +24,14 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.initialization.pretrained.refusal import first_line, refused
 
 ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
-"""Where a larger dict usually keeps the ``state_dict``."""
+"""The keys under which training checkpoints usually nest the ``state_dict``."""
 MAX_DEPTH = 3
 """The maximum nesting depth at which a ``state_dict`` is searched for under other keys."""
 INDEX = ".index.json"
 IN_FOLDER = tuple(
     name + ending for name in ("model.safetensors", "pytorch_model.bin") for ending in ("", INDEX)
 )
-"""What a folder of Hugging Face has its weights in, in the order in which ``from_pretrained`` searches."""
+"""The weight file names in a Hugging Face directory, in the order that ``from_pretrained`` tries them."""
 LFS_POINTER = b"version https://git-lfs"
 _SCALARS = (np.bool_, np.int32, np.int64, np.float32, np.float64)
 SAFE_GLOBALS: list[Any] = [
@@ -48,13 +48,13 @@ T = TypeVar("T")
 
 
 class _Index(msgspec.Struct):
-    """Which shard has which tensor."""
+    """The JSON index of a sharded weights file, which maps tensor names to shard files."""
 
     weight_map: dict[str, str]
 
 
 def snapshot_of(path: Path) -> Path:
-    """Return the files of the main branch if ``path`` is a model's folder in the hub's cache, else ``path``."""
+    """Return the main branch's directory if ``path`` is a model in the Hugging Face hub cache, else ``path``."""
     try:
         return path / "snapshots" / (path / "refs" / "main").read_text().strip()
     except (OSError, ValueError):
@@ -62,7 +62,7 @@ def snapshot_of(path: Path) -> Path:
 
 
 def weights_in(folder: Path) -> Path | None:
-    """Return the file or index that has a folder's weights."""
+    """Return the weights file or shard index in ``folder``, or None if there is none or the choice is ambiguous."""
     names = (
         IN_FOLDER if arithmetic_flags.loads_like_from_pretrained() else (IN_FOLDER[1], *IN_FOLDER)
     )

@@ -14,12 +14,12 @@ MAX_CAUSE_CHARS = 300
 
 
 def refused(path: Path, what: str) -> InvalidSpec:
-    """Return the error for a file; ``what`` continues the sentence after its name."""
+    """Return the error for an unusable weights file. ``what`` is a phrase such as "cannot be read"."""
     return InvalidSpec(f"{FIELD}: {path} {what}.", field=FIELD)
 
 
 def unfit(path: Path, differences: Sequence[str]) -> InvalidSpec:
-    """Return the error for a file of another model."""
+    """Return the error for a weights file that does not match the model, listing the first ``differences``."""
     more = f"; and {len(differences) - MAX_SHOWN} more" if len(differences) > MAX_SHOWN else ""
     return refused(
         path, f"does not fit this job's model: {'; '.join(differences[:MAX_SHOWN])}{more}"

@@ -1,7 +1,7 @@
 """Decides whether a file that differs from a model holds its base weights or belongs to another model.
 
-The body of the model must be there, tensor for tensor. What is put upon a body may be new or left out: a head, a LoRA, or the
-parts of the user's module around the one that the file is for.
+The file must contain every tensor of the model's backbone. Additions to the backbone may be missing or extra: a head, a
+LoRA adapter, or the rest of a user module that contains the backbone.
 """
 
 from __future__ import annotations
@@ -35,7 +35,12 @@ class Differences:
 
 
 class Verdict:
-    """Separates acceptable differences from errors."""
+    """Classifies the differences between a weights file and a model as acceptable, like a new head, or as errors.
+
+    Args:
+        roots: the prefixes of the modules that the file loads into.
+        found: the differences to classify.
+    """
 
     def __init__(self, outline: Outline, roots: list[str], found: Differences) -> None:
         self._outline, self._roots, self._found = outline, tuple(roots), found

@@ -37,7 +37,9 @@ def decode(
 
 
 def scope_named(name: str) -> object:
-    """Return the class or the dict of globals with which a path begins. Raises ``LookupError`` if there is none."""
+    """Return the user's class named ``module:Class``, or the globals of ``module``. Raise ``LookupError`` if there is
+    none.
+    """
     module, _, cls = name.partition(":")
     if not is_user_code(module):
         raise LookupError(name)

@@ -48,7 +48,7 @@ _BUILTIN = (list, tuple, dict)
 
 @dataclass(slots=True)
 class Encoded:
-    """A value as bytes."""
+    """An encoded value: its bytes, its large buffers, and whether it can be rebuilt."""
 
     data: bytes = b""
     buffers: list[memoryview] = field(default_factory=list)
@@ -73,7 +73,7 @@ class Encoded:
 
 
 def encode(value: object, refer: Refer = lambda value: None) -> Encoded:
-    """Encode a value with all that it holds."""
+    """Encode a value recursively. Objects for which ``refer`` returns a key are stored as references."""
     encoder = _Encoder(refer)
     return encoder.finish(encoder.node(value, MAX_DEPTH))
 

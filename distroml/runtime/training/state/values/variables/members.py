@@ -15,12 +15,12 @@ from distroml.runtime.training.state.values.variables.user_code import is_user_c
 from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
 
 Key = str | int
-"""A name or an index. One that the user's code does not spell, such as the place of a dict's item, begins with ``#``."""
+"""A member's name or index. Synthetic keys, such as the position of a dict item, start with ``#``."""
 
 MAPPINGS = (dict, OrderedDict)
 _PLAIN_KEYS = frozenset((str, int))
 _ATTRIBUTE = "#."
-"""Begins the key of a container's attribute, which an item of the same name must not hide."""
+"""The key prefix of a container's attributes, which distinguishes them from items of the same name."""
 
 
 class Scope(dict[str, Any]):

@@ -73,7 +73,10 @@ def is_large_array(value: Any) -> bool:
 
 
 def is_mapped(array: Any) -> bool:
-    """Return whether reading a dense array would read a file. Weights do not count, since each step reads them."""
+    """Return whether a dense array is memory-mapped from a file.
+
+    Parameters, which every step reads anyway, and small or modified tensors never count as mapped.
+    """
     if isinstance(array, np.ndarray):
         while issubclass(type(array), np.ndarray):
             array = array.base

@@ -1,4 +1,4 @@
-"""Decides which objects consist of variables, which are copied as a whole, and which are left to others."""
+"""Decides which objects a variable search enters, which are copied whole, and which are restored elsewhere."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from distroml.runtime.training.state.values.variables.search import Path, Variab
 from distroml.runtime.training.state.values.variables.user_code import FRAMEWORKS
 
 MAX_ARRAYS, MAX_OBJECTS, MAX_KEYS, MAX_ELEMENTS = 4096, 256, 64, 8
-"""The length up to which a container is entered: with large arrays, with objects, and a dict or a list with other mutable data."""
+"""The maximum lengths of containers that a search enters.
+
+In order, they apply to containers of large arrays, containers of objects, and dicts and lists of other mutable data.
+"""
 MAX_GROWTHS = 8
 """The number of steps with growth after which a container counts as a history, and only new items are read."""
 MAX_NESTING = 3
@@ -44,7 +47,11 @@ _GLOBAL_GENERATORS = (
 
 
 class Apart:
-    """Names the objects that a new process gets in another way, such as the weights, without keeping them alive."""
+    """Assigns keys to objects that a new process restores separately, such as weights, so that copies can refer to
+    them.
+
+    The objects are held by weak reference where possible.
+    """
 
     def __init__(self, objects: Iterable[Any]) -> None:
         self._keys: dict[int, str] = {}
@@ -85,7 +92,7 @@ class Apart:
 
 
 class Entering:
-    """Decides whether the members of a value are variables. It remembers its decisions about containers."""
+    """A predicate for whether a variable search enters a value or treats it as a whole. Container decisions are cached."""
 
     def __init__(self) -> None:
         self._decided: dict[Path, tuple[int, int, int, bool]] = {}
@@ -137,7 +144,7 @@ def has_state_dict(info: ClassInfo) -> bool:
 
 
 def is_stream(info: ClassInfo) -> bool:
-    """Return whether it is an iterable dataset, whose position a new process restores by reading it again."""
+    """Return whether a class is an iterable dataset, whose position a new process restores by reading it again."""
     return "torch.IterableDataset" in info.ancestors or "datasets.IterableDataset" in info.ancestors
 
 
@@ -198,7 +205,10 @@ def _layout(tensor: Tensor) -> object:
 
 
 def reference_to(value: object) -> Callable[[], Any]:
-    """Return a weak reference, unless torch may swap the tensor, which it refuses to do if there is one."""
+    """Return a weak reference to ``value`` if possible, else a callable that holds it strongly.
+
+    Tensors that PyTorch may swap are held strongly, since it refuses to swap one that has weak references.
+    """
     swaps_all = torch.__future__.get_swap_module_params_on_conversion()
     if issubclass(type(value), Tensor) and (swaps_all or type(value) not in (Tensor, nn.Parameter)):
         return lambda: value

@@ -84,7 +84,8 @@ class Limits:
 
     max_variables: int = 200_000
     max_in_libraries: int = 2000
-    """Variables in the objects of libraries, which are searched last. A service's client can lead to very many."""
+    """The maximum number of variables in library objects, which are searched last. A service client can have very many.
+    """
     max_length: int = 256
     """The length above which a container counts as a single variable and is not entered."""
     enters: Callable[[Variable], bool] = lambda variable: True
@@ -124,7 +125,7 @@ def variables(roots: Mapping[str, object], limits: Limits | None = None) -> Foun
 
 
 def fingerprints(found: Found) -> dict[Path, bytes]:
-    """Return the fingerprints of the variables that are neither entered nor aliases, for ``changed``."""
+    """Return a fingerprint of each leaf variable in the search result ``found``, for comparison by ``changed``."""
     return {variable.path: variable.fingerprint() for variable in _leaves(found)}
 
 
@@ -138,7 +139,7 @@ def changed(before: Mapping[Path, bytes], after: Found) -> list[Variable]:
 
 
 def spelled(path: Path) -> str:
-    """Return a path as it is written in messages."""
+    """Format a variable's path as a dotted name for messages."""
     words = (str(part).removeprefix("#.") for part in path)
     name = ".".join(word for word in words if not word.startswith("#"))
     return name.replace(":", ".", 1).removeprefix("__main__.")
@@ -196,7 +197,7 @@ class Search:
         self._listings = {}
 
     def run(self, roots: Mapping[str, object]) -> Found:
-        """Search breadth first."""
+        """Return the variables reachable from ``roots``, searching breadth first."""
         run = _Run(self._limits, self._listings, self.homes)
         run.search(roots)
         self._listings, self.homes = run.listings, run.found.homes
