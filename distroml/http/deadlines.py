@@ -15,7 +15,7 @@ MAX_DEADLINE_S: Final = 86_400
 def deadline_of(
     services: Services, node: str, within_s: float | None, *, drain: bool
 ) -> float | None:
-    """Return the time ``within_s`` seconds from now on the clock of ``node``, or None without a limit.
+    """Return the time ``within_s`` seconds from now on the clock of ``node``, or None if ``within_s`` is None.
 
     Using that node's clock makes the deadline independent of clock skew.
 

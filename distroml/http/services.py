@@ -121,7 +121,7 @@ class Series(Struct, frozen=True, kw_only=True):
     total: int
     """The number of points before downsampling."""
     whole_from_step: int = 0
-    """The first step from which all points are kept; 0 if the whole range is."""
+    """The first step that is stored at full resolution, or 0 if the whole range is."""
     times: tuple[float | None, ...] = ()
     """The Unix time of each point."""
     means: tuple[float, ...] = ()
@@ -198,7 +198,7 @@ class History(Protocol):
         """Return the latest metrics of several jobs, in the order of ``job_ids``.
 
         Args:
-            one_of_many: skip the disk for jobs recorded long ago.
+            one_of_many: return empty metrics for old jobs that are not cached, instead of reading them from disk.
         """
         ...
 
@@ -372,17 +372,16 @@ class Services(Protocol):
         """Wait until this node has applied every write that any node acknowledged before the call.
 
         Raises:
-            Unavailable: no leader with a majority confirmed it in time.
+            Unavailable: no leader with a majority confirmed the commit index in time.
         """
         ...
 
     async def transfer_leadership(self, target: str | None, timeout_s: float) -> str:
-        """Transfer leadership to ``target`` (None: the most advanced voter), and return the new
-        leader.
+        """Transfer leadership to ``target``, or to the most up-to-date voter if None, and return the new leader.
 
         Raises:
             NotFound: there is no such node.
-            Conflict: it cannot lead, or did not take over in time; the old leader still leads.
+            Conflict: the target cannot lead, or did not take over in time. The old leader still leads.
             Unavailable: there is no leader now.
         """
         ...
@@ -391,8 +390,8 @@ class Services(Protocol):
         """Make a node a voter (``votes=True``) or a learner. This is idempotent.
 
         Raises:
-            Conflict: the leader refuses.
-            OutcomeUnknown: it was not confirmed in time.
+            Conflict: the leader rejected the change.
+            OutcomeUnknown: the change was not confirmed in time.
         """
         ...
 
@@ -401,7 +400,9 @@ class Services(Protocol):
         ...
 
     def caught_up(self) -> bool:
-        """Return whether ``state`` includes every write acknowledged before this node started. It stays true."""
+        """Return whether ``state`` includes every write acknowledged before this node started. Once true, it stays
+        true.
+        """
         ...
 
     def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:

@@ -466,7 +466,7 @@ class Composition:
         return ChainMap(jobs, self.archive.pending) if self.archive else jobs
 
     async def _may_collect(self) -> None:
-        """Raise unless garbage collection is safe.
+        """Raise Unavailable unless garbage collection is safe.
 
         The local state must be current and not suspected of diverging, and no backup may hold deletions.
         """
@@ -527,7 +527,7 @@ class Composition:
         if superseded := self.registration.superseded():
             self._break(NodeBroken(superseded))
         if self.registration.done and self.config.name not in self.replica.state.nodes:
-            self._break(Reincarnate(self.incarnation + 1))  # it was removed while it was cut off
+            self._break(Reincarnate(self.incarnation + 1))  # the node was removed while partitioned
         if self.registration.done and entry is None:
             self.replicator.sweep()  # a Raft snapshot may have removed jobs without events
         for event in events:

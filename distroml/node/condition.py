@@ -28,7 +28,7 @@ from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 MEASURE_S: Final = 0.5
 ROUND_TRIPS_S: Final = 5.0
 LOG_STALL_S: Final = 3.0
-"""How long Raft log writes must stall before the node is broken. One slow sync is tolerated."""
+"""How long Raft log writes must stall before the node stops accepting new ranks. One slow sync is tolerated."""
 MAX_UNLINKED: Final = 16
 
 _log = logging.getLogger("distroml.node")
@@ -91,7 +91,7 @@ class SelfCheck:
             yield
 
     def now(self) -> tuple[str, Condition]:
-        """Return the reason why the node is broken ("" if it is not) and its condition.
+        """Return why the node cannot accept new ranks ("" if it can), and the results of its self-checks.
 
         The result is cached for ``MEASURE_S``.
         """

@@ -29,6 +29,7 @@ class DiskWatch:
     """A health monitor for one directory's disk. It polls in a thread, since any call may hang.
 
     Args:
+        use: the disk's name in reports, such as "data" or "store".
         mark: a path that exists while the disk is mounted. If None, the directory may be missing.
         tend: a callback that runs in the thread before each poll.
     """

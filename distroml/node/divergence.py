@@ -1,4 +1,4 @@
-"""Compares this node's replicated state with that of the others, and keeps it from acting on one that differs."""
+"""Compares this node's replicated state with its peers', so that a diverged node stops acting on its state."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ class DivergenceDetector:
             self._digesting = asyncio.create_task(digest(), name="digest")
 
     def compare_at_rest(self, state: ClusterState) -> None:
+        """Start hashing the state if a comparison is due although no new log entries arrive."""
         if self.comparison.due_at_rest(state.index, time.monotonic()):
             self.compare(state)
 

@@ -25,7 +25,7 @@ from distroml.node.features.tracing import start_tracing
 from distroml.node.registration import DEREGISTER_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
 
 CONVERGE_S = 1.0
-"""Local workers are compared with the assignment at least this often."""
+"""The maximum wait between reconciliations of the local workers with their assignment."""
 CONVERGE_PAUSE_PARTS = 3.0
 """The pause after reconciling local workers, as a multiple of the time that it took."""
 GOODBYE_S, GOODBYE_SHARE = 3.0, 0.25
@@ -44,8 +44,8 @@ class Node(Composition):
         """Serve until ``stop`` is set, then leave the cluster and stop.
 
         Raises:
-            Reincarnate: start again with a higher incarnation.
-            NodeBroken: a part stopped for good; the process should end.
+            Reincarnate: the caller must create a new node with a higher incarnation number.
+            NodeBroken: a component failed permanently, and the process should exit.
             ConfigError: an address or directory cannot be used.
         """
         async with stopping_parts() as stack:
@@ -184,8 +184,8 @@ class Node(Composition):
         """Leave the cluster gracefully and transfer leadership. The exit stack then stops the workers."""
         self.stopping = True
         _log.info("stopping")
-        given_s = self.config.settings.stop_deadline_s
-        ranks_s = given_s - min(GOODBYE_S, given_s * GOODBYE_SHARE) if given_s else None
+        deadline_s = self.config.settings.stop_deadline_s
+        ranks_s = deadline_s - min(GOODBYE_S, deadline_s * GOODBYE_SHARE) if deadline_s else None
         self.notices.signalled(ranks_s or MOVE_TIMEOUT_S + SAVE_TIMEOUT_S)
         self._on_notice()
         await self.registration.leave(ranks_s)
@@ -209,7 +209,7 @@ class Node(Composition):
                 self.supervisor.converge(self.replica.state)
             except Exception:  # one bad assignment must not stop the others for ever
                 _log.exception("could not converge the local workers")
-            # With thousands of jobs one pass takes milliseconds, and each applied entry asks for one.
+            # Throttle: with thousands of jobs one pass takes milliseconds, and every applied entry triggers one.
             await asyncio.sleep(
                 min(CONVERGE_PAUSE_PARTS * (time.monotonic() - began_s), CONVERGE_S)
             )

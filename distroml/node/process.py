@@ -30,7 +30,7 @@ from distroml.node.registration import Reincarnate
 from distroml.runtime.agent.identity import DataDirectory
 
 GC_OBJECTS = 20_000
-"""The garbage collector's allocation threshold. Concurrent requests far exceed Python's 700."""
+"""The garbage collector's allocation threshold, raised since concurrent requests far exceed the default of 700."""
 
 _log = logging.getLogger("distroml.node")
 

@@ -132,14 +132,13 @@ class Registration:
         )
 
     async def leave(self, within_s: float | None = None) -> None:
-        """Wait for this node's ranks to move, leave the cluster, and check that no rank remains.
+        """Wait a bounded time for this node's ranks to move elsewhere, then deregister from the cluster.
 
-        The leader learns from the reports that this node is stopping. It moves the ranks if there
-        is capacity, has them save a checkpoint if no other rank has their state, and otherwise ends
-        their generation at once.
+        The leader learns from the reports that this node is stopping. It moves the ranks if there is capacity, has them
+        save a checkpoint if no other rank has their state, and otherwise ends their generation at once.
 
         Args:
-            within_s: the time for all of that, instead of the usual ones.
+            within_s: the time that ranks get to move or save, replacing ``MOVE_TIMEOUT_S`` and ``SAVE_TIMEOUT_S``.
         """
         with contextlib.suppress(TimeoutError):
             await self._ranks_taken_away(within_s or MOVE_TIMEOUT_S)
@@ -159,7 +158,7 @@ class Registration:
     async def _ranks_taken_away(self, timeout_s: float) -> None:
         """Wait until the leader, which may be this node, has unassigned all of this node's ranks.
 
-        So generations end because this node left, not because its workers were killed.
+        Their generations are then recorded as ending because this node left, not because its workers were killed.
         """
         async with asyncio.timeout(timeout_s):
             while ranks_here(self._replica.state, self._config.name, self._incarnation):

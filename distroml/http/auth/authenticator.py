@@ -104,9 +104,10 @@ class Authenticator:
 
     @property
     def cookie(self) -> str:
-        """The name of the session cookie. Browsers ignore ports, so each cluster has its own.
+        """The name of the session cookie. Browsers share cookies across ports, so each cluster has its own name.
 
-        It never changes: the first token is pinned, so it keeps its place even once it is revoked.
+        The name is derived from the cluster's first token. It never changes, because that token's record is retained
+        even after revocation.
         """
         first = next(iter(self._node.state().accounts.tokens), "")
         return f"{COOKIE}_{tokens.digest(first)[:8]}"
@@ -208,9 +209,10 @@ class Authenticator:
         return not self.required or self._lease.holds(self.stale_reads_s)
 
     async def keep_lease(self) -> None:
-        """Renew the lease of an idle node.
+        """Renew the lease of an idle node if ``stale_reads_s`` is longer than the normal lease.
 
-        Call this regularly, or a long ``stale_reads_s`` would count from the last request.
+        Call this regularly. Otherwise only requests renew the lease, and ``stale_reads_s`` would count from the last
+        request instead of from the start of a partition.
         """
         if self.stale_reads_s > LEASE_S:
             await self._lease.renew_if_older(self.stale_reads_s / IDLE_RENEWALS)

@@ -94,7 +94,7 @@ class BrowserSignIn:
         """Exchange an authorization code for tokens, and return the caller that they identify.
 
         Raises:
-            Unauthorized: the provider refused it, or its tokens are not valid here.
+            Unauthorized: the provider rejected the code, or its tokens are not valid for this cluster.
             PermissionDenied: the user has no role.
             Unavailable: the provider cannot be reached.
         """

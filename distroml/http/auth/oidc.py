@@ -168,7 +168,7 @@ class OidcVerifier:
         header = unverified["header"]
         if header.get("alg") not in ALGORITHMS:
             raise jwt.InvalidAlgorithmError
-        if unverified["payload"].get("iss") not in self._issuers:  # not worth a fetch
+        if unverified["payload"].get("iss") not in self._issuers:  # reject before fetching keys
             raise jwt.InvalidIssuerError
         keys = await self._keys.known()
         try:

@@ -164,7 +164,10 @@ def check_dataset_url(
 
 
 def sender_of(caller: Caller, state: ClusterState) -> Sender | None:
-    """Describe the stored code that the caller may reuse without uploading it. None means all projects' code."""
+    """Describe the stored code that the caller may reuse without uploading it again.
+
+    Return None if the caller may reuse the code of all projects.
+    """
     if caller.may(CODE_ROLE, ALL_PROJECTS):
         return None
     projects = frozenset(name for name in caller.roles if caller.may(CODE_ROLE, name))

@@ -32,7 +32,8 @@ class ScopedServices:
     Members that take a job, or do not depend on projects, are delegated to the node unchanged.
 
     Args:
-        absent_job: the path's job, if it is missing or in a foreign project. Nothing is proposed then.
+        absent_job: the job id in the request's path, if that job is missing or hidden from the caller. ``propose`` then
+            returns an outcome without writing to the log.
     """
 
     __slots__ = ("_absent_job", "_address", "_caller", "_node")

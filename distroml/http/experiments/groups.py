@@ -85,7 +85,10 @@ class Groups:
         self.members.setdefault(run.get(self._by), []).append(run)
 
     def place(self, value: Value | None, orders: Sequence[Order]) -> list[tuple[int, float, bytes]]:
-        """Return a group's sort key: its value for the grouping field, and the mean of its runs for others."""
+        """Return the sort key of the group with this ``value``.
+
+        Sorting by the grouping field uses the value itself. Any other field uses the mean over the group's runs.
+        """
         return [
             sort_key_of(
                 value if order.field == self._by else _mean(self.members[value], order.field),

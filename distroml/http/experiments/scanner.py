@@ -39,7 +39,7 @@ class Scanner:
         return match[0]
 
     def expect(self, pattern: str, what: str) -> str:
-        """Consume and return the next token, or raise InvalidRequest if it does not match."""
+        """Consume and return the next token, or raise InvalidRequest saying that ``what`` was expected."""
         token = self.take(pattern)
         if token is None:
             raise self.error(f"expected {what}")

@@ -136,7 +136,10 @@ def with_only(run: RunView, columns: Sequence[Field]) -> RunView:
 
 
 def run_detail(job: Job, run: RunView, entries: Sequence[Entry], problem: str | None) -> RunDetail:
-    """Extend a run's view with its committed checkpoints and the files among its folder's ``entries``."""
+    """Extend a run's view with its committed checkpoints and the files among its folder's ``entries``.
+
+    ``problem`` is the reason why the files could not be listed, if any.
+    """
     path = f"/api/jobs/{job.job_id}"
     checkpoints = [
         checkpoint

@@ -122,7 +122,12 @@ async def with_newest(
     *,
     one_of_many: bool = False,
 ) -> AsyncIterator[tuple[Job, Newest]]:
-    """Yield each job with its latest metrics, fetched in batches. They are empty where ``reads`` returns False."""
+    """Yield each job with its latest metrics, which are fetched in batches.
+
+    Args:
+        reads: returns whether a job's metrics are needed. The other jobs get empty metrics.
+        one_of_many: skip the disk read for old jobs whose metrics are not cached.
+    """
     remaining = iter(jobs)
     while batch := list(islice(remaining, JOBS_PER_QUERY)):
         to_read = list(filter(reads, batch))

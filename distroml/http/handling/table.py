@@ -81,7 +81,7 @@ class Call(Struct, frozen=True):
 
     @property
     def streams(self) -> Share:
-        """The caller's share of the node's streams."""
+        """The caller's share of the node's limit on concurrent streams."""
         return Share(self.shared.streams, self.caller.subject)
 
     @property
@@ -155,7 +155,7 @@ class Route(Struct, frozen=True, kw_only=True):
     probe: bool = False
     """Whether this is a monitoring route, which is served even while a starting node catches up."""
     stale_ok: bool = False
-    """Whether the route is needed in an outage, so that a partitioned node trusts its last known tokens."""
+    """Whether the route is needed in an outage. A partitioned node then accepts its last known tokens indefinitely."""
     rate_limited: bool = True
     """Whether rate limits apply. Probes and heartbeats are exempt, as a rejection would look like a failure."""
     head: bool = True
@@ -253,7 +253,10 @@ async def newest_of(call: Call, job: Job) -> Newest:
 async def newest_of_all(
     call: Call, jobs: Sequence[Job], *, one_of_many: bool = False
 ) -> list[Newest]:
-    """Return the latest metrics of several jobs, in a single query if another node stores them."""
+    """Return the latest metrics of several jobs, in a single query if another node stores them.
+
+    With ``one_of_many``, old jobs whose metrics are not cached get empty metrics instead of a disk read.
+    """
     started = [job.job_id for job in jobs if job.started_at]
     results = iter(await call.services.history.newest_of_all(started, one_of_many=one_of_many))
     return [next(results) if job.started_at else _NOTHING_YET for job in jobs]

@@ -46,7 +46,10 @@ def _wrong_shape(message: str, kind: type[Struct]) -> InvalidRequest:
 
 
 def request_digest(what: str, body: bytes = b"") -> str:
-    """Return the hash of a request, which a retry with the same Idempotency-Key must match."""
+    """Return the hash of a request, which a retry with the same Idempotency-Key must match.
+
+    ``what`` identifies the operation, usually by its method and path.
+    """
     return hashlib.sha256(what.encode(errors="surrogatepass") + b"\n" + body).hexdigest()
 
 

@@ -18,7 +18,10 @@ _GPU_LABELS = ("node", "gpu", "index")
 
 
 def gpu_metrics(services: Services) -> Iterator[Metric]:
-    """Yield metrics for the GPUs of nodes that are not ``GONE``. Job labels are empty for hidden jobs."""
+    """Yield metrics for the GPUs of nodes that are not ``GONE``.
+
+    The job labels are empty if a GPU is free or the caller may not see its job.
+    """
     state = services.state()
     inventory = gpu_list(state, services.observed())
     info, health, drained, in_use, total, used, utilization, errors = (

@@ -1,4 +1,4 @@
-"""The metric of hosts that are set aside."""
+"""The Prometheus metric of hosts that are set aside (excluded from placement after failures)."""
 
 from __future__ import annotations
 

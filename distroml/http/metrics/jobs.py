@@ -21,7 +21,7 @@ MAX_RANKS = 1024
 """The maximum number of ranks, across all active jobs, that get their own series."""
 JOB_LABELS = ("project", "job_id", "name")
 _PROGRESS_LABELS = ("job", "job_id", "name")
-"""The labels of progress metrics. ``job_id`` repeats ``job``, which Prometheus renames as it has its own."""
+"""The labels of progress metrics. ``job_id`` repeats ``job``, which collides with Prometheus's own ``job`` label."""
 _JOB_METRICS = ("loss", "throughput", "accuracy", "data_wait")
 _STEP_PARTS = ("step", "data", "compute", "communication", "idle")
 

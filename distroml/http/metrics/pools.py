@@ -14,7 +14,7 @@ from distroml.runtime.coordinator.autoscaling.forecast import Forecast
 
 
 def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
-    """Yield gauges of the missing, idle and held slots that ``distroml forecast`` shows."""
+    """Yield gauges of missing slots, idle slots, and the slots of queued jobs that more hosts would not help."""
     missing = GaugeMetricFamily(
         "distroml_slots_missing",
         "Slots that jobs need beyond those free on running nodes.",

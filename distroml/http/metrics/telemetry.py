@@ -43,7 +43,10 @@ class Telemetry:
         self._throttles = throttles
 
     async def exposition(self, services: Services, caller: Caller) -> bytes:
-        """Render the metrics visible to a caller in Prometheus text format. ``services`` must be scoped to it."""
+        """Render the metrics visible to a caller in Prometheus text format.
+
+        ``services`` must already be restricted to the caller's projects.
+        """
         jobs = shown_jobs(services.state())
         newest = await services.history.newest_of_all(
             [job.job_id for job in jobs], one_of_many=True
@@ -68,7 +71,7 @@ class Telemetry:
         yield from gpu_metrics(services)
         yield from job_families
         if not caller.may(Role.READ, ALL_PROJECTS):
-            return  # other projects contribute to the rest
+            return  # the remaining metrics include data from other projects
         if has_timesheets:
             yield node_failures(state)
         yield set_aside(state)
@@ -102,7 +105,10 @@ class _Single(Collector):
 
 
 async def _scaling(services: Services, caller: Caller) -> Iterable[Metric]:
-    """Return autoscaling metrics on the leader only, so that not every node computes the same forecast."""
+    """Return the autoscaling metrics if this node is the leader and the caller may read all projects.
+
+    Followers export none, so that only one node computes the forecast.
+    """
     if services.raft().leader != services.name or not caller.may(Role.READ, ALL_PROJECTS):
         return ()
     result = await services.forecaster.get()

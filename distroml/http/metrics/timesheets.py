@@ -1,4 +1,4 @@
-"""Prometheus metrics from the replicated timesheets: time by activity, cost of failures, and queue waits."""
+"""Prometheus metrics from replicated time accounting: time by activity, cost of failures, and queue waits."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ from distroml.spec import Checkpointing, JobSpec, Name
 from distroml.spec.store_urls import parse_store
 
 IMPORT_BATCH_BYTES = 16 * 1024
-"""Limit on the encoded checkpoints in one log entry."""
+"""The maximum serialized size of the checkpoint records in one Raft log entry."""
 EXPORT_CHUNK_BYTES = 1024 * 1024
 MAX_POINTS = 10_000
 """The maximum number of points of a metric that are searched for its values at checkpoints."""

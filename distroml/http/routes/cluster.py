@@ -134,7 +134,10 @@ async def get_digest(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def _parse_body(call: Call, kind: type[_Body], *, shape: str, field: str) -> _Body:
-    """Decode the JSON request body as ``kind``. An empty body means all defaults."""
+    """Decode the JSON request body as ``kind``. An empty body means all defaults.
+
+    ``shape`` is an example of a valid body. It and ``field`` are used only in the error.
+    """
     body = await limits.read_body(call.request, call.settings)
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
@@ -228,7 +231,7 @@ _READS = tuple(
         handler=handler,
         query=Read,
         responses=(ResponseSpec(200, summary, body),),
-        stale_ok=handler is not get_workers,  # which names jobs
+        stale_ok=handler is not get_workers,  # the list of workers reveals jobs
     )
     for noun, summary, handler, body in (
         ("workers", "All worker processes that agents report", get_workers, views.WorkerList),

@@ -194,7 +194,7 @@ def _as_hashed(body: Registration) -> Registration:
 
 
 async def _with_previous(call: Call, order: Order) -> Order:
-    """Add the dataset's newest version at the same location to the order, so that its index can be reused.
+    """Set ``order.previous`` to the dataset's newest version at the same location, so that its index can be reused.
 
     The order is unchanged if some nodes do not support reuse yet.
     """
@@ -210,9 +210,9 @@ async def _with_previous(call: Call, order: Order) -> Order:
 
 
 def _is_same_place(url: str, other: str) -> bool:
-    """Return whether file stamps recorded for one URL are valid for the other.
+    """Return whether two dataset URLs are the same location for the purpose of detecting unchanged files.
 
-    All hub URLs match: each commit has its own URL, but the stamps are content hashes.
+    All Hugging Face Hub URLs match: each commit has its own URL, but its files are identified by content hashes.
     """
     return url == other or all(location.startswith("hf://") for location in (url, other))
 

@@ -148,7 +148,10 @@ async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
 
 
 async def project_to_write(call: Call, named: str | None) -> str:
-    """Return the project for a write, requiring the submit role. Catch up with the log first if it is unknown."""
+    """Return the project that a write applies to, requiring the submit role in it.
+
+    If the ``named`` project is unknown to this node, catch up with the log first.
+    """
     if named is not None and call.services.state().project(named) is None:
         await call.services.read_barrier(call.settings.write_timeout_s)
     return project_of(call, Role.SUBMIT, named)

@@ -104,7 +104,7 @@ async def leave(call: Call, project: str, body: views.WorkerRequest) -> views.Wo
 
 
 async def meet(call: Call, project: str, body: views.BarrierRequest) -> views.WaitView:
-    """Arrive at a round, and wait up to ``wait_s`` for all other ranks of the group.
+    """Enter a barrier or an agreement, and wait up to ``wait_s`` for all other ranks of the group.
 
     Repeat the request until ``done`` is true. For an agreement, ``value`` then holds the agreed value.
     """
@@ -149,6 +149,10 @@ async def _arrive_and_wait(
     """Record a worker's arrival in the log unless it is already there, then wait once for the group to change.
 
     Nothing is proposed after the wait, because only another request proves that the worker is still alive.
+
+    Args:
+        record: applies the command to a group locally. It returns the same object if the arrival is already recorded.
+        view: builds the response from the group's state.
     """
 
     def is_news() -> bool:

@@ -44,7 +44,7 @@ class StacksView(Struct, frozen=True, kw_only=True):
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A command to run next to one of a job's ranks."""
+    """A command to run on the node, and in the environment, of one of a job's ranks."""
 
     command: Annotated[
         tuple[str, ...],
@@ -128,7 +128,7 @@ async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def start_exec(call: Call, query: Query) -> web.StreamResponse:
-    """Start a command next to a rank, with the job's directory, environment, user and resource limits.
+    """Start a command on a rank's node, with the job's directory, environment, user and resource limits.
 
     Use the returned ``exec_id`` to read its output and send input. The command is terminated after ``lease_s`` seconds
     without a request.

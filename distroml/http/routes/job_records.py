@@ -98,6 +98,7 @@ async def metrics_response(
     """Build the metrics response for a live or archived job.
 
     Args:
+        known: the job's metric names with their latest values.
         readers: the function that reads a series for each rank. The key None means all ranks merged.
     """
     check_steps(query.from_step, query.to_step)

@@ -170,7 +170,7 @@ async def free(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _leftovers(call: Call, role: Role, project: str | None) -> dict[str, Leftover]:
-    """Return the leftovers, by job id, of the given project or of all projects where the caller has ``role``."""
+    """Return the records of deleted jobs' files, by job id, in ``project`` or wherever the caller has ``role``."""
     if project is not None:
         project_of(call, role, project)
     return {

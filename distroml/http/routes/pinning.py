@@ -69,7 +69,7 @@ def check_caches(
 def _inherited(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:
     """Return the pinned datasets of the job that this one resumes from, if any.
 
-    The new job must reuse them, because a step number is a position in their sample order only.
+    The new job must reuse them, because a step number identifies a position only in the original sample order.
     """
     start = spec.init_from
     origin = state.known_job(

@@ -1,4 +1,4 @@
-"""Autoscaling routes: the forecast of missing and idle slots, and the pools of hosts that follow it."""
+"""Autoscaling routes: the forecast of missing and idle slots, and the host pools that are scaled by it."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from distroml.spec import MAX_PRIORITY
 
 
 class QueueQuery(Read, frozen=True, kw_only=True):
-    """Parameters of the queue."""
+    """Query parameters that filter and paginate the queue."""
 
     project: Annotated[str, Meta(min_length=1, description="only this project's jobs")] | None = (
         None

@@ -72,7 +72,7 @@ class RunsQuery(JobsQuery, frozen=True, kw_only=True):
 
 
 class SearchQuery(RunsQuery, frozen=True, kw_only=True):
-    """Parameters of a search."""
+    """Query parameters of a run search, including its columns and pagination."""
 
     columns: (
         Annotated[
@@ -91,7 +91,7 @@ class SearchQuery(RunsQuery, frozen=True, kw_only=True):
 
 
 class GroupsQuery(RunsQuery, frozen=True, kw_only=True):
-    """Parameters of a list of groups."""
+    """Query parameters that group runs and select the fields to aggregate."""
 
     by: Annotated[
         str,

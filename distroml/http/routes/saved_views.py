@@ -36,7 +36,7 @@ class ViewsQuery(Read, frozen=True, kw_only=True):
 
 
 class RemovalQuery(Query, frozen=True, kw_only=True):
-    """Query parameters that name the view to remove. A view's name may not be valid in a URL path."""
+    """Query parameters that name the view to remove. The name is not in the path, where it might be invalid."""
 
     name: ViewName
     project: ProjectName | None = None
@@ -99,12 +99,12 @@ async def remove_view(call: Call, query: RemovalQuery) -> web.StreamResponse:
     return web.Response(status=204, headers=replay_headers(await propose_or_raise(call, command)))
 
 
-def _requester_fields(call: Call, named: str | None, name: str) -> dict[str, Any]:
+def _requester_fields(call: Call, project_name: str | None, name: str) -> dict[str, Any]:
     """Check that the caller may change a view, and return the command's project, owner and admin fields.
 
     Checking here keeps commands that the state machine would reject out of the log.
     """
-    caller, project = call.caller, project_of(call, Role.SUBMIT, named)
+    caller, project = call.caller, project_of(call, Role.SUBMIT, project_name)
     owner = caller.name if caller.subject else ""
     is_admin = caller.may(Role.ADMIN, project)
     view = call.services.state().saved_views.get(project, {}).get(name)

@@ -1,4 +1,7 @@
-"""Routes that list the storage inventory, and that download, replicate or discard loose files."""
+"""Routes that list the storage inventory, and that download, replicate or discard loose files.
+
+Loose files are files on a node that no checkpoint or commit covers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The route for a job's timeline: its periods, the placement of its ranks, and its goodput."""
+"""The route for a job's timeline: how it spent its time, where its ranks ran, and its goodput."""
 
 from __future__ import annotations
 

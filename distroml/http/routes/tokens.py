@@ -104,7 +104,10 @@ def _check_roles(call: Call, body: views.TokenRequest) -> None:
 
 
 def _expiry(call: Call, expires_in_s: int | None) -> float | None:
-    """Return the expiry time of a new token. A project admin's new token cannot outlive their own."""
+    """Return the expiry time of a new token, or None if it never expires.
+
+    Unless the caller is a cluster admin, the new token cannot outlive the caller's own token.
+    """
     own_token = call.services.state().accounts.tokens.get(call.caller.token_id)
     latest = (
         None

@@ -42,19 +42,19 @@ _Project = Annotated[
 
 
 class InProject(Query, frozen=True, kw_only=True):
-    """Query of a write to a group."""
+    """Query parameters of a write to a worker group."""
 
     project: _Project | None = None
 
 
 class GroupsQuery(Read, frozen=True, kw_only=True):
-    """Query of the list of groups."""
+    """Query parameters for listing worker groups."""
 
     project: _Project | None = None
 
 
 class GroupQuery(GroupsQuery, frozen=True, kw_only=True):
-    """Query of one group."""
+    """Query parameters for reading one worker group."""
 
     rank: Annotated[int, Meta(ge=0, description="only this rank's worker and file")] | None = None
 

@@ -27,10 +27,11 @@ def parse_proxies(text: str) -> tuple[Network, ...]:
 def client_address(peer: str, forwarded_for: Sequence[str], proxies: Sequence[Network]) -> str:
     """Return the client's address: the nearest hop that is not a trusted proxy.
 
-    Each proxy appends the address that it saw, so all entries before that one are the client's own claim.
+    Each proxy appends the address of its own peer. Entries before the nearest untrusted hop may be forged by the
+    client.
 
     Args:
-        peer: the other end of the connection.
+        peer: the remote address of the connection.
         forwarded_for: the ``X-Forwarded-For`` headers.
     """
     address = _parsed(peer)

@@ -127,10 +127,11 @@ class Admission:
         return caller
 
     async def _catch_up(self, caller: Caller, path: Mapping[str, str], query: Query) -> str | None:
-        """Catch up with all acknowledged writes, and return the path's job id if the caller still cannot see it.
+        """Catch up with all acknowledged writes, and return the path's job id if the caller still cannot see the job.
 
-        The job or project may have just been created through another node. Those hidden from the caller take the same
-        code path as missing ones, so that timing does not reveal that they exist.
+        The job or project may have just been created through another node. Hidden and missing ones take the same code
+        path, so that timing does not reveal which exist. A local read tolerates a failure to catch up, and a cluster
+        admin's write to a job does not wait at all.
         """
         services = self._services
         if isinstance(query, Read) and query.consistency == "local":
@@ -141,7 +142,7 @@ class Admission:
             and not isinstance(query, Read)
             and caller.may(Role.ADMIN, ALL_PROJECTS)
         ):
-            return None  # allowed whichever project the job is in, so the log can decide
+            return None  # the caller has access to every project, so the state machine decides
         else:
             await services.read_barrier(services.settings.write_timeout_s)
         return None if is_path_visible(caller, path, services.state()) else path.get("job_id")

@@ -47,7 +47,7 @@ async def begin_stream(request: web.BaseRequest, response: web.StreamResponse) -
     """Send the headers of a streamed response, such as a download or a WebSocket."""
     add_headers(request, response, cast(_Protocol, request.protocol).services)
     if response.content_length is None:
-        # nginx would buffer some KiB first.
+        # Without this header, nginx buffers several KiB before it forwards anything.
         response.headers.setdefault("X-Accel-Buffering", "no")
     await response.prepare(request)
     request[RESPONSE_BEGUN] = True

@@ -15,8 +15,8 @@ from distroml.http.server.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, 
 def fit_to_file_limit(settings: HttpSettings, open_files: int) -> HttpSettings:
     """Return the settings with the connection limits lowered to fit a limit on open files.
 
-    Half of the files are reserved for the node's other work. Excess connections also exist briefly, up to a few times
-    the number that is accepted at once.
+    Half of the file descriptors are reserved for the node's other work. The backlog is limited too, because rejected
+    connections briefly hold descriptors, up to a few times the backlog.
     """
     return replace(
         settings,

@@ -79,7 +79,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     """Limit on open WebSocket and SSE streams."""
     connections_max: int = 2048
     backlog: int = 1024
-    """Connections that may wait to be accepted; also how many are accepted at once."""
+    """The maximum number of connections that wait to be accepted, and that are accepted in one batch."""
     keepalive_timeout_s: float = 75.0
     stream_heartbeat_s: float = 20.0
     stream_send_timeout_s: float = 10.0
@@ -95,7 +95,10 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     token_rate_per_s: float = TOKEN_RATE_PER_S
     """The rate limit per token, or 0 for no limit."""
     address_rate_per_s: float | None = None
-    """The rate limit per address, or 0 for no limit. None means ``ADDRESS_RATE_PER_S`` with accounts, else 0."""
+    """The rate limit per address, or 0 for no limit.
+
+    None means ``ADDRESS_RATE_PER_S`` if the cluster requires credentials, and no limit otherwise.
+    """
     trusted_proxies: tuple[Network, ...] = ()
     """The proxies whose ``X-Forwarded-For`` header is trusted."""
     certificate: ServerCertificate | None = None
@@ -197,7 +200,7 @@ def idempotency_key(request: web.Request) -> str | None:
     """Return the ``Idempotency-Key`` header, or None if it is absent.
 
     Raises:
-        InvalidRequest: given twice, empty, too long or not visible ASCII.
+        InvalidRequest: the header is repeated, empty, too long or not visible ASCII.
     """
     keys = request.headers.getall(KEY_HEADER, [])
     if not keys:
@@ -317,8 +320,8 @@ def _plain(body: bytes) -> bytes:
 def _is_plain(body: bytes) -> bool:
     """Return whether the body is certainly UTF-8 JSON without duplicate fields.
 
-    A duplicate field loses a colon in a round trip. Counting colons is several times faster than searching for
-    duplicates.
+    Decoding and re-encoding drops a duplicate field, and with it a colon. Comparing the numbers of colons is several
+    times faster than searching for duplicates.
     """
     if b"\\u003" in body:
         return False  # possibly an escaped colon

@@ -27,8 +27,8 @@ class RateLimit:
     """A rate limiter with one token bucket per key.
 
     Args:
-        what: what a key stands for, such as "address".
-        per_s: requests a second; 0: no limit.
+        what: the type of the keys, such as "address", for error messages and metrics.
+        per_s: the allowed requests per second and key, or 0 for no limit.
     """
 
     def __init__(self, what: str, per_s: float) -> None:
@@ -61,9 +61,10 @@ class RateLimit:
 
 
 class Gate:
-    """A concurrency limit that no single caller can exhaust.
+    """A limit of ``most`` concurrent permits, shared fairly among authenticated callers.
 
-    A caller gets a permit only while more permits are free than it already holds.
+    Such a caller gets a permit only while more permits are free than it already holds, so it can hold about half of
+    them. ``what`` names the limited resource, such as "streams", in error messages and metrics.
     """
 
     def __init__(self, what: str, most: int) -> None:

@@ -23,7 +23,7 @@ from distroml.security.server_certificate import ServerCertificate
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 SHUTDOWN_TIMEOUT_S: Final = 30.0
-"""Time for a client to take the rest of a response, once its connection is being closed."""
+"""How long a client may take to receive the rest of a response after its connection starts closing."""
 CONNECTIONS_PER_HANDSHAKE: Final = 4
 """The ratio of the connection limit to the limit on pending handshakes, which also use file descriptors."""
 ACCEPT_PAUSE_S: Final = 0.1

@@ -32,7 +32,7 @@ _Projects = dict[str, str]
 
 
 class ChangesMessage(Struct, frozen=True, tag=CHANGES, tag_field="type", kw_only=True):
-    """The ids of the jobs that have changed since the last message. At most one comes in a second."""
+    """The ids of the jobs that have changed since the last message. Sent at most once per second."""
 
     changed: Annotated[
         list[str], Meta(description="jobs that are new, or whose status, labels or record changed")

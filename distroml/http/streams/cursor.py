@@ -30,7 +30,7 @@ def decode_cursor(text: str, job_id: str) -> Cursor:
     """Parse an encoded cursor and check that it belongs to the job.
 
     Raises:
-        InvalidRequest: it is invalid, or another job's.
+        InvalidRequest: the cursor is malformed or belongs to another job.
     """
     try:
         if len(text) > MAX_CURSOR_CHARACTERS:

@@ -1,4 +1,4 @@
-"""Events of jobs for streams: bounded replay by log position, and a wake-up per reader.
+"""Replay of recent job events from a log position, and notification of the streams that wait for new ones.
 
 ``node`` wires it to the replica: ``JobEvents(replica.recent_events)`` and ``replica.listen(events.applied)``.
 Readers pull, so that a slow one costs nothing: there is no queue per reader. A position is a log index and the
@@ -48,9 +48,10 @@ class JobEvents:
     def since(
         self, job_id: str, position: Position, submit_index: int
     ) -> tuple[list[tuple[Event, Position]], bool]:
-        """Return the job's events from ``position`` on, and whether none is missing.
+        """Return the job's events from ``position`` on, and whether all of them are still retained.
 
-        Each event is paired with the position that follows it.
+        Each event is paired with the position that follows it. ``submit_index`` is the log index of the job's first
+        event.
         """
         numbered = list(_numbered(self._recent(job_id)))
         following = [(e, Position(p.index, p.ordinal + 1)) for e, p in numbered if p >= position]

@@ -36,9 +36,9 @@ from distroml.model import Event, Job
 from distroml.model.layout.protection import Protection
 
 BATCH_RECORDS = 500
-"""Records read from history at a time; bounds what one stream holds in memory."""
+"""The number of history records read at a time, which bounds the memory of one stream."""
 MESSAGES_PER_TURN = 32
-"""Messages sent before yielding to the event loop: a fast socket never makes the sender wait."""
+"""The number of records sent before yielding to the event loop. Writes to a fast client never yield by themselves."""
 END_SETTLE_S = 1.0
 """How long a finished job's history must be quiet before its stream closes. Late batches come from peers."""
 END_SETTLE_MOST_S = 5.0
@@ -46,7 +46,7 @@ CATCH_UP_S = 2.0
 """How long to wait for this node to reach a cursor's log index before responding with 503."""
 CATCH_UP_POLL_S = 0.02
 NOW = "now"
-"""A cursor that skips everything before the connection."""
+"""The cursor value that skips all records from before the client connected."""
 
 
 class MessageType(StrEnum):
@@ -168,6 +168,7 @@ class _Settling:
         self._quiet_since = 0.0
 
     def done(self, now: float, *, fresh: bool) -> bool:
+        """Return whether the stream may close. ``fresh`` is whether the latest read returned any records."""
         if self._over_since is None:
             self._over_since = self._quiet_since = now
         if fresh:

@@ -41,7 +41,7 @@ _Source = Callable[[], AsyncGenerator[Message]]
 
 
 class StreamQuery(Read, frozen=True, kw_only=True):
-    """Parameters of a stream."""
+    """Query parameters that select the starting position and message types of a job's stream."""
 
     cursor: str | None = None
     """The cursor of the message to resume after, or ``now`` for the current state and only new messages."""

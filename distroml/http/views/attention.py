@@ -134,7 +134,7 @@ def _item(trouble: Trouble) -> AttentionItem:
 
 
 def of_cluster(found: Diagnosis, state: ClusterState, now: float) -> Iterator[Trouble]:
-    """Yield the errors and warnings of a cluster diagnosis."""
+    """Yield the errors and warnings of the cluster diagnosis ``found``, except a new cluster's missing backup."""
     is_new = not any(job.created_at < now - WORTH_A_BACKUP_S for job in state.jobs.values())
     for check, findings in found.checks.items():
         if check == "backup" and state.last_backup is None and is_new:
@@ -193,7 +193,11 @@ def of_jobs(
 
 
 def _not_stored(job: Job, now: float, ended_within_s: float) -> Trouble | None:
-    """Return the problem of a job with unstored files, or None if their upload is merely in progress."""
+    """Return the problem of a job whose files are not durably stored.
+
+    Return None if their upload is merely in progress, or if the job finished more than ``ended_within_s`` ago and no
+    longer tries to store them.
+    """
     first = job.unstored[0]
     if not first.problem and now - first.since < STALLED_S:
         return None

@@ -194,7 +194,9 @@ class ImportView(Struct, frozen=True, kw_only=True):
 
 
 def diverged_metrics(job: Job, series: Series) -> dict[int, str]:
-    """Return the non-finite metric values of a job's checkpoints, by step. The log does not record those.
+    """Return "NaN", "Infinity" or "-Infinity" for each checkpoint whose metric was not finite, keyed by step.
+
+    The Raft log does not record such values, so they are looked up in the history.
 
     Args:
         series: the job's ``checkpointing.best_metric``, from its history.

@@ -308,7 +308,10 @@ def node_view(
     state: ClusterState,
     only_copies: Sequence[LooseFiles],
 ) -> NodeView:
-    """Build the API representation of a node, omitting details of projects that the caller cannot see."""
+    """Build the API representation of a node, omitting details of projects that the caller cannot see.
+
+    ``only_copies`` lists the uncommitted files that exist only on this node.
+    """
     name, observation = node.name, _current(node, observed)
     report = observation.report if observation else None
     inventory = report.inventory if report else Inventory()

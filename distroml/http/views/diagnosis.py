@@ -90,6 +90,10 @@ def diagnosis(
     """Run all diagnostic checks on the cluster.
 
     Recent reports determine which nodes are up, because the replicated statuses are stale when there is no leader.
+
+    Args:
+        differing: the nodes whose state differs from this node's, with the log index of the last mismatch.
+        name: the name of this node.
     """
     reporting = {
         node: observation

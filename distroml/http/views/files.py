@@ -63,7 +63,10 @@ def file_list(
     search: str = "",
     folders: bool = False,
 ) -> JobFileList:
-    """Return a page of the entries at or below ``path``, starting after ``after``. Totals include all levels."""
+    """Return a page of the entries at or below ``path`` whose paths sort after ``after``.
+
+    With ``folders``, only one directory level is listed, but the totals still cover all levels.
+    """
     path = "/".join(_parts(path))
     matches = _below(tree, path) if path else without_displaced(tree)
     if needle := search.casefold():

@@ -147,7 +147,7 @@ class CheckpointSummary(Struct, frozen=True, kw_only=True):
 
 
 class PlatformView(Struct, frozen=True, kw_only=True):
-    """The hardware and software on which some ranks of a run computed, and the steps for which they did."""
+    """A hardware and software platform that some ranks of a run used, with the range of steps computed on it."""
 
     processor: str
     instructions: Annotated[str, Meta(description="the vector instructions that torch used")]

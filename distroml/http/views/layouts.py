@@ -14,7 +14,7 @@ from distroml.spec.strategies import MESH_AXES
 
 
 class LayoutView(Struct, frozen=True, kw_only=True):
-    """A job's parallelism strategy, and the ranks that hold each piece of its state."""
+    """A job's parallelism strategy, and the ranks that hold each shard of its state."""
 
     strategy: str
     compression: Annotated[str | None, Meta(description="compression method in use")]

@@ -23,7 +23,7 @@ from distroml.model.nodes.pools import (
 from distroml.runtime.coordinator.autoscaling.defects import defect_of
 
 SLOW_S: Final = 60.0
-"""How long a host may take to hand over its files before a warning is shown."""
+"""How long a host may take to copy its files to other nodes before a warning is shown."""
 STUCK_S: Final = 900.0
 """How long a host may take to leave its pool, for any other reason, before a warning is shown."""
 MAX_NAMED: Final = 8
@@ -105,7 +105,10 @@ def _of_host(pool: Pool, name: str, node: Node | None, now: float) -> PoolProble
 
 
 def _to_release(name: str, node: Node | None, what: str) -> str:
-    """Return advice on how to save or abandon the files that prevent a host's termination."""
+    """Return advice on how to save or abandon the files that prevent a host's termination.
+
+    ``what`` is the type of those files, from the host's ``only_copy`` field.
+    """
     if node is not None and node.status not in GONE:
         return (
             "It goes once other nodes have the files, so see that they have disk space; 'distroml storage ls' has more. "

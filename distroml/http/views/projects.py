@@ -61,7 +61,12 @@ class UsageHistory(Struct, frozen=True, kw_only=True):
 def daily_usage(
     project: str, counted: Mapping[int, DayOfUse], admitted: Sequence[Job], days: range, now: float
 ) -> DailyUsage:
-    """Return a project's usage per day: the recorded totals, plus admitted jobs' use since their last change."""
+    """Return a project's slot time and GPU time on each of ``days``.
+
+    Args:
+        counted: the usage recorded so far, by day number.
+        admitted: the jobs that hold resources now. Their usage since their last change is added.
+    """
     for job in admitted:
         counted = with_use(counted, usage_of(job), max(job.changed_at, days[0] * DAY_S), now)
     used = [counted.get(day, UNUSED) for day in days]
@@ -75,7 +80,12 @@ def daily_usage(
 def project_view(
     project: Project, jobs: Sequence[Job], leftover_bytes: int, loose_bytes: int
 ) -> ProjectView:
-    """Build a project's API representation from its jobs and the sizes of its leftover and loose files."""
+    """Build a project's API representation, including its current usage.
+
+    Args:
+        leftover_bytes: the size of the files that the project's deleted jobs left in stores.
+        loose_bytes: the size of the project's files on nodes that no checkpoint or commit covers.
+    """
     admitted = (usage_of(job) + spares_of(job) for job in jobs if job.status in ADMITTED)
     counts = Counter(job.status for job in jobs)
     usage = UsageView(

@@ -149,7 +149,7 @@ def queue_view(
 
 
 def _in_order(waiting: list[Job], plan: Schedule) -> list[tuple[Job, Obstacle]]:
-    """Return the waiting jobs in queue order, each with its obstacle.
+    """Return the waiting jobs in queue order, each with the reason why it cannot start.
 
     Jobs that the scheduler examined come first, then the remaining jobs round-robin by project, then those it skips.
     """

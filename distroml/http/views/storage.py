@@ -60,7 +60,7 @@ class StorageList(Struct, frozen=True, kw_only=True):
 def storage_list(
     state: ClusterState, *, project: str | None, node: str | None, loose: bool, limit: int
 ) -> StorageList:
-    """List the inventory, or only its loose files if ``loose`` or ``node`` is given."""
+    """List the storage inventory. With ``loose`` or ``node``, list only files that no checkpoint or commit covers."""
     if loose or node is not None:
         records = (
             (name, record) for name, record in state.loose.items() if node in (None, record.node)

@@ -1,4 +1,4 @@
-"""The API representation of a job's timeline: its periods, the placement of its ranks, and its goodput."""
+"""The API representation of a job's timeline: how it spent its time, where its ranks ran, and its goodput."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ class WebhookSecret(Struct, frozen=True, kw_only=True):
 
 
 class AllowedDestinations(Struct, frozen=True):
-    """The names and networks that notifications may go to."""
+    """The host names and networks to which webhooks and experiment trackers may send."""
 
     allowed: tuple[str, ...]
 

@@ -167,7 +167,7 @@ def _own_name(settings: NodeSettings, voters: dict[str, Address], *, named: bool
 
 
 def _check_others(me: str, voters: dict[str, Address], listen: Address) -> None:
-    """Refuse settings under which this node would mistake itself for a peer."""
+    """Raise ConfigError if another voter has a wildcard address at which this node would reach itself."""
     for name, at in voters.items():
         if name != me and is_wildcard(at.host) and at.port == listen.port:
             raise ConfigError(

@@ -118,7 +118,10 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> NodeConfig:
 
 
 def _with_stored_cluster_id(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSettings:
-    """Restore the cluster id's env-file quotes if the data directory was created with them."""
+    """Keep the quotes around ``DISTROML_CLUSTER_ID`` if the data directory was created with the quoted id.
+
+    Quotes from an env file are normally stripped, which would change the id of such a cluster.
+    """
     raw_id = environ.get(f"{ENV_PREFIX}CLUSTER_ID", settings.cluster_id)
     if raw_id == settings.cluster_id or unwrapped(raw_id) not in ("", settings.cluster_id):
         return settings
@@ -162,10 +165,10 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     command_of(settings, "provider_command")
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
-    place = resolve_identity(settings)
+    identity = resolve_identity(settings)
     http = parse_address(settings.http, "http")
     security = load_link_security(
-        name=place.name,
+        name=identity.name,
         cluster_id=settings.cluster_id,
         cluster_key_file=_path(settings.cluster_key_file),
         tls_cert=_path(settings.tls_cert),
@@ -175,20 +178,20 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     certificate, oidc = certificate_of(settings), oidc_of(settings)
     auth = bool(settings.auth or settings.admin_token_file or oidc)
     if not (settings.insecure or security.authenticates):
-        check_loopback(place.listen)
+        check_loopback(identity.listen)
     if not settings.insecure:
         check_guarded(http, tls=certificate is not None, tokens=auth)
-    data_dir = _data_dir(settings, place.name)
+    data_dir = _data_dir(settings, identity.name)
     cache_dir = _directory(settings.data_cache_dir or data_dir, "data_cache_dir")
     cache_bytes = settings.data_cache_bytes
     return NodeConfig(
-        name=place.name,
-        voters=place.voters,
-        advertise=place.advertise,
-        listen=place.listen,
+        name=identity.name,
+        voters=identity.voters,
+        advertise=identity.advertise,
+        listen=identity.listen,
         http=http,
         http_url=http_url_of(
-            settings.http_url, http, place.own.host, "https" if certificate else "http"
+            settings.http_url, http, identity.own.host, "https" if certificate else "http"
         ),
         certificate=certificate,
         auth=auth,
@@ -221,7 +224,7 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
         # A voter defers to another candidate for half of this time, and that candidate's vote request takes one round
         # trip to arrive.
         pre_vote_retry_s=max(defaults.pre_vote_retry_s, 2 * round_trip_s),
-        # After a pause TCP starts slowly, and takes three round trips for one chunk.
+        # After an idle period, TCP slow start needs three round trips for one Raft snapshot chunk.
         snapshot_stall_s=max(defaults.snapshot_stall_s, 6 * round_trip_s),
         alone_wait_s=2 * LinkLimits().backoff_max_s if settings.peers else 0.0,
         compaction_entries=settings.snapshot_entries,
@@ -242,7 +245,7 @@ def detector_settings(settings: NodeSettings) -> DetectorSettings:
     interval_s, silence_s = settings.report_interval_ms / 1000, settings.node_timeout_ms / 1000
     defaults = DetectorSettings()
     return DetectorSettings(
-        # A node whose connection was reset is back after the handshakes of TCP, TLS and the link, and one report.
+        # Reconnecting takes four round trips: the TCP, TLS and link handshakes, and one report.
         closed_silence_s=defaults.closed_silence_s + 4 * settings.round_trip_ms / 1000,
         silence_s=silence_s,
         suspect_silence_s=min(silence_s, max(defaults.suspect_silence_s, 2 * interval_s)),

@@ -30,10 +30,11 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
     """Return the node name stored in the data directory, or ``host`` if the directory is new.
 
     Args:
-        original: what ``original_of`` returns for the directory now.
+        record: the identity stored in the directory, if any.
+        original: the directory's current fingerprint from ``original_of``, which a copy does not share.
 
     Raises:
-        ConfigError: it may be a copy of the directory of another node.
+        ConfigError: the directory may be a copy of another node's.
     """
     if record is None:
         return host
@@ -49,7 +50,10 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
 
 
 def series(host: str) -> str | None:
-    """Return the stable part of a generated container or pod host name, or None for other names."""
+    """Return a key that is shared by successive host names of a recreated container or pod.
+
+    The key is "container" for any container id, and "pod NAME" for a Deployment's pods. Other host names yield None.
+    """
     if _CONTAINER.fullmatch(host):
         return "container"
     pod = _POD.fullmatch(host)

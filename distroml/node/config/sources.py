@@ -60,8 +60,8 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
     """Merge the settings from flags, variables and the file, checking their types and ranges.
 
     Raises:
-        ConfigError: a setting is unknown or malformed; it names the source.
-        SystemExit: ``--help`` or ``--version`` was asked for, or a flag is unknown (exit code 2).
+        ConfigError: a setting is unknown or malformed. The message names its source.
+        SystemExit: ``--help`` or ``--version`` was passed, or a flag is unknown (exit code 2).
     """
     flags = vars(build_parser().parse_args(argv))
     variables = _variables(environ)
@@ -109,12 +109,12 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
 
 
 def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
-    """Parse a path setting as a shell would, by removing quotes and expanding variables.
+    """Parse a path setting by removing quotes and expanding ``$NAME`` variables.
 
     A path that exists exactly as written is taken literally: it may hold this node's data.
 
     Raises:
-        ConfigError: a variable in it is not set, or it contains stray characters.
+        ConfigError: the path uses an unset variable or other shell syntax, is a URL, or has stray characters.
     """
     if text and os.path.lexists(os.path.expanduser(text)):
         return text
@@ -180,7 +180,7 @@ def _parse_values(
     parsed: dict[str, Any] = {}
     for name, value in values.items():
         kind = _TYPES.get(name)
-        is_quoted = name == "cluster_id" and source != _ENVIRONMENT  # all nodes compare it
+        is_quoted = name == "cluster_id" and source != _ENVIRONMENT  # must match on all nodes
         if kind is None or not isinstance(value, str) or is_quoted:
             parsed[name] = value
             continue
@@ -206,7 +206,7 @@ def _typed(source: str, name: str, text: str, kind: type) -> bool | int | float 
 
 
 def _check_types(source: str, values: dict[str, Any]) -> None:
-    """Convert each source on its own, so that an error names where the value came from."""
+    """Type-check the values of one source, raising a ConfigError that names the source."""
     try:
         msgspec.convert(values, NodeSettings, strict=False)
     except msgspec.ValidationError as error:

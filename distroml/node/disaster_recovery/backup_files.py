@@ -44,7 +44,7 @@ Members = AsyncGenerator[tuple[str, IO[bytes]]]
 
 
 def trees_on_disks(job: Job) -> tuple[str, ...]:
-    """Return the trees to back up for a job: its code and its working directory.
+    """Return the hashes of the file trees to back up for a job: its code and its working directory.
 
     A working directory in a shared store is included only while the job is active, because the store keeps no older
     versions of it.
@@ -99,7 +99,7 @@ class BackupFiles:
                 yield member
 
     async def of_older_leftovers(self, state: ClusterState) -> Members:
-        """Yield the checkpoint files of jobs that an older version removed without listing them."""
+        """Yield the checkpoint files of removed jobs for which an older version stored no checkpoint list."""
         for job_id, leftover in inventory.leftovers_without_list(state).items():
             reachable = {self._blobs.node, *self._copies.exchange.connected()}
             try:
@@ -124,7 +124,10 @@ class BackupFiles:
                 yield member
 
     async def of_loose_files(self, state: ClusterState) -> Members:
-        """Yield replicated loose files, and record those that exist on only one node as missing."""
+        """Yield the replicated loose files (files that no checkpoint or commit covers).
+
+        Loose files that exist on only one node are recorded as missing.
+        """
         for name, loose in state.loose.items():
             if loose.tree:
                 async for member in self._tree(loose.tree, None, f"the loose files {name}"):

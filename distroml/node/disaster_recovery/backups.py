@@ -50,7 +50,8 @@ class NodeBackups:
         """Yield a backup archive in chunks. Raise TooManyRequests if another is in progress.
 
         Args:
-            begin: returns once this node has applied all that was acknowledged before.
+            begin: awaited before the state is read. It must return only once this node has applied all acknowledged
+                writes.
         """
         if self._busy:
             raise TooManyRequests(

@@ -51,8 +51,14 @@ def create_cluster_from_state(
     """Create a new cluster from a lost cluster's ``state``, with this node as its only voter.
 
     Saves and jobs that reached the stores after that state are added to it. Nothing takes effect until the last step
-    writes the new Raft log. ``request``, ``reason`` and ``as_of`` are passed to ``successor``. ``term`` and
-    ``timeline`` are the old log's Raft term and cluster timeline.
+    writes the new Raft log.
+
+    Args:
+        request: the flag that requested this, which is recorded so that a restart does not repeat it.
+        reason: the human-readable description of the restore or revival.
+        as_of: the Unix time at which ``state`` was current.
+        term: the old log's Raft term.
+        timeline: the old log's cluster timeline.
     """
     now, stores = time.time(), Stores(config.store_dir, config.stores)
     extra_stores = named_stores(config.settings.restore_stores, state, stores)

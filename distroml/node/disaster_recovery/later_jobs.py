@@ -111,7 +111,7 @@ def _job(state: ClusterState, stores: Stores, url: str, job_id: str) -> Job | No
         _log.warning("%s in %s is damaged, and is ignored: %s", path, url, error)
         return None
     if record.submit_index <= state.index:
-        return None  # an older job, dropped at the limit on leftovers
+        return None  # an older job whose record was evicted
     project = state.project(record.project)
     is_namesake = project is not None and project.uid != record.project_uid
     return Job(

@@ -165,7 +165,7 @@ def _script_save(job: Job, state: ClusterState, stores: Stores) -> ScriptSave | 
     """Return a script job's newest complete save if it is newer than the one in ``state``."""
     store, own = stores.of(job.spec.checkpointing.store), record_of(state, job)
     recorded = list(_records(store, directory_of(job)))
-    # List blobs after reading the records, because during a drill the original cluster keeps saving.
+    # List blobs after reading the records, because during a test restore the original cluster keeps saving.
     paths = store.list(directory_of(job))
     blobs = {name: path for path in paths if trees.is_name(name := path.rpartition("/")[2])}
     known = job.folder.index if job.folder else -1
@@ -211,9 +211,9 @@ def _records(store: CheckpointStore, directory: str) -> Iterator[SaveRecord]:
 
 
 def _without_drills(records: Sequence[SaveRecord]) -> list[SaveRecord]:
-    """Drop the records that were written by a restore drill.
+    """Drop the save records that were written by a test restore (a drill) while the original cluster still ran.
 
-    An unconfirmed cluster counts as a drill if an older cluster saved after its creation.
+    An unconfirmed restore counts as a drill if an older cluster saved after that restore.
     """
     return [
         record

@@ -93,10 +93,11 @@ def _state_in(backup: Backup, path: Path) -> ClusterState:
 
 
 def _check_receipt(path: Path, backup: Backup) -> str:
-    """Return the receipt text for a backup. Raise ConfigError if it was restored long ago.
+    """Return the contents of the marker file that records the restore of this backup.
 
-    A node that still has the flag and loses its disk a year later must not create a second cluster, which would fence
-    the running one.
+    Raise ConfigError if an existing marker shows that it was restored more than ``AGAIN_WITHIN_S`` ago. A node that
+    still has ``--restore`` set and loses its disk a year later must not create a second cluster, which would fence the
+    running one.
     """
     receipt = Path(f"{path}{RECEIPT}")
     text = f"The backup of {format_utc(backup.header.at)} (log index {backup.header.index}) was restored.\n"

@@ -32,12 +32,12 @@ The suffix is the index at which the cluster's log started, so a restore drill n
 record.
 """
 RECENT_S = 600.0
-"""How far back a new leader records finished jobs' saves, in case its predecessor did not."""
+"""How long after a job finishes a new leader still writes its save record, in case the old leader did not."""
 THREADS = 4
 """The number of writer threads per store."""
 WRITE_LIMIT_S = 60.0
 RETRY = Backoff(first_s=1.0, limit_s=20.0)
-"""The retry backoff, kept below the grace period of the blobs that a stale record refers to."""
+"""The retry backoff. Its limit is below the delay before the blobs of an outdated record are garbage collected."""
 MAX_ATTEMPTS = 1000
 
 _log = logging.getLogger("distroml.node")
@@ -50,7 +50,7 @@ class SaveRecord(Struct, frozen=True, kw_only=True):
     founded_at: float = 0.0
     """The time at which the writing cluster was last restored or revived."""
     confirmed: bool = True
-    """Whether the writing cluster was authoritative. An unconfirmed restore may be a drill."""
+    """Whether the writing cluster was authoritative. An unconfirmed restore may be only a test of a backup."""
 
 
 class OwnerRecord(Struct, frozen=True, kw_only=True):
@@ -81,7 +81,7 @@ def record_of(state: ClusterState, job: Job) -> SaveRecord | None:
 
 
 def _owner_of(state: ClusterState, job: Job) -> OwnerRecord | None:
-    # A drill shares the original cluster's uid, and its jobs must not be attributed to the original.
+    # A test restore shares the original cluster's uid, and its jobs must not be attributed to the original.
     is_own = state.uid and state.may_act_outside and not job.imported
     project = state.project(state.leftovers.get(job.job_id, job).project)
     if not (is_own and project and (job.folder or job.checkpoints)):

@@ -49,7 +49,7 @@ class Unlisted:
         self._done_for = self._note.read_bytes() if self._note.exists() else b""
         self._turn = asyncio.Lock()
         self.has_kept_runs = False
-        """Whether the directories of unknown runs may be swept."""
+        """Whether ``runs`` has finished, after which the remaining directories of unknown runs may be deleted."""
 
     def runs(self, state: ClusterState) -> None:
         """Rename the directories of unknown runs so that they are not deleted.

@@ -96,7 +96,10 @@ class NodeAccounts:
             await self.flush_uses()
 
     async def flush_uses(self) -> None:
-        """Replicate recent token uses in one entry. On failure, each token's next use is recorded."""
+        """Replicate the tokens' recent last-use times in one log entry.
+
+        If that fails, the times are dropped, and each token's next use is recorded instead.
+        """
         if used_at := self._node.authenticator.take_uses(MAX_USES_PER_ENTRY):
             with contextlib.suppress(Unavailable, TooManyRequests):
                 await self._node.propose(RecordTokenUse(used_at=used_at), USE_FLUSH_S)

@@ -34,7 +34,7 @@ def read_hash(path: Path) -> str:
     """Read a token from a file and return its SHA-256 hash.
 
     Raises:
-        ConfigError: it cannot be read, is open to other users, or holds something else.
+        ConfigError: the file is unreadable, is accessible to other users, or does not hold exactly one token.
     """
     raw = read_private(path, what="admin token file", field="admin_token_file")
     try:
@@ -73,7 +73,10 @@ async def propose_first(node: Services, data_dir: Path) -> None:
 
 
 async def settle_first(node: Services, data_dir: Path) -> None:
-    """Keep or delete this node's candidate, once accounts are on, and log where the first token is."""
+    """Rename this node's candidate token file to ``FILE_NAME`` if the cluster accepted it, or else delete it.
+
+    Call this once accounts are enabled.
+    """
     candidate, final = data_dir / CANDIDATE_NAME, data_dir / FILE_NAME
     if not await asyncio.to_thread(candidate.exists):
         return

@@ -65,7 +65,7 @@ class _Leader:
         loose = {name: self._loose_files(nodes[name]) for name in draining if name in nodes}
         for name, job_id in queued_commits(self.state()).items() if draining else ():
             loose[name] = f"files of job {job_id}, which wait for their store"
-        # Loose files may yet be committed, so the check of all else begins only when they are settled.
+        # Uncommitted files may still be committed, so check a node's other data only once it has none left.
         settled = {name for name in draining if not loose.get(name)}
         needed = {
             what: evacuation.still_needed(settled) for what, evacuation in self._evacuations.items()
@@ -81,7 +81,7 @@ class _Leader:
         return of
 
     def _loose_files(self, node: Node) -> str:
-        """Describe the loose files that block a node's removal, or return "" if it certainly has none."""
+        """Describe the uncommitted files that block a node's removal, or return "" if none do."""
         state, upkeep = self.state(), self._parts.blobs.upkeep
         own = (
             loose

@@ -65,7 +65,7 @@ class NodeGpus:
 
     @property
     def settled(self) -> bool:
-        """Whether the first GPU query has finished and no change is left to register."""
+        """Whether the first GPU query has finished and all changes are registered. True if the driver tool is missing."""
         if not self.discovery.has_program:
             return True
         return self.discovery.readings is not None and self._command() is None

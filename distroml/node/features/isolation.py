@@ -37,10 +37,10 @@ class Isolation:
 
 
 def isolate(config: NodeConfig) -> Isolation:
-    """Set up per-project sandboxes if ``project_users`` is set, and make the node's files private.
+    """Set up per-project sandboxes and make the node's files private, if ``project_users`` is set.
 
     Raises:
-        ConfigError: a setting is wrong, or the node lacks the privilege.
+        ConfigError: a setting is invalid, or the node is not privileged enough to run workers as other users.
     """
     if not config.settings.project_users:
         if config.settings.worker_variables:
@@ -84,7 +84,7 @@ async def warn_if_sandboxes_break_nccl(
     finally:
         discovery.listeners.remove(queried.set)
     if (gpu := next((device for device in discovery.devices if not device.mig), None)) is None:
-        return  # MIG instances have no device files to close
+        return  # MIG instances have no device files of their own to hide
     try:
         with sandboxes.trial_with_gpu(gpu.uuid) as sandbox:
             result = await try_nvml(sandbox, sandboxes.settings.passed_on(environ))

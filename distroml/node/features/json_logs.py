@@ -95,7 +95,7 @@ def _log_end_of_thread(raised: threading.ExceptHookArgs) -> None:
 
 @contextlib.contextmanager
 def usage_errors_logged() -> Iterator[None]:
-    """Log the error that argparse prints below its usage text."""
+    """Capture argparse's output on stderr, and log its error message without the usage text."""
     printed = io.StringIO()
     try:
         with contextlib.redirect_stderr(printed):

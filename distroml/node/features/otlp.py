@@ -36,24 +36,24 @@ BATCH_DELAY_MS: Final = 500
 """The export delay, shorter than the SDK's five seconds because a killed node loses queued spans."""
 
 _log = logging.getLogger(__name__)
-# It warns of each malformed ``tracestate``, with which any caller could fill the log.
+# This logger warns about each malformed ``tracestate`` header, so any caller could flood the log.
 logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
 
 
 class TraceExport:
-    """Sends traces to a collector.
+    """Sends traces to an OpenTelemetry collector.
 
     Args:
-        endpoint: where spans are posted; None: as ``OTEL_EXPORTER_OTLP_*`` say.
-        resource: attributes of this node; ``OTEL_RESOURCE_ATTRIBUTES`` overrides them.
+        endpoint: the URL to which spans are posted, or None to use the ``OTEL_EXPORTER_OTLP_*`` variables.
+        resource: the attributes of this node. ``OTEL_RESOURCE_ATTRIBUTES`` overrides them.
 
     Raises:
-        ValueError, OSError: an ``OTEL_*`` variable cannot be used.
+        ValueError, OSError: an ``OTEL_*`` variable is invalid.
     """
 
     def __init__(self, endpoint: str | None, resource: Mapping[str, str], version: str) -> None:
         self._ids = _GivenIds()
-        # A queue each, so that a flood of requests cannot push out the spans of jobs.
+        # Use separate queues, so that a flood of requests cannot evict the spans of jobs.
         job_provider = _provider(endpoint, resource, self._ids)
         request_provider = _provider(endpoint, resource, None)
         self._providers = (job_provider, request_provider)
@@ -90,7 +90,7 @@ class TraceExport:
         def shut_down() -> None:
             for provider in self._providers:
                 provider.shutdown()
-            with contextlib.suppress(RuntimeError):  # nobody waits any more
+            with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 loop.call_soon_threadsafe(done.set)
 
         threading.Thread(target=shut_down, name="otlp-shutdown", daemon=True).start()

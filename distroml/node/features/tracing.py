@@ -30,10 +30,10 @@ def start_tracing(
     """Start tracing jobs and recoveries. Return the exporter, or None if tracing is off.
 
     Args:
-        environ: where the protocol is looked for; the SDK reads its other variables by itself.
+        environ: used only to check the OTLP protocol. The SDK reads its other variables from the process environment.
 
     Raises:
-        ConfigError: the extra is not installed, or a variable asks for what it cannot do.
+        ConfigError: the ``tracing`` extra is not installed, or an ``OTEL_*`` variable is invalid or unsupported.
     """
     endpoint = config.settings.otlp_endpoint
     if not endpoint:

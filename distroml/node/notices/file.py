@@ -97,7 +97,7 @@ class NoticeFile:
             notice = None
         if notice is not None:
             left_s = notice.deadline - wall
-            # A time that is past when it arrives shows that this host's clock is ahead.
+            # A deadline that has already passed when it is written means that this host's clock is ahead.
             is_late = left_s < 0 and notice.deadline < written_at
             self._ends_at = now + (USUAL_S if is_late else left_s)
             self._lapses_at = max(self._ends_at, now + (notice.latest - wall)) + OVERDUE_S

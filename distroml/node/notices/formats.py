@@ -10,7 +10,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
 USUAL_S: Final = 30.0
-"""The notice period assumed if a notice names no time. No cloud grants less."""
+"""The notice period assumed if a notice names no time. It is the shortest that AWS, GCP or Azure grants."""
 FIRST_UNIX_TIME: Final = 1e9
 """The threshold from which a number is read as a Unix time instead of a duration."""
 MAINTENANCE_S: Final = 60.0
@@ -97,13 +97,18 @@ def _notice_of(start: object, end: object, written_at: float) -> Notice | None:
         return None
     try:
         latest = math.inf if end == math.inf else _plain(json.dumps(end).strip('"'), written_at)
-    except ValueError:  # the start alone is reason enough to save
+    except ValueError:  # an invalid end must not invalidate the deadline
         latest = None
     return Notice(deadline, max(deadline, latest or deadline))
 
 
 def _plain(text: str, written_at: float) -> float | None:
-    """Parse a GCP keyword, duration or time as a Unix deadline, or None for no termination."""
+    """Parse a non-JSON notice and return its deadline in Unix seconds, or None if it announces no termination.
+
+    ``text`` is a value of GCP's metadata (such as ``TRUE`` or ``NONE``), a duration (``90``, ``2m``), a Unix time, or
+    an ISO 8601 or RFC 2822 date. Notice periods and durations count from the Unix time ``written_at``. Anything else
+    raises ValueError.
+    """
     if text.upper() in _WORDS_S:
         left_s = _WORDS_S[text.upper()]
         return None if left_s is None else written_at + left_s

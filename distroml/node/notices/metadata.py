@@ -118,7 +118,7 @@ class Copier:
     A failed request never withdraws a notice.
 
     Args:
-        vm_name: see ``notice_in``.
+        vm_name: if set, Azure events for other virtual machines are ignored.
     """
 
     def __init__(self, service: Service, file: Path, vm_name: str = "") -> None:

@@ -79,9 +79,10 @@ class CheckpointFiles:
     async def verify(
         self, checkpoint: Checkpoint, others: Collection[Checkpoint]
     ) -> list[FileCheck]:
-        """Verify every byte of a checkpoint; see ``inspection.verify``.
+        """Verify every byte of a checkpoint, and return the result for each file.
 
-        Broken files are first repaired from other nodes, if those keep copies.
+        Corrupt files in the ``local`` store are repaired from other nodes if possible, and verified again. ``others``
+        are the job's other checkpoints, whose files this one may refer to.
         """
         store = self._stores.of(checkpoint.store)
 

@@ -64,7 +64,7 @@ class Previews:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _made(self, version: DatasetVersion, wanted: Wanted) -> Preview:
-        index = await self._index(version)  # refuses where there is no numpy
+        index = await self._index(version)  # raises if numpy is not installed
         from distroml.runtime.datasets.previews.making import make_preview
 
         async with self._turns:

@@ -1,4 +1,4 @@
-"""The parts of a node that serve registered datasets: their indexes, chunks and previews, and the finishing of tasks."""
+"""The node components that serve dataset indexes, chunks and previews, and that commit the results of dataset tasks."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.history.storage.subscriptions import Written
 
 RECORDS_PER_TURN = 32
-"""Records read before yielding to the event loop: about 1 ms, with a cursor each."""
+"""The number of records read before yielding to the event loop, which takes about 1 ms including their cursors."""
 JOBS_PER_TURN = 1024
 NEWS_WAIT_S = 5.0
 _NO_JOB = "none"

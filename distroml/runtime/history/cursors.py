@@ -23,9 +23,9 @@ from distroml.runtime.history.records import KINDS, MAX_GENERATION, MAX_RANK, Id
 MAX_TOKEN_CHARACTERS = 32 * 1024
 """The token length limit. A job with 16 ranks needs under 1 KiB; only hundreds of ranks come close."""
 MAX_POSITIONS = 1024
-"""Streams whose position a token records exactly; more are folded, oldest generation first."""
+"""The number of stream positions in a token above which the oldest generations are treated as fully read."""
 KEPT_GENERATIONS = 4
-"""The number of recent generations that are not folded even when fully read."""
+"""The number of recent generations whose stream positions stay in a token even when they are fully read."""
 VERSION = 1
 
 _Seq = Annotated[int, Meta(ge=0, le=2**62)]
@@ -34,7 +34,7 @@ _Generation = Annotated[
     Meta(min_length=len(KINDS), max_length=len(KINDS)),
 ]
 """Next sequence numbers of one generation: rank → number, for each kind in the order of ``KINDS``."""
-_PLACE_OF_KIND = {kind: place for place, kind in enumerate(KINDS)}
+_PLACE_OF_KIND = {kind: index for index, kind in enumerate(KINDS)}
 
 
 class _Run(Struct, frozen=True, array_like=True):
@@ -58,7 +58,7 @@ class RunPosition:
     """The part of a position that belongs to one run."""
 
     floor: int = 0
-    """Generations below this one were read completely."""
+    """The oldest generation that is still read. Earlier ones are treated as fully read."""
     generations: dict[int, tuple[dict[int, int], ...]] = field(default_factory=dict)
     """The next sequence numbers by generation, in the token's layout since each record needs a token."""
 
@@ -86,7 +86,7 @@ class Position:
         return position
 
     def wanted(self, key: StreamKey) -> int | None:
-        """Return the next sequence number to read from a stream, or None if its generation is folded."""
+        """Return the next sequence number to read from a stream, or None if its generation is marked as fully read."""
         run = self.runs.get(key.run_id)
         if run is None:
             return 0
@@ -109,7 +109,7 @@ class Position:
         generations[key.generation][_PLACE_OF_KIND[key.kind]][key.rank] = next_seq
 
     def listed(self) -> dict[StreamKey, int]:
-        """Return the next sequence number of each listed stream, excluding folded generations."""
+        """Return the next sequence number of each stream that this position tracks individually."""
         return {
             StreamKey(self.job_id, run_id, number, rank, kind): seq
             for run_id, run in self.runs.items()
@@ -134,7 +134,11 @@ class Position:
         return has_old or (sum(held) > 1 and self.streams() > MAX_POSITIONS)
 
     def fold(self, heads: Mapping[StreamKey, int], kinds: Collection[Kind] = KINDS) -> None:
-        """Drop old generations that were read up to ``heads``, so that the token stays small."""
+        """Shrink the token by marking old generations as fully read, and dropping their stream positions.
+
+        A generation qualifies once its streams of ``kinds`` were read up to ``heads`` (their ends). Beyond
+        ``MAX_POSITIONS`` streams, the oldest generations are dropped even if unread.
+        """
         self._has_new_generation = False
         unread = {
             (key.run_id, key.generation)
@@ -174,7 +178,7 @@ def parse_token(token: str, job_id: str) -> Position:
     """Parse a cursor token created by ``Position.token``.
 
     Raises:
-        InvalidRequest: it is not a cursor, or one of another job.
+        InvalidRequest: the token is malformed or belongs to another job.
     """
     try:
         if len(token) > MAX_TOKEN_CHARACTERS:

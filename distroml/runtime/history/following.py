@@ -19,14 +19,14 @@ from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.history.storage.subscriptions import Subscription, Written
 
 REPLAY_BYTES_PER_S = 16 * 1024 * 1024
-"""Bound on what one follower reads from disk, so that many cannot starve the node."""
+"""The rate limit on one follower's disk reads, so that many followers cannot starve the node."""
 FIRST_ROUND_BYTES = 16 * 1024
 """The bytes read over all streams in the first round; small, since many readers want one page."""
 ROUND_BYTES = 256 * 1024
 """The maximum bytes read per round. Each round doubles in size up to this limit."""
 MIN_CHUNK_BYTES = 2 * 1024
 STREAMS_PER_TURN = 64
-"""Streams read from disk before yielding to the event loop: a few ms."""
+"""The number of streams read from disk before yielding to the event loop, which takes a few milliseconds."""
 
 
 class Entry(NamedTuple):
@@ -166,7 +166,7 @@ class Follower:
             written = live.take()
             if written is None and not live.slow:
                 return
-        # cut off for being slow, or records are missing: read on from disk
+        # The subscription overflowed or skipped records, so continue from disk.
         self._store.unsubscribe(live)
         self._live = None
 
@@ -252,11 +252,12 @@ def follow(
     kinds: tuple[Kind, ...] = KINDS,
     from_now: bool = False,
 ) -> Follower:
-    """Follow a job from a cursor, from its beginning, or from now on.
+    """Return an iterator over a job's stored and live records, starting at a cursor, the beginning, or now.
+
+    The iterator raises TooManyRequests when it first waits for live records if this node has too many subscriptions.
 
     Raises:
         InvalidRequest: the cursor is invalid or belongs to another job.
-        TooManyRequests: later, from the first wait, if this node serves too many streams.
     """
     if cursor is not None:
         position = parse_token(cursor, job_id)

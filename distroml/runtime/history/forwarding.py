@@ -43,7 +43,11 @@ MAX_PARTS = 128
 MAX_SERVED = 4096
 """The maximum number of other nodes' queries served concurrently."""
 KEPT_BYTES = PART_BYTES * MAX_PARTS
-"""The size of the response cache for retries and later parts. Entries last ``SILENCE_S`` per part."""
+"""The total size limit of the responses that a voter caches, which is also the size limit of one response.
+
+A response is cached so that the requester can fetch its remaining parts or repeat a lost request. It expires after
+``SILENCE_S`` times its number of parts.
+"""
 
 _Number = Annotated[int, Meta(ge=0, le=2**62)]
 _Index = Annotated[int, Meta(ge=0, le=MAX_PARTS)]
@@ -71,7 +75,7 @@ class Working(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Declined(Struct, frozen=True, array_like=True, tag=4):
-    """A reply that directs the requester to another voter."""
+    """A reply that the voter cannot serve the query, so the requester should try another voter."""
 
     number: _Number
 
@@ -136,7 +140,7 @@ class Forwarding:
     ) -> None:
         self._name, self._links = name, links
         self._placement, self._leader, self._serve = placement, leader, serve
-        # An answer to this node's earlier process must not be mistaken for one to this.
+        # Start at a random number, so that responses to this node's previous process match no new request.
         self._numbers = itertools.count(secrets.randbits(60))
         self._awaited: dict[tuple[str, int], _Replies] = {}
         self._avoided_until_s: dict[str, float] = {}
@@ -163,7 +167,7 @@ class Forwarding:
         return sorted(filter(self._links.connected, self._placement().voters), key=place)
 
     async def ask(self, query: bytes, only: str | None = None) -> Answer:
-        """Send a query to any voter, or ``only`` to that one, and return the response.
+        """Send a query to any voter, or to the voter named by ``only``, and return the response.
 
         Raises Unavailable if none responds in time.
         """

@@ -78,7 +78,7 @@ class LogFiles:
     def __init__(self, held: HeldStream, known: Blocks) -> None:
         self.key, self.first, self.head = held.key, held.first_seq, held.head
         self.work = 0
-        """Bytes that were searched, with those that were decoded counted ``DECODING_COST`` times."""
+        """The cost of reads so far: the bytes read, plus ``DECODING_COST`` for each byte that was also decoded."""
         self._directory, self._known = held.directory, known
         self._segments = [segment for segment in held.segments if segment.size_bytes]
 

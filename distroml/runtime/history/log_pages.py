@@ -23,7 +23,7 @@ from distroml.runtime.history.storage.store import HistoryStore
 
 MAX_PAGE_CHARACTERS = 2 * 1024 * 1024
 MAX_WORK = 128 * 1024 * 1024
-"""``LogFiles.work`` after which a search returns what it has: a few tenths of a second."""
+"""The read cost (``LogFiles.work``) after which a search returns a partial page: a few tenths of a second."""
 
 _Cut = dict[StreamKey, int]
 
@@ -66,11 +66,11 @@ class LogPage(Struct, frozen=True, kw_only=True):
     before: str
     after: str
     more: bool
-    """Whether lines are left to look at in the direction that was read."""
+    """Whether unexamined lines remain in the reading direction. They may not match the search."""
     kept: int
     dropped: int
     complete: bool
-    """Whether no lines were evicted. Evicted generations count here, although not in ``dropped``."""
+    """Whether no lines were evicted. Unlike ``dropped``, this also accounts for wholly evicted generations."""
 
 
 class LogPages:
@@ -155,11 +155,11 @@ class _Reading:
         self, stream: LogFiles, cut: _Cut, low: int, high: int
     ) -> Iterator[tuple[StreamKey, Step]]:
         key, backward = stream.key, self._request.backward
-        counted = None  # the first step is free: every request repeats it, so with many ranks none would progress
+        charged_work = None  # do not charge the first read: every request repeats it, so a search of many ranks would stall
         start, end = (low, min(high, cut[key])) if backward else (max(low, cut[key]), high)
         for step in stream.steps(start, end, backward=backward, needle=self._needle):
-            self._work += 0 if counted is None else stream.work - counted
-            counted = stream.work
+            self._work += 0 if charged_work is None else stream.work - charged_work
+            charged_work = stream.work
             yield key, step
         cut[key] = min(cut[key], low) if backward else max(cut[key], high)
 

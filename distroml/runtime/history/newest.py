@@ -22,15 +22,19 @@ from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.history.storage.subscriptions import Written
 
 MAX_VALUES = 300_000
-"""Limit on values held in memory, about 150 bytes each; the most recently recorded jobs are kept. A search by a metric
-reads all jobs, and this is enough for 20,000 with a dozen metrics."""
+"""The maximum number of cached metric values, at about 150 bytes each. The least recently written jobs are evicted.
+
+A search by a metric reads all jobs, and this is enough for 20,000 jobs with a dozen metrics each.
+"""
 RECENT_JOBS = 1024
-"""Jobs that a list reads from disk after a restart."""
+"""The number of most recently written jobs whose metrics a job list reads from disk after a restart."""
 MAX_NAMES = 256
 """Limit on metric names per job (four full records' worth); the first ones reported are kept."""
 READ_RECORDS = 1024
-"""Records read from the end of a job's newest generations: about 2 ms. Metrics seen only earlier
-are left out."""
+"""The number of most recent records that are read to load a job's values, which takes about 2 ms.
+
+Metrics that occur only in earlier records are omitted.
+"""
 
 
 class Newest(Struct, frozen=True):
@@ -92,7 +96,10 @@ class _JobValues:
 
 
 class NewestValues:
-    """Listens to ``store`` and remembers each job's newest values."""
+    """A cache of each job's newest metric values from rank 0, updated as ``store`` is written.
+
+    Streams for which ``is_undone`` returns True belong to a run that a restore discarded, and are ignored.
+    """
 
     def __init__(
         self, store: HistoryStore, is_undone: Callable[[StreamKey], bool] = lambda key: False
@@ -101,7 +108,7 @@ class NewestValues:
         self._jobs: dict[str, _JobValues] = {}
         self._size = 0
         self._unread: set[str] = set()
-        """Jobs that would be in memory if this node had not restarted."""
+        """The recently written jobs that have not been loaded from disk since this node started."""
         self._has_listed = False
         store.listen(self._on_written)
 
@@ -114,7 +121,8 @@ class NewestValues:
         """Return a job's newest values, reading them from disk if they are not cached.
 
         Args:
-            one_of_many: skip the disk for jobs recorded long ago: reading thousands takes seconds.
+            one_of_many: set when listing jobs. Uncached jobs other than the ``RECENT_JOBS`` most recent ones then get
+                empty values, because reading thousands of jobs takes seconds.
         """
         if one_of_many and not self._has_listed:
             await self._store.ordered()

@@ -23,7 +23,7 @@ class Placement(NamedTuple):
 
     @property
     def only_voters(self) -> bool:
-        """Whether learners keep only what their own ranks wrote."""
+        """Whether only voters store all history, while learners store just the records of their own ranks."""
         return self.level >= Feature.HISTORY_PLACEMENT and self.nodes > MAX_NODES_KEEPING_ALL
 
     def keeps_all(self, node: str) -> bool:

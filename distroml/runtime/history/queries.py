@@ -35,13 +35,16 @@ MAX_POINTS = 10_000
 MAX_TAIL_LINES = 10_000
 MAX_TAIL_BYTES = 4 * 1024 * 1024
 PORTION_BYTES = 64 * 1024
-"""Bytes that are decoded before other tasks get their turn: about 2 ms."""
+"""The number of bytes requested in one read from the store. Decoding them takes about 2 ms."""
 INDEX_POINTS = 4_000_000
-"""The limit on points (24 bytes each) in all indexes. Excess is downsampled, then dropped, by LRU."""
+"""The limit on points (24 bytes each) in all indexes.
+
+Beyond it, the least recently used indexes are downsampled, and then dropped.
+"""
 THINNED_POINTS = 16_384
-"""Points that are left of a metric when its index is thinned: more than any response has."""
+"""The number of points to which a cached metric is downsampled. It exceeds the limit of one response."""
 RECORDS_PER_TURN = 500
-"""Records that are indexed before other tasks get their turn."""
+"""The approximate number of records that are indexed before yielding to the event loop."""
 COLUMN_POINTS = 30
 """Overhead of a column, in points: an empty one takes about 700 bytes."""
 MAX_NAMES = 1024
@@ -55,7 +58,7 @@ class MetricSeries(Struct, frozen=True, kw_only=True):
 
     points: list[MetricPoint]
     total: int
-    """Points in the range before thinning."""
+    """The number of points in the range before downsampling."""
     whole_from_step: int = 0
     """The first step of the range from which all points were kept; before it at most the extremes
     remain. 0 means that the whole range is complete."""
@@ -83,7 +86,7 @@ class LogPage(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _RankIndex:
-    """All metrics of one rank of a job, as far as they were read."""
+    """The in-memory index of one rank's metrics, covering the records read so far."""
 
     reached: dict[StreamKey, int] = field(default_factory=dict)
     columns: dict[str, dict[StreamKey, Column]] = field(default_factory=dict)
@@ -103,7 +106,8 @@ class HistoryQueries:
     """Serves metric and log queries from ``store``; one instance per node.
 
     Args:
-        index_points: bound of the index of metrics in memory, in points.
+        index_points: the maximum number of metric points cached in memory.
+        is_undone: returns whether a stream belongs to a run that a restore discarded. Its metrics are ignored.
     """
 
     def __init__(
@@ -240,7 +244,7 @@ class HistoryQueries:
             await asyncio.sleep(0)
 
     async def _index_outline(self, index: _RankIndex, key: StreamKey) -> None:
-        """Index the outline of records that were evicted before they could be indexed."""
+        """Index the downsampled summary (the outline) of records that were evicted before they could be indexed."""
         first_seq = self._store.first_seq(key)
         before = self._store.before_first(key)
         whole = self._store.read(key, first_seq, PORTION_BYTES)
@@ -266,8 +270,7 @@ class HistoryQueries:
         index.reached[key] = max(index.reached.get(key, 0), first_seq)
 
     async def _evict(self) -> None:
-        """Thin, then drop, the least recently used indexes until the rest fit. The most recent one
-        stays."""
+        """Downsample, then drop, the least recently used indexes to fit the limit, sparing the most recent one."""
         for index in list(self._indexes.values())[:-1]:
             if self._total() <= self._index_points:
                 return
@@ -286,7 +289,7 @@ class HistoryQueries:
         return sum(index.points for index in self._indexes.values())
 
     def _drop_thinned(self, job_id: str, ranks: Iterable[int]) -> None:
-        """Drop thinned indexes, so that their missing points are read from the store again."""
+        """Drop downsampled indexes, so that their missing points are read from the store again."""
         for rank in ranks:
             index = self._indexes.get((job_id, rank))
             if index is not None and index.thinned:

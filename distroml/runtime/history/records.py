@@ -43,7 +43,7 @@ class LogRecord(Struct, frozen=True, array_like=True):
     """One line of a worker's output."""
 
     at: float
-    """Unix seconds when the agent read it."""
+    """The Unix time at which the node's agent read the line."""
     line: str
 
 
@@ -64,7 +64,7 @@ _metric_time = msgspec.msgpack.Decoder(_MetricTime)
 _log_time = msgspec.msgpack.Decoder(_LogTime)
 
 UndecodableRecord = UNDECODABLE
-"""Raised by the decoders below; a reader skips such a record."""
+"""The exceptions that decoding an invalid record can raise. Readers skip such records."""
 
 
 def valid_id(value: str) -> bool:
@@ -73,10 +73,10 @@ def valid_id(value: str) -> bool:
 
 
 def check_id(value: str, what: str) -> str:
-    """Return ``value`` if it may be part of a file name.
+    """Return ``value`` if it is an id that is safe in a file name. ``what`` names the id in the error.
 
     Raises:
-        ValueError: it is not 1 to 64 letters, digits, '_' or '-'.
+        ValueError: the value is not 1 to 64 letters, digits, '_' or '-'.
     """
     if not valid_id(value):
         raise ValueError(f"{what} must be 1 to 64 letters, digits, '_' or '-', not {value!r}")
@@ -84,7 +84,7 @@ def check_id(value: str, what: str) -> str:
 
 
 def check_key(key: StreamKey) -> None:
-    """Raise ValueError for a key that was built with a part out of range."""
+    """Raise ValueError if a stream key has an invalid id, generation, rank or type."""
     check_id(key.job_id, "job_id")
     check_id(key.run_id, "run_id")
     if not 0 <= key.generation <= MAX_GENERATION or not 0 <= key.rank <= MAX_RANK:

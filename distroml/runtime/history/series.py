@@ -14,11 +14,14 @@ from typing import TypeVar
 from msgspec import Struct
 
 MAX_LATE_POINTS = 8192
-"""Points that wait to be sorted into a column. Inserting each alone would move the whole column each time."""
+"""The number of out-of-order points buffered before insertion. Each insertion copies the whole column."""
 COMPARED_STEPS = 1024
-"""Steps of two columns that are compared at once."""
+"""The number of steps compared in one slice when two columns are merged."""
 LAST_BASELINE_STEP = 1
-"""Scripts count from 0 or from 1, and may log that step at each start, before they load their save."""
+"""The highest step that may be a baseline: a value that a script logs at each start, before it loads its checkpoint.
+
+Scripts count steps from 0 or from 1.
+"""
 
 _Number = TypeVar("_Number", int, float)
 
@@ -44,7 +47,7 @@ class TrainedRange:
     first: int = -1
     last: int = -1
     rising_lead: int = 0
-    """How many more points came in rising order than late."""
+    """The number of points logged in increasing step order, minus the number logged out of order."""
 
     def add(self, step: int) -> None:
         """Record the step of the next logged point."""
@@ -69,7 +72,7 @@ class TrainedRange:
 
     @property
     def steps(self) -> tuple[int, int] | None:
-        """The first and the last step passed, or None if the order does not show any, as with falling or shuffled steps."""
+        """The first and last step trained, or None if the logging order does not reveal them, as with shuffled steps."""
         if self.rising_lead <= 1 or self._may_be_baseline:
             return None
         return self.first, self.last
@@ -90,7 +93,7 @@ class Column:
     whole_from: int = 0
     """The first step from which no records were evicted; 0 if none ever were."""
     stands_for: array[int] | None = None
-    """How many points each one stands for, once the column was thinned to save memory."""
+    """The number of original points that each point represents, or None unless the column was downsampled."""
     passage: TrainedRange = field(default_factory=TrainedRange)
     _late: dict[int, tuple[float, float]] = field(default_factory=dict)
     """The (value, time) of out-of-order points by step, buffered until ``settle``."""
@@ -134,18 +137,19 @@ class Column:
             return 0
         late, self._late = self._late, {}
         steps = sorted(late)
-        places = [bisect_left(self.steps, step) for step in steps]
-        self.steps = _inserted(self.steps, places, steps)
-        self.values = _inserted(self.values, places, [late[step][0] for step in steps])
-        self.ats = _inserted(self.ats, places, [late[step][1] for step in steps])
+        positions = [bisect_left(self.steps, step) for step in steps]
+        self.steps = _inserted(self.steps, positions, steps)
+        self.values = _inserted(self.values, positions, [late[step][0] for step in steps])
+        self.ats = _inserted(self.ats, positions, [late[step][1] for step in steps])
         if self.stands_for is not None:
-            self.stands_for = _inserted(self.stands_for, places, [1] * len(steps))
+            self.stands_for = _inserted(self.stands_for, positions, [1] * len(steps))
         return len(steps)
 
     def thin(self, max_points: int) -> int:
-        """Downsample the points that are not thinned yet, keeping the curve's shape (``thin``).
+        """Downsample the column's full-resolution part to ``max_points``, and return the number of points removed.
 
-        Points outside of its passage all stay, since each may hide one of an older generation. Returns the number of points removed.
+        Points before its ``TrainedRange`` are all retained, since each may hide a point of an older generation. A
+        column without such a range is left unchanged.
         """
         count, first = (
             len(self.steps),
@@ -176,7 +180,7 @@ def _inserted(old: array[_Number], places: list[int], items: list[_Number]) -> a
 
 
 class Piece(Struct, frozen=True):
-    """Points of a column, ``start`` to ``end`` (exclusive), that follow each other in a merged series."""
+    """A slice ``[start, end)`` of one column that is contiguous in a merged series."""
 
     column: Column
     start: int
@@ -195,14 +199,14 @@ class Piece(Struct, frozen=True):
         complete."""
         first, last = self.column.steps[self.start], self.column.steps[self.end - 1]
         whole_from = self.column.whole_from
-        # Where nothing older is known, the column begins with the first whole step.
+        # If the evicted records left no summary, the column starts at ``whole_from``.
         if first < whole_from or (whole_from and self.start == 0):
             return min(whole_from, last + 1)
         return 0
 
 
 def merge(columns: Iterable[Column], from_step: int, to_step: int) -> list[Piece]:
-    """Return the visible pieces of the columns in step order, ``to_step`` included.
+    """Merge one metric's columns over an inclusive range of steps, and return the visible slices in step order.
 
     Each step has the value of the newest generation that logged it, and within a generation that of the first column. A generation
     also hides older ones in its ``TrainedRange``, even if they logged other steps there. Steps that only an older one reached stay until
@@ -229,7 +233,7 @@ def merge(columns: Iterable[Column], from_step: int, to_step: int) -> list[Piece
 
 
 def _filled(pieces: Iterable[Piece], other: Piece) -> Iterator[Piece]:
-    """Yield the pieces in step order, with those points of ``other`` whose steps they lack."""
+    """Yield the column slices in step order, filling in steps that they are missing from ``other``."""
     other_steps, other_index = other.column.steps, other.start
     for piece in pieces:
         steps, start = piece.column.steps, piece.start

@@ -81,8 +81,8 @@ class RotatingFiles:
             if not lines:
                 self._close_file()
                 return
-            for piece in self._pieces(lines):
-                self._write(piece)
+            for batch in self._pieces(lines):
+                self._write(batch)
             with self._changed:
                 self._pending_bytes -= sum(map(len, lines))
                 dropped, self._dropped = self._dropped, 0
@@ -103,20 +103,20 @@ class RotatingFiles:
             size += len(line)
         yield b"".join(lines[first:])
 
-    def _write(self, piece: bytes) -> None:
+    def _write(self, batch: bytes) -> None:
         """Append a batch of lines, rotating files as needed and retrying until it succeeds.
 
         A write interrupted by a full disk resumes mid-line, so the line ends up complete.
         """
         done, failed = 0, False
-        while done < len(piece):
+        while done < len(batch):
             try:
                 if self._file is None or not self._is_there(self._file):
-                    done = piece.rfind(b"\n", 0, done) + 1
+                    done = batch.rfind(b"\n", 0, done) + 1
                     self._file = self._begin_file()
-                elif not done and 0 < os.fstat(self._file).st_size > self._file_bytes - len(piece):
+                elif not done and 0 < os.fstat(self._file).st_size > self._file_bytes - len(batch):
                     self._file = self._begin_file()
-                done += os.write(self._file, piece[done:])
+                done += os.write(self._file, batch[done:])
             except OSError as error:
                 if not failed:
                     _log.warning(

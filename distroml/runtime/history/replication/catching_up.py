@@ -19,7 +19,7 @@ from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.replication.sync import Heads
 
 COMPARISON_S = 3.0
-"""How long a reader waits for a comparison. A later reader waits again only if more has arrived meanwhile."""
+"""How long a read waits for missing records. Later reads wait again only while those keep arriving."""
 ASK_AGAIN_S = 0.5
 POLL_S = 0.05
 
@@ -44,9 +44,10 @@ class CatchingUp:
 
     Args:
         peers: returns the connected peers.
-        ask: asks a peer how much it has of a job, with the request id; False if it cannot be sent.
+        ask: given a peer, a job id and a request id, requests the ends of that job's streams. Returns whether the
+            request was sent.
         lacks: returns how many of a stream's records are missing locally, up to a sequence number.
-        clock: monotonic seconds.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class CatchingUp:
         return any(comparison and self._missing(comparison) for comparison in comparisons)
 
     async def caught_up(self, job_id: str) -> None:
-        """Return once this node has what its peers had of the job, or after ``COMPARISON_S``."""
+        """Wait up to ``COMPARISON_S`` until this node has all of a job's records that its connected peers report."""
         due_s = self._clock() + COMPARISON_S
         while waiting := self._waiting(job_id):
             if self._clock() >= due_s:
@@ -114,8 +115,7 @@ class CatchingUp:
         return sum(self._lacks(*due) for due in comparison.due.items())
 
     def _release_reader(self, waiting: Iterable[str], job_id: str) -> None:
-        """Release a reader that has timed out. Later readers wait only if there has been
-        progress."""
+        """Handle a reader's timeout: keep waiting for a peer in later reads only if its records are still arriving."""
         for peer in waiting:
             comparison = self._open[peer, job_id]
             missing = self._missing(comparison)

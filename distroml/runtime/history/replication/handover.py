@@ -25,7 +25,7 @@ from distroml.runtime.history.storage.subscriptions import Written
 
 ANNOUNCE_EVERY_S = 2.0
 MAX_JOBS_AT_ONCE = 32
-"""Jobs that are read from disk for one announcement."""
+"""The maximum number of jobs that are read from disk for one announcement."""
 MAX_WRITTEN = 16_384
 """The number of unconfirmed streams tracked per voter. Beyond it, all jobs are announced again."""
 ASK_EVERY_S, KEEP_ASKING_S = 0.3, 30.0
@@ -41,7 +41,7 @@ class _Unconfirmed:
     jobs: list[str] | None = None
     """The stored jobs not yet announced, most recently written last; None until they are listed."""
     stored: dict[StreamKey, int] = field(default_factory=dict)
-    """Heads of the jobs that were taken from ``jobs``."""
+    """The unconfirmed stream heads of the jobs that were already popped from ``jobs``."""
     written: dict[StreamKey, int] = field(default_factory=dict)
     """Heads of streams that this node's ranks wrote since the link came up."""
     batch_size: int = 1
@@ -57,11 +57,11 @@ class _Unconfirmed:
 
 
 class Handover:
-    """Announces this node's streams to the voters until they confirm them.
+    """Announces this node's streams to the voters until they confirm that they have stored them.
 
     Args:
-        known_jobs: ids of the jobs that exist; the history of others is not wanted.
-        clock: monotonic seconds.
+        known_jobs: returns the ids of existing jobs. The history of other jobs is not announced.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Handover:
 
 
 class HandoverPoller:
-    """Polls other nodes for whether their handover is complete.
+    """Polls other nodes for whether a majority of voters has confirmed all their history.
 
     A response echoes the request's time, from which its age is measured. ``clock`` returns monotonic seconds.
     """

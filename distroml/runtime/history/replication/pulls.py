@@ -16,7 +16,7 @@ PULL_TIMEOUT_S = 5.0
 SKIP_AFTER_S = 10.0
 """How long to search for records that a peer has dropped, before continuing without them."""
 MAX_OFFERS = 2048
-"""Limit on offers remembered per peer; the rest are found again by the next comparison."""
+"""The limit on streams tracked as pullable from one peer. The next digest comparison finds any others again."""
 
 
 @dataclass(slots=True)
@@ -40,13 +40,13 @@ class _InFlight:
 
 
 class Pulls:
-    """Requests missing records, in bounded chunks, from the peers that offered them.
+    """Requests missing records, in bounded chunks, from the peers that reported having them.
 
     Args:
-        urgent: ids of jobs that a reader is waiting for.
-        known_jobs: ids of the jobs that exist in the replicated state; others are refused.
-        send: sends a pull to a peer; False if it cannot.
-        clock: monotonic seconds.
+        urgent: returns the ids of the jobs that a reader is waiting for, which are pulled first.
+        known_jobs: returns the ids of existing jobs. Records of other jobs are ignored.
+        send: sends a pull request to a peer, and returns whether it was sent.
+        clock: returns monotonic seconds.
     """
 
     def __init__(

@@ -52,9 +52,9 @@ TICK_S = 0.4
 COMPARE_EVERY_S = 2.0
 """Time between comparisons of digests with each peer."""
 RECENT_JOBS = 16
-"""Recent jobs that are in every comparison; the others take turns."""
+"""The number of most recently written jobs included in every digest comparison. Older jobs are included in rotation."""
 MAX_OPENS = 32
-"""Jobs read from disk for one comparison, and for the announcements of one ``TICK_S``."""
+"""The limit on jobs loaded from disk for one digest comparison, and for non-urgent announcements per ``TICK_S``."""
 
 
 class Links(Protocol):
@@ -67,14 +67,15 @@ class Links(Protocol):
 
 
 class HistoryReplicator:
-    """Keeps ``store`` and those of the peers in sync. ``start`` and ``close`` it, or drive it by
-    ``tick``.
+    """Replicates history between ``store`` and the stores of this node's peers.
+
+    Run it in the background with ``start`` and ``close``, or call ``tick`` directly.
 
     Args:
         name: this node's name.
-        peers: names of the nodes to exchange history with (this node's own is ignored).
-        known_jobs: ids of the jobs that exist in the replicated state; others are refused.
-        clock: monotonic seconds.
+        peers: returns the names of the nodes to exchange history with. This node's own is ignored.
+        known_jobs: returns the ids of existing jobs. Records of other jobs are ignored.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -175,7 +176,7 @@ class HistoryReplicator:
         self._pulls.pump()
 
     def is_handed_over(self, node: str) -> bool:
-        """Return whether a node recently reported that most other voters have all its history.
+        """Return whether a node recently reported that a majority of the other voters has all its history.
 
         Callers must poll: the first call only starts querying the node, which speeds up its handover. The result is
         False while the node is unreachable.
@@ -253,7 +254,7 @@ class HistoryReplicator:
         return not (self._keeps_all() or self._handover.is_complete(self._other_voters()))
 
     def _hurry(self) -> bool:
-        """Speed up the handover, and return whether it is complete."""
+        """Speed up copying this node's history to the voters, and return whether a majority has confirmed it."""
         self._handover.hurry()
         self._wake.set()
         return self._handover.is_complete(self._other_voters())
@@ -330,7 +331,7 @@ class HistoryReplicator:
         )
         while page := tuple(islice(spans, sync.MAX_SPANS)):
             if not self._send(peer, Heads(page)):
-                return  # it will ask again
+                return  # the peer will retry
         self._send(peer, Heads((), message.jobs, message.number))
 
     def _on_ask_heads_of(self, peer: str, message: AskHeadsOf) -> None:
@@ -354,7 +355,7 @@ class HistoryReplicator:
         budget, outlines_budget = sync.MAX_BODY_BYTES, sync.MAX_OUTLINES_BYTES
         for want in message.wants:
             if budget <= 0 or outlines_budget <= 0:
-                break  # it will ask again
+                break  # the peer will request the rest again
             first, head = self._store.span(want.key)
             before = self._store.before_first(want.key) if want.skip else []
             outlines_budget -= sum(map(len, before))

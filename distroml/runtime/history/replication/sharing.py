@@ -23,11 +23,11 @@ MAX_HELD = 4096
 
 
 class Sharing:
-    """Asks other nodes how much they have of the streams that originate here.
+    """Waits for the records that local ranks wrote to be replicated to at least one other node.
 
     Args:
-        others: whether there is any other node that could have them.
-        ask: sends a request for the heads of some streams to the connected nodes that keep all history.
+        others: returns whether any other node stores history.
+        ask: requests the heads (ends) of the given streams from the connected nodes that store all history.
     """
 
     def __init__(
@@ -43,8 +43,10 @@ class Sharing:
         self._told = asyncio.Event()
 
     async def shared(self, job_id: str) -> None:
-        """Wait until other nodes have this node's records of a job so far. Returns at once if there
-        are no others."""
+        """Wait until every record that local ranks have written for a job so far is also on another node.
+
+        Return immediately if no other node stores history.
+        """
         due = self._store.own_heads(job_id)
         while self._others() and (missing := self._missing(due)):
             for key in missing:

@@ -19,7 +19,7 @@ from distroml.runtime.history.records import MAX_RECORD_BYTES, Id, StreamKey
 MAX_BODY_BYTES = 256 * 1024
 """Limit on record bytes per message. One record may exceed it, by at most ``MAX_RECORD_BYTES``."""
 MAX_OUTLINES_BYTES = 2 * 1024 * 1024
-"""Limit on outline bytes per message; larger than any one stream's outline."""
+"""The limit on downsampled summaries of evicted metrics per message. It exceeds the size of any one summary."""
 MAX_DIGESTS = 128
 MAX_SPANS = 1024
 MAX_WANTS = 64
@@ -42,7 +42,7 @@ class Want(Struct, frozen=True, array_like=True):
     key: StreamKey
     from_seq: Seq
     skip: bool = False
-    """Skip ahead to ``from_seq``, giving up the records before it, which no node has."""
+    """Whether to abandon the missing records before ``from_seq``, because no reachable peer has them."""
 
 
 class Chunk(Struct, frozen=True, array_like=True):
@@ -52,7 +52,7 @@ class Chunk(Struct, frozen=True, array_like=True):
     from_seq: Seq
     records: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]]
     before: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]] = []
-    """The sender's outline of the metrics before ``span.first``, if ``from_seq`` skips them."""
+    """The sender's downsampled summary of the metrics before ``span.first``, sent only if the request skips them."""
 
 
 class Digests(Struct, frozen=True, array_like=True, tag=1):
@@ -97,7 +97,7 @@ class Records(Struct, frozen=True, array_like=True, tag=5):
 
 
 class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
-    """A request for the receiver's heads of these streams. The receiver also writes what it has pending."""
+    """A request for the receiver's heads of these streams. It also makes the receiver flush its pending writes."""
 
     keys: Annotated[tuple[StreamKey, ...], Meta(max_length=MAX_SPANS)]
 
@@ -135,7 +135,7 @@ _FromLevel14 = Announce | Confirm | AskHandedOver | HandedOver
 Message = Digests | AskHeads | Heads | Pull | Records | AskHeadsOf | _FromLevel14
 
 Undecodable = UNDECODABLE
-"""Raised by ``decode``."""
+"""The exceptions that ``decode`` raises for an invalid message."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
@@ -195,8 +195,10 @@ def plan_pulls(
     """Return the ``(peer, wants)`` pulls to send now, with at most one in flight per stream.
 
     Args:
-        mine: the next sequence number wanted of each stream that this node keeps; others are not asked for.
+        mine: the next sequence number that this node needs of each stream. Unlisted streams are not requested.
+        offers: the range that each peer has of each stream.
         slots: how many more pulls each reachable peer may have in flight.
+        skip_before: a gap that no peer can fill is skipped only if it was first reported by this time.
         first: the jobs to pull first, because a reader is waiting.
     """
     by_key: dict[StreamKey, dict[str, Offer]] = {}
@@ -219,7 +221,7 @@ def plan_pulls(
 def differing(
     mine: Iterable[tuple[str, bytes]], peer_digests: Mapping[str, bytes]
 ) -> tuple[str, ...]:
-    """Return the jobs for which a peer's digest differs from this node's."""
+    """Return the jobs for which a peer's digest differs from this node's ``(job id, digest)`` pairs in ``mine``."""
     own = dict(mine)
     return tuple(
         job_id for job_id, digest in peer_digests.items() if own.get(job_id, b"") != digest

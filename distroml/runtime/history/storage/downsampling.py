@@ -1,9 +1,8 @@
 """The outline of a metrics stream: a downsampled summary of its evicted records.
 
-It keeps each metric's minimum and maximum in each stretch of steps, so a plot keeps its shape
-however long a job runs. Stretches end at fixed steps and grow with the stream. Folding records in
-is therefore idempotent, and a crash at any point is safe. The outline is one file beside the
-segments, which older versions ignore.
+The outline stores each metric's minimum and maximum in each bucket of steps (a "stretch" in the code), so a plot keeps
+its shape however long a job runs. Buckets end at fixed steps and grow with the stream. Merging records in is therefore
+idempotent, and a crash at any point is safe. The outline is one file beside the segments, which older versions ignore.
 """
 
 from __future__ import annotations
@@ -28,11 +27,13 @@ from distroml.runtime.history.records import (
 from distroml.runtime.history.storage.segments import encode_frames, frames, parse_name, records_of
 
 STRETCHES: Final = 1024
-"""The maximum number of stretches per metric. A plot has 1,000 points by default."""
+"""The maximum number of downsampling buckets per metric. A plot has 1,000 points by default."""
 LEAST_STRETCH: Final = 32
-"""Shortest stretch, in steps; shorter ones would save little. It does not apply to a metric that counts, say, epochs."""
+"""The minimum bucket length in steps; shorter ones would save little. Coarse metrics, such as per-epoch ones, are
+exempt.
+"""
 MAX_BYTES: Final = 512 * 1024
-"""Size limit of one outline; with many metrics its stretches are longer."""
+"""The size limit of one stream's downsampled summary. Buckets are lengthened until it fits."""
 MAX_NAMES: Final = 64
 """Limit on metrics in an outline; the first ones reported are kept."""
 _ID: Final = ID_PATTERN.removeprefix("^").removesuffix(r"\Z")
@@ -51,13 +52,13 @@ def stream_of(job_id: str, name: str) -> StreamKey | None:
 
 
 def thin_out(records: Iterable[MetricRecord], longer: int = 1) -> list[MetricRecord]:
-    """Downsample records to each metric's minimum and maximum per stretch of steps.
+    """Downsample records to each metric's minimum and maximum per bucket of steps.
 
-    The first non-finite value of each stretch and the value of the highest step are kept too. Each metric has its own stretches, since
-    one may count epochs where another counts tokens.
+    The first non-finite value of each bucket and the value of the highest step are kept too. Each metric has its own
+    buckets, since one may count epochs where another counts tokens.
 
     Args:
-        longer: factor by which stretches exceed the minimum length; a power of two.
+        longer: the factor by which to lengthen the buckets; a power of two.
     """
     curves: dict[str, dict[int, MetricRecord]] = {}
     for record in records:
@@ -73,11 +74,11 @@ def thin_out(records: Iterable[MetricRecord], longer: int = 1) -> list[MetricRec
         length = longer * _stretch_length(min(curve), max(curve), highest_step)
         for step in _extremes(values, length):
             extremes.setdefault((step, curve[step].epoch, curve[step].at), {})[name] = values[step]
-    return [MetricRecord(*place, extremes[place]) for place in sorted(extremes)]
+    return [MetricRecord(*key, extremes[key]) for key in sorted(extremes)]
 
 
 def _stretch_length(first: int, last: int, highest_step: int) -> int:
-    """Choose the steps per stretch for a metric, from its first and last step and the highest of any metric."""
+    """Choose a metric's bucket length in steps, from its first and last step and the highest step of any metric."""
     has_coarser_steps = last * LEAST_STRETCH < highest_step
     length = 1 if has_coarser_steps else LEAST_STRETCH
     while (last - first) // length >= STRETCHES:
@@ -86,7 +87,7 @@ def _stretch_length(first: int, last: int, highest_step: int) -> int:
 
 
 def _extremes(values: Mapping[int, float], length: int) -> Iterator[int]:
-    """Yield the steps to keep of one metric, whose values are sorted by step."""
+    """Yield the steps to retain of one metric, using buckets of ``length`` steps. ``values`` is sorted by step."""
     for _, stretch in groupby(values, key=lambda step: step // length):
         steps = list(stretch)
         if finite := [step for step in steps if math.isfinite(values[step])]:
@@ -98,11 +99,14 @@ def _extremes(values: Mapping[int, float], length: int) -> Iterator[int]:
 
 
 def fold(path: Path, gone: Sequence[Path], peer_outline: Sequence[bytes] = ()) -> None:
-    """Add to an outline the segments about to be removed, and older records received from another
-    node.
+    """Merge records into the downsampled summary (the outline) at ``path``, and replace the file durably.
+
+    Args:
+        gone: the segment files that are about to be deleted.
+        peer_outline: summary records received from another node.
 
     Raises:
-        OSError: the outline cannot be written; it is as before.
+        OSError: the file cannot be written, and is unchanged.
     """
     raws = [*read_outline(path), *peer_outline]
     for segment in gone:

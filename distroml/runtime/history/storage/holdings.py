@@ -43,9 +43,9 @@ class Holdings:
         self._schedule_removal = schedule_removal
         self._clock = clock
         self.touched: dict[str, float] = {}
-        """When each job that has history here was last written; 0 until ``find_times`` has found out."""
+        """The Unix time of each stored job's last write, or 0 until ``find_times`` has read it."""
         self.sizes: dict[str, int] = {}
-        """Bytes of each job, as far as they were measured."""
+        """The size in bytes of each job that has been measured."""
         self.total_bytes = 0
         self.evicted: set[str] = set()
         self._find()
@@ -60,7 +60,7 @@ class Holdings:
             elif valid_id(name):
                 self.touched[name] = 0.0
         for job_id in self.evicted & self.touched.keys():
-            self.remove(job_id)  # died between the mark and the removal
+            self.remove(job_id)  # a crash interrupted this eviction
 
     async def find_times(self) -> None:
         """Read each job's last write time from disk, unless the job has been written since startup."""
@@ -119,7 +119,7 @@ class Holdings:
         self.total_bytes -= self.sizes.pop(job_id, 0)
         if self.touched.pop(job_id, None) is None:
             return
-        # renamed at once, so that a crash before the removal does not bring it back
+        # Rename first, so that the job does not reappear after a crash during the deletion.
         gone = self._directory / f"{job_id}{REMOVED}"
         try:
             self.path(job_id).rename(gone)

@@ -1,4 +1,4 @@
-"""The streams of one job as a node holds them in memory, and how they are found on disk."""
+"""The in-memory index of one job's streams, and loading it from disk."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ log = logging.getLogger(__name__)
 
 DIGEST_BYTES = 8
 FLOOR = "floor"
-"""``floor.<run_id>.<generation>``: an empty file; older generations of that run are not kept any more."""
+"""The prefix of the empty files ``floor.<run_id>.<generation>``, which mark a run's earlier generations as evicted."""
 
 
 @dataclass(slots=True)
 class JobHistory:
-    """All streams of one job; ``open_job`` makes it, ``HistoryStore`` changes it."""
+    """The in-memory state of all streams of one job. ``open_job`` loads it, and ``HistoryStore`` updates it."""
 
     job_id: str
     directory: Path
     streams: dict[StreamKey, Stream] = field(default_factory=dict)
     floors: dict[str, int] = field(default_factory=dict)
-    """Per run: the oldest generation that is kept."""
+    """The oldest retained generation of each run."""
     outlines: dict[StreamKey, int] = field(default_factory=dict)
     """Last measured size of each outline of evicted metrics (``downsampling``)."""
     unmeasured: set[StreamKey] = field(default_factory=set)
@@ -38,7 +38,7 @@ class JobHistory:
 
     @property
     def busy(self) -> bool:
-        """Whether something waits to be written, so that it must stay in memory."""
+        """Whether the job has pending writes, and so must stay in memory."""
         return any(stream.dirty or stream.in_flight for stream in self.streams.values())
 
     def below_floor(self, key: StreamKey) -> bool:

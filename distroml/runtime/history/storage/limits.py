@@ -13,7 +13,7 @@ from distroml.runtime.history.storage.jobs import JobHistory
 from distroml.runtime.history.storage.streams import Stream
 
 OUTLINES_PART = 4
-"""Outlines of dropped metrics may use at most 1/N of a job's quota."""
+"""The divisor of a job's size limit that gives the limit on its downsampled summaries of evicted metrics."""
 
 
 class HistoryLimits(Struct, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
     pending_bytes: int = 16 * 1024 * 1024
     """The limit on accepted but unwritten bytes over all streams. Beyond it, appends are rejected."""
     open_jobs: int = 64
-    """Finished jobs whose streams are held in memory; others are opened when asked for."""
+    """The number of finished jobs whose stream indexes stay in memory. Others are loaded on demand."""
     subscriptions: int = 1024
     flush_s: float = 0.05
     """How long accepted records may wait for a write to start. The metrics of a job that trains steadily, and that nobody
@@ -71,7 +71,7 @@ def trim(
 
 
 def surplus_outlines(job: JobHistory, limits: HistoryLimits) -> list[StreamKey]:
-    """Return the streams whose outlines must be dropped to fit the job's quota, oldest first."""
+    """Return the streams whose downsampled summaries exceed their share of the job's size limit, oldest first."""
     over_bytes = sum(job.outlines.values()) - limits.job_bytes // OUTLINES_PART
     chosen: list[StreamKey] = []
     for key in sorted(job.outlines, key=lambda key: (key.generation, -key.rank, key.run_id)):

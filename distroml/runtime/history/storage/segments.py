@@ -21,7 +21,7 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.history.records import ID_PATTERN, KINDS, Kind, StreamKey
 
 FRAME_BYTES = 64 * 1024
-"""Payload after which the next record begins a new frame."""
+"""The target payload size of a frame. A record that would exceed it starts a new frame."""
 MAX_PAYLOAD_BYTES = 4 * FRAME_BYTES
 _HEADER = struct.Struct(">IIQI")
 HEADER_BYTES = _HEADER.size
@@ -113,7 +113,10 @@ def frame_bytes(header: bytes) -> int:
 
 
 def stretches(data: bytes, least_bytes: int) -> Iterator[tuple[int, int, int]]:
-    """Split ``data`` at frame boundaries into ``(first sequence, offset, end)``, without validation."""
+    """Split ``data`` into runs of frames of at least ``least_bytes``, except the last, without validating them.
+
+    Yield each run as ``(first sequence number, offset, end)``.
+    """
     offset, last, unpack = 0, len(data) - _HEADER.size, _HEADER.unpack_from
     while offset <= last:
         start, enough = offset, min(offset + least_bytes, last + 1)

@@ -35,12 +35,14 @@ READ_BYTES = 256 * 1024
 
 
 class HistoryStore:
-    """All streams that this node holds. Use as an async context manager, or ``start`` and ``close`` it.
+    """A node's on-disk store of metric and log streams.
+
+    Use it as an async context manager, or call ``start`` and ``close``.
 
     Args:
-        directory: created if missing; owned by this store alone.
-        is_active: whether a job is not finished; its streams stay in memory, and are evicted last.
-        clock: Unix seconds, for the order in which old jobs are evicted.
+        directory: the root directory, which is created if missing. Nothing else may write to it.
+        is_active: returns whether a job is unfinished. Such jobs stay loaded in memory and are evicted last.
+        clock: returns Unix seconds, which determine the order in which jobs are evicted.
     """
 
     def __init__(
@@ -115,16 +117,15 @@ class HistoryStore:
     ) -> int:
         """Append records to a stream, and return the next sequence number that it expects.
 
-        Records before the wanted one are duplicates and ignored. Nothing is accepted when ``first_seq`` lies
-        beyond it (a gap) or when too much waits for the disk: the caller checks the returned number and
-        offers again from there. Where this node does not keep the stream any more (evicted job, generation
-        below the floor), all is accepted and discarded.
+        Records before the expected number are ignored as duplicates. Nothing is accepted if ``first_seq`` would leave a
+        gap, or if too many writes are pending; the caller then retries from the returned number. If the stream's job or
+        generation was evicted, all records are acknowledged and discarded.
 
         Args:
             local: whether this node originates the stream (it runs the rank).
 
         Raises:
-            ValueError: the key or a record cannot be stored.
+            ValueError: the key is invalid, or a record is too large.
         """
         try:
             stream = self._stream_for(key)
@@ -145,11 +146,11 @@ class HistoryStore:
     def skip_to(self, key: StreamKey, seq: int, peer_outline: Sequence[bytes] = ()) -> int:
         """Skip the records before ``seq``, which no reachable node has; return the next expected number.
 
-        What is held is dropped, so that a stream never has a hole. Does nothing while records of the stream
-        wait to be written: call again later.
+        The stream's stored records are dropped, so that it never has a gap. Nothing happens while the stream has
+        pending writes, so call again later.
 
         Args:
-            peer_outline: another node's outline of those records (``before_first`` there).
+            peer_outline: a downsampled summary of the skipped records, from another node's ``before_first``.
         """
         stream = self._stream_for(key)
         if stream is None:
@@ -171,7 +172,9 @@ class HistoryStore:
         self._writeback.hurry()
 
     def expect_readers(self) -> None:
-        """Write metrics within ``flush_s`` for a while, because readers are likely, as when a job ends."""
+        """Suspend the longer batching of metric writes for ``EAGER_S``, because reads are likely, as when a job
+        finishes.
+        """
         self._writeback.expect_readers()
 
     def flush(self) -> None:
@@ -206,7 +209,7 @@ class HistoryStore:
     def _drop(
         self, stream: Stream, files: Sequence[Path], peer_outline: Sequence[bytes] = ()
     ) -> None:
-        """Schedule the removal of segments that a stream has dropped."""
+        """Schedule the deletion of a stream's dropped segments, saving a downsampled summary of any metrics."""
         if stream.key.kind == "logs":
             self._writeback.schedule_removal(files)
         elif files or peer_outline:
@@ -214,7 +217,7 @@ class HistoryStore:
             self._jobs[stream.key.job_id].unmeasured.add(stream.key)
 
     def _bound_outlines(self, job: JobHistory) -> None:
-        """Measure newly written outlines, and drop the oldest if the total is over the limit."""
+        """Measure a job's new summaries of evicted metrics, and drop the oldest if the total exceeds the limit."""
         before = sum(job.outlines.values())
         for key in job.unmeasured:
             with contextlib.suppress(OSError):  # it could not be written
@@ -356,7 +359,7 @@ class HistoryStore:
             return []
         try:
             records, damaged = stream.read(from_seq, max_bytes)
-        except OSError as error:  # perhaps only for now, so nothing is dropped
+        except OSError as error:  # the error may be transient, so drop nothing
             log.error("history: cannot read %s from %d: %s", key, from_seq, error)
             return []
         if damaged is not None:
@@ -377,7 +380,7 @@ class HistoryStore:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes on disk, all jobs together, as far as they were measured."""
+        """The total size on disk of all jobs that have been measured so far."""
         return self._held.total_bytes
 
     # --- following ---------------------------------------------------------------------------------------------
@@ -405,7 +408,7 @@ class HistoryStore:
     # --- letting go --------------------------------------------------------------------------------------------
 
     def remove(self, job_id: str) -> None:
-        """Delete a job's history and eviction mark, and end its followers."""
+        """Delete a job's history and the record of its eviction, if any, and close its subscriptions."""
         check_id(job_id, "job_id")
         self._remove_job(job_id)
         self._held.clear_eviction(job_id)

@@ -45,16 +45,16 @@ class HeldStream:
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """State of one stream; made by ``open_stream`` or empty, changed only in the event loop."""
+    """The mutable state of one stream: its segments and pending records. Only the event loop's thread changes it."""
 
     key: StreamKey
     directory: Path
     segments: tuple[Segment, ...] = ()
     """The contiguous segments, oldest first. New records go to the last one."""
     written: int = 0
-    """Next sequence number on disk."""
+    """The sequence number after the last record on disk."""
     accepted: int = 0
-    """Next sequence number wanted; ``accepted - written`` records are pending or in flight."""
+    """The next expected sequence number. ``accepted - written`` records are pending or being written."""
     local: bool = False
     """Whether its records originate at this node."""
     pending: list[bytes] = field(default_factory=list)
@@ -65,11 +65,11 @@ class Stream:
     unmarked: bool = False
     """Whether the empty last segment, whose name records ``written``, may still have no file."""
     hint: tuple[int, int, int] = (-1, -1, -1)
-    """Sequence, segment's first sequence and offset where the last read ended."""
+    """The position from which a sequential read resumes: sequence number, segment's first number, and byte offset."""
 
     @property
     def first_seq(self) -> int:
-        """The oldest record still held (equal to ``written`` when there is none)."""
+        """The sequence number of the oldest stored record, or ``written`` if there is none."""
         return self.segments[0].first_seq if self.segments else self.written
 
     @property
@@ -217,10 +217,12 @@ class Stream:
 
 
 def open_stream(key: StreamKey, directory: Path, first_seqs: Sequence[int]) -> Stream:
-    """Read a stream's state from its files: only the last segment is scanned, its torn tail cut.
+    """Load a stream from the segment files that start at ``first_seqs``.
+
+    Only the last segment is scanned, and a partially written frame at its end is truncated.
 
     Raises:
-        OSError: a file cannot be read or cut.
+        OSError: a file cannot be read or truncated.
     """
     stream = Stream(key, directory)
     held: list[Segment] = []

@@ -37,7 +37,7 @@ class Subscription:
     """A bounded queue of one job's new records, closed on overflow or when the job is removed.
 
     Args:
-        max_bytes: content (with overhead) after which this subscriber counts as slow.
+        max_bytes: the queue's capacity, including ``RECORD_OVERHEAD_BYTES`` per record.
     """
 
     def __init__(self, job_id: str, max_bytes: int = MAX_QUEUED_BYTES) -> None:

@@ -27,21 +27,24 @@ from distroml.runtime.history.storage.streams import Stream, StreamWrite
 log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
-"""Pause after the disk refused a write."""
+"""The pause before retrying a failed disk write."""
 IDLE_FLUSH_FACTOR = 12
-"""The multiple of ``flush_s`` between writes of unawaited records. Larger batches cost no more."""
+"""The write interval, as a multiple of ``flush_s``, for records that no reader is waiting for.
+
+A larger batch costs about as much to write as a small one.
+"""
 EAGER_S = 1.0
-"""The time for which all records are written promptly after a sign of readers."""
+"""How long after ``expect_readers`` all records are written within ``flush_s``."""
 
 
 class _Removal(NamedTuple):
-    """Files or directories to remove, and the outline to keep of them."""
+    """Files or directories to delete, optionally after saving a downsampled summary of their metrics."""
 
     paths: tuple[Path, ...]
     outline: Path | None = None
-    """Where the outline of the metrics in them is kept."""
+    """The summary file into which the metrics in ``paths`` are merged first, if any."""
     peer_outline: tuple[bytes, ...] = ()
-    """Older records for the outline, as another node has them."""
+    """Summary records from another node, which are merged into the summary file too."""
 
 
 class Writeback:
@@ -77,7 +80,7 @@ class Writeback:
         self._task: asyncio.Task[None] | None = None
 
     def mark(self, stream: Stream, *, is_awaited: bool = True) -> None:
-        """Schedule a write of the stream if it has pending data."""
+        """Schedule a write of the stream's pending data. Unless a reader awaits it, the write may be delayed longer."""
         if stream.dirty:
             self._dirty[stream.key] = stream
             self._wake(is_awaited=is_awaited)
@@ -89,7 +92,7 @@ class Writeback:
             self._wake()
 
     def outline(self, path: Path, gone: Iterable[Path], peer_outline: Iterable[bytes] = ()) -> None:
-        """Schedule the removal of metric segments, saving their outline at ``path``."""
+        """Schedule merging the segments ``gone`` into the downsampled summary at ``path``, and then deleting them."""
         self._removals.append(_Removal(tuple(gone), path, tuple(peer_outline)))
         self._wake()
 
@@ -127,7 +130,7 @@ class Writeback:
             self._due.set()
 
     def expect_readers(self) -> None:
-        """Write the records that are being collected, and treat those that come soon as awaited."""
+        """Start any delayed write now, and write new records within ``flush_s`` for the next ``EAGER_S``."""
         self._eager_until_s = time.monotonic() + EAGER_S
         if self._dirty and self._is_collecting:
             self._due.set()
@@ -187,7 +190,7 @@ class Writeback:
             try:
                 failed = await asyncio.shield(write)
             except asyncio.CancelledError:
-                # the thread goes on regardless, and close() must know what it wrote
+                # The thread cannot be cancelled, and close() must know what it wrote.
                 self._commit(batch, await write)
                 raise
             self._commit(batch, failed)

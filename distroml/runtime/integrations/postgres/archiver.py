@@ -27,7 +27,7 @@ from distroml.runtime.integrations.postgres.points import Copied, copy_points, h
 
 INTERVAL_S: Final = 1.0
 RETRY_RUN_S: Final = 30.0
-"""How long a run that the database refused is skipped."""
+"""The delay before retrying a run whose write failed although the database is available."""
 MAX_PENDING_RUNS: Final = 200_000
 
 _ADD_CLUSTER: Final = "INSERT INTO clusters VALUES ($1, $2) ON CONFLICT DO NOTHING"
@@ -96,7 +96,7 @@ class Archiver:
 
     @property
     def lag_s(self) -> float:
-        """The age of the oldest change that this node has not seen in the database."""
+        """The age in seconds of the oldest change that this node has not confirmed to be in the database."""
         now = time.time()
         return max(0.0, now - min(self.pending.values(), default=now))
 

@@ -117,7 +117,10 @@ class Outbox:
         return await self._in_thread(lambda: self._peek(job_id))
 
     async def remove(self, batch: Batch, *, with_run: bool) -> None:
-        """Remove a batch that the database has committed. Changes that were added since remain queued."""
+        """Remove a batch that the database has committed. Changes that were added since remain queued.
+
+        With ``with_run``, the run's own record is removed too, unless more of its changes may be queued.
+        """
         await self._in_thread(lambda: self._remove(batch, with_run))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:

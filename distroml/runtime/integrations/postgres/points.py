@@ -115,19 +115,19 @@ async def _insert(
 
     The range of steps that each metric has covered is updated too.
     """
-    passage_rows = await connection.fetch(_PASSAGES, *stream, list({name for name, *_ in points}))
-    passages = defaultdict(
-        TrainedRange, {name: TrainedRange(*fields) for name, *fields in passage_rows}
+    range_rows = await connection.fetch(_PASSAGES, *stream, list({name for name, *_ in points}))
+    trained_ranges = defaultdict(
+        TrainedRange, {name: TrainedRange(*fields) for name, *fields in range_rows}
     )
     for name, step, *_ in points:
-        passages[name].add(step)
+        trained_ranges[name].add(step)
     last = {point[:2]: point for point in points}
     await connection.execute(_INSERT, *stream, *zip(*last.values(), strict=True))
-    passed = [
-        (name, passage.first, passage.rising_lead, bool(passage.steps))
-        for name, passage in passages.items()
+    range_updates = [
+        (name, trained.first, trained.rising_lead, bool(trained.steps))
+        for name, trained in trained_ranges.items()
     ]
-    await connection.execute(_SET_PASSAGES, *stream, *zip(*passed, strict=True))
+    await connection.execute(_SET_PASSAGES, *stream, *zip(*range_updates, strict=True))
     return len(last)
 
 

@@ -17,6 +17,8 @@ _UNCHECKED_MODES: Final = ("disable", "allow", "prefer")
 def context_for(url: str) -> ssl.SSLContext | None:
     """Return an SSL context for a URL with ``sslrootcert=system``, or None to leave TLS to the driver.
 
+    The result is also None if ``sslmode`` is ``disable``, ``allow`` or ``prefer``.
+
     Raises:
         ConfigError: a certificate or key file cannot be read. The driver's own error would not name it.
     """

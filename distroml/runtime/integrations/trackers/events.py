@@ -42,7 +42,10 @@ def file_version(at: float) -> bytes:
 
 
 def restart(at: float, step: int) -> bytes:
-    """Return a record that makes readers discard all data from ``step`` on. They ignore a run's first one."""
+    """Return a record that makes TensorBoard discard all data from ``step`` on.
+
+    TensorBoard ignores the first such record in a run.
+    """
     return _event(at, step=step, session_log=_message("SessionLog", status=_START))
 
 

@@ -1,4 +1,4 @@
-"""Export of one job to one tracker, in short turns that create the run, send a batch or finish the run."""
+"""Export of one job to one tracker, in short rounds that create the run, send a batch or finish the run."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MAX_BACKOFF_S = 10.0
 SETTLE_S = 3.0
 """How long to wait after a job finishes for its last records to arrive."""
 RECORDS_TIMEOUT_S = 60.0
-"""How long to wait for records that only an absent node has; they may be lost with it."""
+"""How long to wait for records that only an unreachable node has, since that node may never return."""
 GIVE_UP_S = 7 * 24 * 3600.0
 """How long after a job finishes a failing tracker is still retried."""
 PROPOSE_TIMEOUT_S = 10.0
@@ -73,14 +73,14 @@ class Follower:
         self._finish_due_s: float | None = None
         self._backoff_s = 0.0
         self.due_s = self._began_s
-        """The monotonic time at which the next turn is due."""
+        """The monotonic time at which the next export round (``turn``) is due."""
 
     @property
     def _progress(self) -> Progress:
         return self._job.trackers[self._tracker]
 
     async def turn(self) -> None:
-        """Run one round of the export. Failures are recorded in the job's tracker status, never raised."""
+        """Run one round of the export. Tracker failures are recorded in the job's tracker status instead of raised."""
         self.due_s = self._sources.monotonic() + INTERVAL_S
         try:
             await self._advance()
@@ -138,7 +138,7 @@ class Follower:
         return waited_s >= RECORDS_TIMEOUT_S or not self._reader.is_missing_records(self._progress)
 
     async def _send(self, sink: Sink) -> bool:
-        """Send one batch. Returns whether there was nothing left to send."""
+        """Send the next batch if it is due. Return True only if no records were waiting to be sent."""
         reader, now_s = self._reader, self._sources.monotonic()
         if now_s < self._batch_due_s and not self._job.terminal:
             return False

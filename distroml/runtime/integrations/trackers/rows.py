@@ -124,7 +124,10 @@ class RowReader:
         return self._store.evicted(self._job_id)
 
     async def rows(self, progress: Progress) -> list[Row]:
-        """Return the current batch's values that were not sent before, sorted by step. Every node gets the same."""
+        """Return the current batch's values that were not sent before, sorted by step.
+
+        Every node with the same records computes the same rows, so a new leader can resend the batch.
+        """
         for part in progress.sent:
             await self._recall(part)
         rows: dict[int, Row] = {}

@@ -41,7 +41,9 @@ class Server:
     """An HTTP client session with one tracker server. Call ``close`` when done.
 
     Args:
-        secret: the password of ``username``, or a bearer token if that is empty. If empty, no credentials are sent.
+        allowed: the destination allowlist, against which each connection's address is checked.
+        secret: the password of ``username``, or a bearer token if there is no username. Without a secret, no
+            credentials are sent.
     """
 
     def __init__(self, url: str, allowed: Sequence[str], username: str, secret: str) -> None:

@@ -13,9 +13,9 @@ from distroml.runtime.integrations.trackers.follower import Follower, Sources
 POLL_INTERVAL_S = 0.5
 JOBS_PER_TURN = 500
 MAX_TURNS = 32
-"""The maximum number of concurrent follower turns. This also bounds their load on the Raft log."""
+"""The maximum number of concurrent export rounds across all jobs. This also bounds their load on the Raft log."""
 MAX_TURNS_PER_TRACKER = 4
-"""The limit on concurrent turns per project and tracker, so that an unresponsive server blocks no others."""
+"""The limit on concurrent export rounds per project and tracker, so that an unresponsive server blocks no others."""
 
 
 class _Key(NamedTuple):
@@ -33,7 +33,7 @@ class TrackingService:
         self._turns: dict[_Key, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Start follower turns as they become due, until cancelled."""
+        """Start the export rounds of jobs as they become due, until cancelled."""
         try:
             while True:
                 await pause(POLL_INTERVAL_S)
@@ -50,7 +50,7 @@ class TrackingService:
             self._sources.sinks.close()
 
     async def _wanted(self) -> dict[_Key, Follower]:
-        """Return a follower for each unfinished tracker of the jobs that have left the queue."""
+        """Return an exporter for each unfinished tracker of the jobs that have started or finished."""
         followers = {}
         tracked = [job for job in self._sources.state().jobs.values() if job.trackers]
         for number, job in enumerate(tracked, 1):
@@ -65,7 +65,7 @@ class TrackingService:
         return followers
 
     def _begin_turns(self) -> None:
-        """Start the turns that are due, most overdue first, within the concurrency limits."""
+        """Start the export rounds that are due, most overdue first, within the concurrency limits."""
         now_s = self._sources.monotonic()
         busy = Counter((key.project, key.tracker) for key in self._turns)
         for key, follower in sorted(self._followers.items(), key=lambda item: item[1].due_s):

@@ -100,9 +100,11 @@ class TensorboardSink:
 async def _with_late_curves(
     rows: Sequence[Row], step: int, progress: Progress, reader: RowReader
 ) -> list[Row]:
-    """Repeat only the metrics that have late values, from ``step`` on, in a run that is too large to repeat all.
+    """Return ``rows`` with the full curves, from ``step`` on, of only those metrics that have late values.
 
-    TensorBoard's data server then replaces those curves. Its Python reader shows their later points twice.
+    This is the fallback for a run that is too large to rewrite entirely. TensorBoard's data server replaces those
+    curves; its Python reader shows their later points twice. If even those curves are too large, the late values are
+    dropped.
     """
     names = {name for row in rows for name in reader.late_names(row)}
     rewritten = await reader.rows_from(step, progress, MAX_REWRITTEN_VALUES, names) or []
@@ -126,7 +128,11 @@ async def _encoded(rows: Sequence[Row]) -> bytearray:
 
 
 def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:
-    """Durably write data at an offset, creating the file if needed. Raises TrackerError if it is too short."""
+    """Durably write data at an offset, creating the file and its directories if needed.
+
+    With ``confined``, symbolic and hard links are rejected, and new files are closed to other users. Raises
+    TrackerError if the file is shorter than ``offset``.
+    """
     guard, mode = (os.O_NOFOLLOW, 0o750) if confined else (0, 0o777)
     with ExitStack() as stack:
         parent = None

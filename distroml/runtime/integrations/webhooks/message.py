@@ -26,7 +26,7 @@ def new_secret() -> str:
 
 
 def body_of(delivery: Delivery, chat: Chat | None) -> bytes:
-    """Serialize a notification, in a chat service's format if given. Every attempt gets identical bytes."""
+    """Serialize a notification, in a chat service's format if ``chat`` is set. Every attempt gets identical bytes."""
     if chat:
         return msgspec.json.encode(message_for(chat, _sentence(delivery)))
     return msgspec.json.encode(

@@ -36,7 +36,10 @@ _log = logging.getLogger(__name__)
 
 
 def due(outbox: Outbox, sending: Collection[str], now: float) -> Iterator[Delivery]:
-    """Yield the deliveries that may be attempted now: only the oldest per receiver and job, to preserve order."""
+    """Yield the deliveries that may be attempted now: only the oldest per receiver and job, to preserve order.
+
+    ``sending`` holds the ids of the deliveries that are already in flight.
+    """
     seen_queues: set[tuple[str, str]] = set()
     for delivery in outbox.pending.values():
         queue = (delivery.url, delivery.job.job_id if delivery.job else delivery.delivery_id)

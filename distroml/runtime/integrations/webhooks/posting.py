@@ -19,7 +19,7 @@ from distroml.runtime.integrations.webhooks.message import body_of, headers_of
 
 
 class Attempt(NamedTuple):
-    """The outcome of a delivery attempt. Users can read ``result``, so it never quotes the receiver's response."""
+    """The outcome of a delivery attempt. Users can read ``result``, so it never quotes the response body."""
 
     status: DeliveryStatus
     result: str
