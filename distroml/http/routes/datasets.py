@@ -42,7 +42,7 @@ _Project = Annotated[
     str,
     Meta(
         max_length=63,
-        description="project name; defaults to your only project, otherwise 'default'",
+        description="project name; defaults to 'default' if you have the required role there, else to the only project where you have it",
     ),
 ]
 DATASET_PARAMETERS: Final = {"name": _Reference}

@@ -32,7 +32,8 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
     name: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=128)], ...],
         Meta(
-            max_length=MAX_METRIC_NAMES, description="metric name, repeatable; default: all metrics"
+            max_length=MAX_METRIC_NAMES,
+            description=f"metric name, repeatable; default: the first {MAX_METRIC_NAMES} by name",
         ),
     ] = ()
     from_step: Annotated[int, Meta(ge=0, le=2**53)] = 0

@@ -42,7 +42,7 @@ class ChangesMessage(Struct, frozen=True, tag=CHANGES, tag_field="type", kw_only
     complete: Annotated[
         bool,
         Meta(
-            description=f"false if any job may have changed: in the first message, and when a list would exceed {MAX_IDS} ids"
+            description=f"false if any job may have changed: in the first message, after the reader fell far behind, and when a list would exceed {MAX_IDS} ids"
         ),
     ]
 

@@ -163,7 +163,7 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
         bool, Meta(description="false for a spare, or a worker of a past generation")
     ]
     rank: int
-    worker: Annotated[int, Meta(description="name of the worker process on its node")]
+    worker: Annotated[int, Meta(description="id of the worker process on its node")]
     node: str
     pid: Pid
     worker_pid: WorkerPid

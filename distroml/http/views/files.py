@@ -35,7 +35,9 @@ class JobFileList(Struct, frozen=True, kw_only=True):
 
     job_id: str
     files: list[JobFile]
-    total_files: Annotated[int, Meta(description="number of files on all pages")]
+    total_files: Annotated[
+        int, Meta(description="number of matching entries on all pages and at all directory levels")
+    ]
     size_bytes: Annotated[int, Meta(description="total size on all pages")]
     next_cursor: Annotated[
         str | None, Meta(description="cursor of the next page; null on the last")

@@ -72,7 +72,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     step: Annotated[int, Meta(description="steps completed, earlier generations included")]
     worker: Annotated[
         int | None,
-        Meta(description="name of the worker process on its node, stable across generations"),
+        Meta(description="id of the worker process on its node, stable across generations"),
     ] = None
     timing: Annotated[
         StepTiming | None,

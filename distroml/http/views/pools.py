@@ -23,7 +23,7 @@ class PoolHostView(Struct, frozen=True, kw_only=True):
     only_copy: Annotated[
         str,
         Meta(
-            description="data that exists only on this host and blocks its termination, such as checkpoints"
+            description="data that may exist only on this host and blocks its termination, such as checkpoints"
         ),
     ]
 

@@ -72,7 +72,9 @@ class QueuedJobView(Struct, frozen=True, kw_only=True):
     gpus: Annotated[bool, Meta(description="whether each worker needs a GPU")]
     created_at: Timestamp
     wait: QueueWaitView
-    blocks: Annotated[int, Meta(description="jobs visible to you that wait behind this one")]
+    blocks: Annotated[
+        int, Meta(description="number of jobs visible to you that wait specifically for this one")
+    ]
 
 
 class ShareView(Struct, frozen=True, kw_only=True):
