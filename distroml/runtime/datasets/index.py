@@ -46,7 +46,7 @@ MAX_INDEX_BYTES = 2 * 1024**3
 MAX_FINDINGS = 100
 MAX_WARNINGS = 20
 MAX_LONGEST = 20
-"""The maximum numbers of findings, warnings and largest samples in a summary."""
+"""The maximum numbers of skipped items (findings), warnings and largest samples that a summary lists."""
 
 _PIECE_BYTES: Final = 2**20
 _NAMES_AT_ONCE: Final = 4096
@@ -147,7 +147,7 @@ class Index:
     files: NDArray[np.void]
     chunks: NDArray[np.void]
     notes: list[dict[str, Any]] = field(default_factory=list)
-    """Per-file decoding settings, such as the encoding. Files with equal notes share one entry."""
+    """Per-file decoding metadata, such as the encoding. Files with identical metadata share one entry."""
 
     @cached_property
     def digest(self) -> str:
@@ -288,7 +288,7 @@ def unpack(data: bytes, kind: type[T]) -> T:
 def _unpacked(source: Any, size_bytes: int) -> Iterator[bytes]:
     limit_bytes = min(MAX_INDEX_BYTES, max(_ALWAYS_UNPACKED_BYTES, _MAX_RATIO * size_bytes))
     try:
-        # Piece by piece: a frame may claim any size, and that much would be allocated at once.
+        # Decompress incrementally: a frame may claim any size, which would otherwise be allocated at once.
         reader = zstandard.ZstdDecompressor().stream_reader(source)
         while piece := reader.read(_PIECE_BYTES):
             if reader.tell() > limit_bytes:

@@ -1,4 +1,4 @@
-"""Provisions a job's stack on this node, for both script and adapter workers."""
+"""Provisions a job's stack (Python, packages and container) on this node, for script and adapter workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from distroml.runtime.workspace.workdir.code import unpack_code
 
 
 def stack_for(plan: WorkerPlan, link: ControlLink, check: Callable[[], None]) -> Stack:
-    """Return the job's stack, building it first if necessary. Progress goes to the job's log.
+    """Return the job's stack (Python, packages and container), building it first if necessary.
+
+    Progress goes to the job's log.
 
     Args:
         check: called periodically while waiting; if it raises, the build is aborted.

@@ -86,7 +86,7 @@ def secrets_of(plan: WorkerPlan) -> dict[str, str]:
     """Return the secrets that a job requests, as environment variables for its code.
 
     Raises:
-        InvalidSpec: one is missing on this node; names both.
+        InvalidSpec: a secret is missing or unusable on this node. The message names the secret and the node.
     """
     for name in plan.spec.secrets:
         if name not in plan.secrets:
@@ -126,7 +126,7 @@ def _file_of(directory: Path, name: str) -> Path:
 
 
 def _listed(directory: Path) -> set[str]:
-    """List the entries of a directory that can name a secret or project, unlike Kubernetes's ``..data``."""
+    """List the entries of a directory that can name a secret or project, skipping Kubernetes's ``..data`` and the like."""
     try:
         return {name for name in os.listdir(directory) if name.isascii() and name[0] != "."}
     except (FileNotFoundError, NotADirectoryError):

@@ -19,7 +19,7 @@ class ContainerFiles(Struct, frozen=True):
     """Access to a container's file system from a process outside the container."""
 
     pid: int
-    """The container's main process."""
+    """The id of the container's main process."""
     namespaces: tuple[int, ...]
     """Open descriptors of the container's namespaces, which child processes can enter without a ``prefix``."""
     python: str
@@ -50,7 +50,7 @@ class Stack(Struct, frozen=True, kw_only=True):
     variables: dict[str, str | None] = {}
     """Changes to the node's environment variables; None removes one. The job's own are applied afterwards."""
     python_path: str = ""
-    """A folder that gives the interpreter DistroML. It comes first on ``PYTHONPATH``, also if the job sets that."""
+    """A folder that makes DistroML importable. It comes first on ``PYTHONPATH``, even if the job sets that variable."""
     prefix: tuple[str, ...] = ()
     """A command that enters the stack and then executes its arguments, in the same process and with the same descriptors."""
     key: str = ""

@@ -81,7 +81,7 @@ class NodeLink:
         return msgspec.msgpack.decode(encoded, type=tuple[tuple[DatasetVersion, ...], ...])
 
     def resolve(self, reference: str) -> DatasetVersion:
-        """Resolve a dataset reference in the job's project, and pin that version to the job.
+        """Resolve a dataset reference in the job's project, and pin that version to the job if the cluster supports it.
 
         A reference without a version resolves to the newest version that existed when the job was submitted.
         """

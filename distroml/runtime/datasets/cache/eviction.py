@@ -17,7 +17,7 @@ from itertools import chain
 from distroml.runtime.datasets.cache.by_hash import ByHash, OrderedHashMap
 
 NOBODY = ""
-"""The user recorded for chunks that are read outside any job or discovered on disk."""
+"""The reader id recorded for chunks that are read outside any job or discovered on disk."""
 MAX_ENTRIES = 1_000_000
 """The maximum number of cached chunks. Each takes a file and about 300 bytes of memory."""
 
@@ -33,7 +33,7 @@ class EvictionPolicy:
             OrderedHashMap(),
             OrderedHashMap(),
         )
-        """The three eviction queues. Each maps chunks to their last user, in order of use."""
+        """The three eviction queues. Each maps chunk hashes to their last reader's id, in order of use."""
         self._working_set_bytes = self._working_set_limit_bytes = 0
 
     def __contains__(self, digest: bytes) -> bool:
@@ -43,7 +43,7 @@ class EvictionPolicy:
         return self._count
 
     def used(self, digest: bytes, size_bytes: int, user: str) -> None:
-        """Record that ``user`` read or wrote a chunk."""
+        """Record that a chunk was read or written by ``user``, which identifies a reader such as a job."""
         if user == NOBODY and digest in self._sizes and digest not in self._idle:
             return
         self._unlist(digest)
@@ -81,7 +81,8 @@ class EvictionPolicy:
         """Reclassify chunks as needed or idle after jobs have started, finished or moved.
 
         Args:
-            is_needed: called with a chunk's hash and its last user.
+            is_needed: called with a chunk's hash and the id of its last reader.
+            working_set_bytes: the total size of the most recently used chunks that are evicted last.
         """
         self._working_set_limit_bytes = working_set_bytes
         for page in self._idle.pages():

@@ -33,7 +33,7 @@ class _Message(Struct, frozen=True, array_like=True):
 
 
 class Pinned(_Message, frozen=True, tag=1):
-    """A request for the datasets that the job has pinned."""
+    """A request for the dataset versions that the job trains on."""
 
 
 class Resolve(_Message, frozen=True, tag=2):
@@ -104,7 +104,7 @@ class PinFiles(_Message, frozen=True, tag=12):
 
 
 class PinState(Struct, frozen=True, kw_only=True):
-    """A path's pin, together with the job's current generation."""
+    """The record of which files a job pinned at a path, together with the job's current generation."""
 
     pin: PathPin | None
     applies: bool
@@ -141,7 +141,7 @@ class Reply(_Message, frozen=True):
     more: bool = False
     """Whether another response follows."""
     problem: str = ""
-    """The slug of an error."""
+    """The slug of the error's type, or an empty string on success."""
     detail: str = ""
 
 

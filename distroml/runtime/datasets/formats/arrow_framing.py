@@ -69,7 +69,8 @@ def blocks_of(tail: bytes) -> tuple[list[range], list[range]]:
 def excerpt(file_bytes: int, tail: bytes, offset: int, data: bytes) -> bytes:
     """Build an in-memory Arrow file from the batches in ``data`` and the dictionaries and footer in ``tail``.
 
-    pyarrow would start threads to read a file that is not in memory.
+    ``offset`` is the position of ``data`` in the original file, whose size is ``file_bytes``. pyarrow would start
+    threads to read a file that is not in memory.
     """
     head, footer = FILE_MAGIC + bytes(2), bytearray(tail)
     gap = bytes(-len(data) % 8)
@@ -109,7 +110,7 @@ def _kind_and_size(metadata: bytes, at: int) -> tuple[int, int]:
 
 
 def _field(data: bytes, place: int, start: int = 0) -> int:
-    """Return the offset of a field in a FlatBuffer's root table, or 0 if the field has its default value."""
+    """Return the offset of field number ``place`` in the root table of the FlatBuffer at ``start``, or 0 if unset."""
     table = start + _number(data, "I", start)
     vtable = table - _number(data, "i", table)
     is_listed = 4 + 2 * place < _number(data, "H", vtable)

@@ -36,8 +36,8 @@ def side_file(read: Callable[[str], bytes], name: str, type: type[_T]) -> _T:
 def same_fields(fields: dict[tuple[Field, ...], str]) -> tuple[Field, ...]:
     """Merge the schemas of files that must have the same field names, widening each type to hold all values.
 
-    Field order is ignored. Only a row index may be missing or differ, because pandas writes none for rows numbered from
-    0.
+    ``fields`` maps each distinct schema to its first file. Field order is ignored. Only a row index may be missing or
+    differ, because pandas writes none for rows numbered from 0. Other conflicts raise ``InvalidDataset``.
     """
     files = sorted(((name, schema) for schema, name in fields.items() if schema), key=itemgetter(0))
     indexes = {field.name for _, schema in files for field in schema if is_index(field)}

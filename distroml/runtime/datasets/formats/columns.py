@@ -78,7 +78,7 @@ def rows_of(
 
 
 def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
-    # Lists of more than 2^31 values, and some dictionaries, stay in parts.
+    # Lists with more than 2^31 values, and some dictionaries, cannot be combined into one batch.
     with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
         table = table.combine_chunks()
     return [batch for batch in table.to_batches() if batch.num_rows]

@@ -13,7 +13,7 @@ import zstandard
 
 SUFFIXES: Final = (".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
 MAX_UNPACKED_BYTES = 4 * 1024**3
-"""The maximum decompressed size of a file, since a worker holds a compressed file as a single chunk."""
+"""The maximum decompressed size of a file, since a worker decodes a compressed file as a single chunk."""
 
 _PIECE_BYTES: Final = 2**20
 _ZSTD_FIRST_STEP_BYTES, _ZSTD_STEP_BYTES = 2**7, 2**12

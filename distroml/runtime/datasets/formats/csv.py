@@ -206,7 +206,10 @@ class _Scan:
         return self._scanned()
 
     def _cut(self, lines: list[bytes], may_grow: bool) -> bool:
-        """Create a chunk from the complete records in ``lines``. Return False if the first record is incomplete."""
+        """Create a chunk from the complete records in ``lines``, and return whether any lines were consumed.
+
+        With ``may_grow``, an unterminated first record is left for a retry with more lines instead of being an error.
+        """
         cutter = self._cutter
         top = min(max(self._layout.top + 1 - cutter.line, 0), len(lines))
         cutter.skip(0, top)
@@ -314,7 +317,7 @@ class _Scan:
             columns.pop()  # a delimiter at the end of each line makes no column
         fields, decimals = csv_values.concluded(columns, layout.dialect.delimiter, cutter.parsing)
         scanned = cutter.scanned()
-        # pandas and R write the index of the rows first, and leave its name out.
+        # pandas and R write the row index as the first column, with an empty name.
         unnamed = next((at for at, cell in enumerate(layout.header) if cell.strip()), 0)
         scanned.fields = tuple(
             Field(field.name, field.type, is_index=at < unnamed) for at, field in enumerate(fields)

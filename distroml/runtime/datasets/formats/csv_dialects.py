@@ -45,7 +45,7 @@ def others(usual: Dialect, signs: Signs, parsing: Parsing) -> list[Dialect]:
     candidates = []
     if parsing.escape is None and usual.has_quotes and signs.escaped_quotes:
         candidates.append(usual._replace(escape="quoted"))
-    # Between tabs, some programs put values into quotes, and to others a quote is a character like any other.
+    # In tab-separated files, some writers quote values, while others treat quotes as ordinary characters.
     if parsing.quote is None and usual.delimiter == "\t" and usual.escape != "quoted":
         usual = usual._replace(has_quotes=False)
         candidates.append(usual)

@@ -201,7 +201,10 @@ def _between_commas(column: Column) -> None:
 
 
 def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str]:
-    """Merge the files' fields into the dataset's, and choose the decimal separator for files that left it open.
+    """Merge the files' fields into the dataset's, and choose the decimal separator for files where it is ambiguous.
+
+    Args:
+        files: maps each distinct schema to the first file that has it.
 
     Raises:
         InvalidDataset: files have different columns, or a number stays ambiguous.

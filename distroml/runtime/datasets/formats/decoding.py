@@ -1,7 +1,8 @@
 """Decodes the stored bytes of a chunk into samples.
 
-A compressed file is a single chunk in the index. Its format splits the decompressed bytes like any other file, and
-these **inner cuts** are recorded in the file's note, so formats need not handle compression.
+A compressed file is a single chunk in the index. Its format splits the decompressed bytes like any other file. These
+ranges (**inner cuts**) are recorded in the file's decoding metadata (its *note* in the index), so formats need not
+handle compression.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from distroml.runtime.datasets.index import Index
 from distroml.runtime.datasets.queries.query import query_in
 
 _PACKED: Final = "packed"
-"""The key in a file's note that holds its codec and inner cuts."""
+"""The key in a compressed file's decoding metadata that holds its codec and decompressed byte ranges."""
 
 
 def rows_of(
@@ -76,7 +77,10 @@ def rows_of(
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
-    """Convert the scan of a file's decompressed bytes into a scan with the compressed file as its only chunk."""
+    """Convert ``inner``, the scan of a file's decompressed bytes, into a scan with a single chunk.
+
+    ``stored`` is the byte range and hash of the whole compressed file.
+    """
     if not inner.cuts:
         return replace(inner, shared=None)
     packed: dict[str, Any] = {"codec": codec}
@@ -96,7 +100,7 @@ def _unpacked_rows(decode: Callable[[Chunk], Rows], chunk: Chunk) -> Rows:
     pieces = compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read)
     cuts = np.frombuffer(packed.get("cuts", b""), "<i8").reshape(-1, 4).tolist()
     if cuts and "shared" not in packed:
-        # Cut by cut, so that the whole file is never in memory.
+        # Decompress one range at a time, so that the whole file is never in memory.
         chunk = replace(chunk, file_bytes=cuts[-1][0] + cuts[-1][1])
         contents = _cut_out(pieces, cuts)
     else:
@@ -114,7 +118,7 @@ def _unpacked_rows(decode: Callable[[Chunk], Rows], chunk: Chunk) -> Rows:
 
 
 def _cut_out(pieces: Iterator[bytes], cuts: list[list[int]]) -> Iterator[bytes]:
-    """Yield the bytes of each cut from a stream of decompressed pieces. The cuts must be in file order."""
+    """Yield the byte ranges ``cuts`` from a stream of decompressed blocks. The ranges must be in file order."""
     piece, start = memoryview(b""), 0
     for at, size, _, _ in cuts:
         parts = [piece[at - start : at + size - start]]

@@ -75,7 +75,10 @@ def declared(name: str) -> str:
 
 
 def of_head(head: bytes, named: str | None = None) -> str:
-    """Detect the encoding from the byte-order mark, else ``named``, else zero bytes. Return "" if none applies."""
+    """Detect the encoding from a file's first bytes, or return "" if they do not reveal it.
+
+    A byte-order mark takes precedence over the user's choice ``named``, which overrides the pattern of zero bytes.
+    """
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding

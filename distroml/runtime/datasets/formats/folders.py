@@ -32,7 +32,7 @@ from distroml.runtime.datasets.queries.query import SETTING as QUERY
 MAX_FILE_BYTES = 2**30
 LABEL: Final = "label"
 SAMPLING_RATE, CHANNELS = "sampling_rate", "channels"
-"""Keys in the index notes of audio files."""
+"""Keys of the metadata that the index stores for each audio file."""
 
 _MOST_SPLITS = 4
 _MOST_NAMED = 3
@@ -55,7 +55,7 @@ class Folder(ABC):
 
     @abstractmethod
     def checked(self, data: bytes) -> dict[str, Any]:
-        """Validate a file's contents and return its index note. Raise ``Broken`` if they are invalid."""
+        """Validate a file's contents and return the metadata to store for it in the index, or raise ``Broken``."""
 
     @abstractmethod
     def sample_of(self, chunk: Chunk) -> Sample: ...
@@ -130,7 +130,7 @@ class _File:
 
 
 def with_metadata(classes: list[str], level: int) -> dict[str, Any]:
-    """Return the plan settings for a folder that has metadata tables.
+    """Return the indexing settings for a folder with metadata tables, whose class folders are at depth ``level``.
 
     They are nested so that an older node without metadata support fails instead of creating a version without the
     metadata.

@@ -1,4 +1,4 @@
-"""Folders of images."""
+"""The format for image folders, in which each file is a sample."""
 
 from __future__ import annotations
 

@@ -59,7 +59,9 @@ class Scanned:
     shared: Cut | None = None
     """The byte range that every chunk of the file needs for decoding. Its ``rows`` is 0."""
     note: dict[str, Any] = field(default_factory=dict)
-    """Plain values needed for decoding. They are stored in the index, so data unique to a file belongs in ``shared``.
+    """The file's decoding metadata, as plain values.
+
+    The index stores each distinct note once, so bulky data that is unique to a file belongs in ``shared``.
     """
     fields: tuple[Field, ...] = ()
     longest: list[tuple[int, int]] = field(default_factory=list)

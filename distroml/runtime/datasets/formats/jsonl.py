@@ -1,4 +1,4 @@
-"""JSON Lines: an object on each line. A file that is one JSON document with many samples is read too, as one chunk."""
+"""The JSON Lines format, with one object per line. A single JSON document of many samples is read as one chunk."""
 
 from __future__ import annotations
 
@@ -189,7 +189,10 @@ def _scan(cutter: Cutter) -> Scanned:
 
 
 def _scan_object(cutter: Cutter, as_lines: Scanned | BrokenFile) -> Scanned:
-    """Scan a file as a pandas table if it clearly is one. Otherwise return or raise ``as_lines``."""
+    """Scan a file that is one JSON object as a pandas table, if it clearly is one.
+
+    Otherwise return or raise ``as_lines``, the outcome of reading the file as JSON Lines.
+    """
     try:
         document = parsed(cutter.as_utf8(_whole(cutter)).removeprefix(codecs.BOM_UTF8))
     except (BrokenFile, *UNDECODABLE):

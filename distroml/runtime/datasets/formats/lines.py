@@ -1,8 +1,8 @@
 """Common code for line-based formats: splitting a file at line boundaries, and locating the lines in a chunk.
 
-A line ends with LF, CRLF or CR. A cut's ``detail`` is the number of its first line. The file's note lists the non-empty
-lines that are not samples, such as headers and invalid lines. Decoding drops these by number without validating again,
-so it yields exactly the indexed samples with any version of any library.
+A line ends with LF, CRLF or CR. A chunk's ``detail`` is the number of its first line. The file's decoding metadata
+(``note``) lists the non-empty lines that are not samples, such as headers and invalid lines. Decoding drops these by
+number without validating again, so it yields exactly the indexed samples with any version of any library.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Cutter:
         return encodings.as_utf8(data, self.encoding)
 
     def _find_lines(self, size_bytes: int) -> bool:
-        # Some bytes more, to see whether the file continues, and whether a CR is followed by an LF.
+        # Read a few extra bytes, to see whether the file continues and whether a CR is followed by an LF.
         wanted = size_bytes + 8
         if len(self._buffer) < wanted:
             self._buffer += self.stream.read(wanted - len(self._buffer))
@@ -156,7 +156,7 @@ class LineFormat:
 def scan_text(
     name: str, stream: BinaryIO, parsing: Parsing, scan: Callable[[Cutter], Scanned]
 ) -> Scanned:
-    """Detect a text file's encoding and run ``scan`` on it. Only a file that is not UTF-8 is read more than once."""
+    """Detect a text file's encoding and run ``scan`` on it, starting over if the assumed UTF-8 proves wrong."""
     stream.seek(0)
     encoding = encodings.of_head(stream.read(HEAD_BYTES), parsing.encoding)
     try:
@@ -208,7 +208,7 @@ def line_ends(data: bytes, encoding: str = encodings.UTF8) -> NDArray[np.int64]:
 
 
 def kept_lines(chunk: Chunk) -> list[bytes]:
-    """Return a chunk's lines with their endings, except those that the file's note lists as skipped."""
+    """Return a chunk's lines with their endings, except those that the index lists as skipped."""
     lines: list[Any] = split(_utf8(chunk))
     numbers = np.frombuffer(chunk.note.get("left_out", b""), "<i8")
     first, last = np.searchsorted(numbers, [chunk.detail, chunk.detail + len(lines)])

@@ -38,7 +38,7 @@ def json_of(data: bytes) -> Any:
     try:
         return msgspec.json.decode(data)
     except msgspec.DecodeError:
-        # Python's own module writes NaN, and reads byte-order marks.
+        # Unlike msgspec, the standard library accepts NaN and byte-order marks.
         return json.loads(data)
 
 

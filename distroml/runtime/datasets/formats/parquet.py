@@ -101,7 +101,9 @@ class _Footer:
         self.first_rows = list(accumulate(filter(None, self.rows), initial=0))
         writer = _PARQUET_MR.match(metadata.created_by or "")
         self.understates = writer is not None and tuple(map(int, writer.groups("0"))) < (1, 2, 9)
-        """Whether the writer omitted dictionary headers from column lengths, so that row groups extend to the next one.
+        """Whether an early parquet-mr understated the column lengths by omitting dictionary headers.
+
+        Each row group is then assumed to extend to the start of the next.
         """
 
     @cached_property

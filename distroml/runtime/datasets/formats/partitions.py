@@ -82,7 +82,10 @@ def settings_of(
 def settled(
     format: str, planned: dict[str, Any], own: tuple[Field, ...], settings: dict[str, Any]
 ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-    """Add the partition fields to a dataset's fields and settings. A field stored in the files takes precedence."""
+    """Add the partition fields to the files' ``own`` fields and to the dataset's final ``settings``.
+
+    ``planned`` holds the indexing plan's settings. A field stored in the files takes precedence.
+    """
     types, taken = planned.get(_SETTING, {}), {field.name for field in own}
     partition_fields = [
         Field(*partition) for partition in sorted(types.items()) if partition[0] not in taken

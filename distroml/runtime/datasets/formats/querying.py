@@ -1,7 +1,7 @@
 """Applies a dataset's column selection, casts and filter while decoding a chunk.
 
-The index counts the retained samples but does not list them. For each partly retained chunk, the file's note stores the
-total row count, and the reader evaluates the filter again.
+The index counts the retained samples but does not list them. For each partly retained chunk, it stores the total row
+count, and the reader evaluates the filter again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ THINNED_ROW: Final = np.dtype([("offset", "<i8"), ("rows", "<i8"), ("has_broken"
 
 
 class Noted(Struct, frozen=True, omit_defaults=True):
-    """The results of applying the query to one file, as stored in the file's note."""
+    """The results of applying a dataset's filter and casts to one file, as stored in the index."""
 
     thinned: bytes = b""
     hints: dict[str, filters.Hint] = {}

@@ -83,7 +83,7 @@ class Budget:
         self._limit_bytes = limit_bytes
         self._lock = threading.Lock()
         self._taken: dict[int, int] = {}
-        """Bytes in memory, by the id of a ``Keeper``."""
+        """The memory in bytes reserved for each chunk, by the ``id`` of its ``Keeper``."""
         self._segment: _Segment | None = None
         self._maps: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
         self._trimmed_bytes = 0

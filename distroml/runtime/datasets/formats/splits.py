@@ -62,7 +62,7 @@ def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
 
 
 def all_named(splits: Collection[str], parsing: Parsing) -> bool:
-    """Return whether the user explicitly requested all of ``splits``."""
+    """Return whether the user chose the splits explicitly, by setting ``split`` or naming each in ``include``."""
     if parsing.split is not None:  # a card may put train.csv and dev.csv into one split
         return True
     included = " ".join(parsing.include).lower()

@@ -25,7 +25,7 @@ def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
 
 
 def count(table: pa.Table, tally: Tally) -> None:
-    """Decode every row and record it in ``tally`` as valid or invalid, so that training meets no invalid row."""
+    """Decode every row and record it in ``tally`` as valid or invalid, so that errors surface before training."""
     try:
         tally.check_has(table.schema.names)
         table = _only(table, tally.wanted)

@@ -1,7 +1,7 @@
 """Bookkeeping for scans of binary formats: chunk boundaries, sample sizes and skipped samples.
 
 In these formats, a chunk's ``detail`` is the position of its first sample in the file, counting invalid samples. The
-note ``left_out`` lists the positions of the invalid samples.
+key ``left_out`` in the file's decoding metadata (``note``) lists the positions of the invalid samples.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Tally:
         self.found.leave_out(self._name, self.seen + 1, _short(reason), self._parsing, "sample")
 
     def cut(self, offset: int, data: bytes) -> None:
-        """Record ``data`` as the chunk that holds the samples counted since the last cut."""
+        """Record ``data`` as the chunk with the samples counted since the previous chunk, unless none is valid."""
         if rows := self._kept - self._kept_before:
             self.found.cuts.append(Cut(offset, len(data), rows, hash_of(data), self._first))
         self._first, self._kept_before = self.seen, self._kept
@@ -97,7 +97,7 @@ class Tally:
 
 
 class Tape:
-    """Reads a stream once from front to back, buffering everything since the last cut."""
+    """Reads a stream once from front to back, buffering everything since the last chunk boundary."""
 
     def __init__(self, stream: BinaryIO, size_bytes: int) -> None:
         self._stream, self._size_bytes = stream, size_bytes
@@ -121,7 +121,10 @@ class Tape:
 def scan_with(
     walk: Callable[[Tally, int], None], name: str, stream: BinaryIO, parsing: Parsing
 ) -> Scanned:
-    """Scan a file by calling ``walk`` with a new tally and the file size, converting ``Broken`` to ``BrokenFile``."""
+    """Scan a file by calling ``walk`` with a new ``Tally``, which collects the results, and the file size.
+
+    ``Broken`` errors are converted to ``BrokenFile``.
+    """
     size_bytes = stream.seek(0, 2)
     tally = Tally(name, parsing)
     try:

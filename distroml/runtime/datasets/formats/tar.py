@@ -50,7 +50,10 @@ def is_header(block: bytes) -> bool:
 
 
 def members(read: Callable[[int, int], bytes], end: int, *, checks: bool) -> Iterator[Member]:
-    """Yield the members up to offset ``end``. ``read(start, stop)`` is called with increasing offsets only."""
+    """Yield a tar archive's members up to offset ``end``, verifying header checksums if ``checks`` is set.
+
+    ``read(start, stop)`` is called with increasing offsets only.
+    """
     at = 0
     extended: dict[bytes, bytes] = {}
     while at < end:

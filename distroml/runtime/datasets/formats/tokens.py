@@ -144,7 +144,10 @@ def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[
 def are_other_arrays(
     names: Sequence[str], head_of: Callable[[str], bytes], parsing: Parsing, most_looks: int
 ) -> bool:
-    """Return whether files that are named like token files include non-integer arrays."""
+    """Return whether files that are named like token files include non-integer arrays.
+
+    At most ``most_looks`` headers are read. The result is False if the user specified a token dtype or context.
+    """
     chosen, _ = _of_tokens(names, parsing)
     if parsing.dtype or parsing.context:
         return False
@@ -187,7 +190,10 @@ def _described(names: Sequence[str], chosen: list[str], read: Callable[[str], by
 def _megatron_dtypes(
     names: Sequence[str], chosen: list[str], read: Callable[[str], bytes], *, is_told: bool
 ) -> dict[str, str]:
-    """Read the token dtype from each Megatron .idx file, since the matching .bin has no header."""
+    """Read the token dtype from each Megatron .idx file, since the matching .bin has no header.
+
+    An unreadable index raises ``InvalidDataset``, unless the dtype is already declared (``is_told``).
+    """
     dtypes = {}
     for name in sorted({f"{file.removesuffix('.bin')}.idx" for file in chosen} & set(names)):
         try:
@@ -308,7 +314,10 @@ def _width(name: str, layout: _Layout, context: int | None) -> int:
 
 
 def _check_ids(ids: NDArray[Any], first: int, vocabulary: int | None) -> None:
-    """Raise ``Broken`` for out-of-range token ids, which catches a wrong dtype before it trips a GPU assertion."""
+    """Raise ``Broken`` for out-of-range token ids, which catches a wrong dtype before it trips a GPU assertion.
+
+    ``first`` is the position of ``ids[0]`` in the file, for the message.
+    """
     limit = vocabulary or 2**63
     if int(ids.min()) < 0 or int(ids.max()) >= limit:
         at = int(np.argmax((ids < 0) | (ids >= limit)))

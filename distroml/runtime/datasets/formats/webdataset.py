@@ -40,7 +40,7 @@ _LINK = -1
 _OVERHEAD_BYTES = 160
 
 _Group = tuple[bytes, list[tuple[bytes, int, int]]]
-"""A sample's key, and extension, offset and size of its members."""
+"""A sample's key, with the extension, offset and size of each of its tar members."""
 
 
 class WebDataset:

@@ -150,6 +150,7 @@ def _by_format(
     """Group files by format, with unknown formats under "".
 
     The first non-empty file with a suffix decides for all files with that suffix. The scan reports any that differ.
+    Contents are not probed if the suffix already indicates ``named``, the format that the user specified.
     """
     by_suffix: defaultdict[str, list[Listed]] = defaultdict(list)
     for file in files:

@@ -91,7 +91,7 @@ def _check_whole(plan: Plan, files: NDArray[np.void], scans: NDArray[np.int64]) 
 
 
 def _in_order(files: NDArray[np.void], notes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the notes in order of first use, and renumber the references in ``files`` in place."""
+    """Return the files' decoding metadata in order of first use, and renumber the references in ``files`` in place."""
     used, firsts = np.unique(files["note"], return_index=True)
     order = used[np.argsort(firsts)]
     renumbered = np.zeros(len(notes), np.int32)

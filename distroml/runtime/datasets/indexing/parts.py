@@ -91,7 +91,7 @@ class Part:
 
 
 class Notes:
-    """Deduplicates file notes and numbers them in order of first appearance."""
+    """Deduplicates the decoding metadata of files, and numbers the entries in order of first appearance."""
 
     def __init__(self) -> None:
         self.all: list[dict[str, Any]] = []
@@ -164,7 +164,10 @@ def encode_part(part: Part) -> bytes:
 
 
 def encode_plan(plan: Plan) -> bytes:
-    """Serialize a plan without file stamps, which may differ between nodes and which older nodes cannot decode."""
+    """Serialize an indexing plan without the files' change stamps, such as ETags.
+
+    Stamps may differ between nodes, and older nodes cannot decode them.
+    """
     files = [(file.name, file.size_bytes) for file in plan.files]
     return msgspec.msgpack.encode(msgspec.structs.asdict(plan) | {"files": files})
 

@@ -70,7 +70,10 @@ class Plan(Struct, frozen=True, kw_only=True):
 def plan(
     store: DataStore, parsing: Parsing, is_known: Callable[[Listed], bool] = lambda file: False
 ) -> Plan:
-    """List a store and choose the files and format to index. Raise ``InvalidDataset`` if nothing fits ``parsing``."""
+    """List a store and choose the files and format to index. Raise ``InvalidDataset`` if nothing fits ``parsing``.
+
+    ``is_known`` returns whether a file is unchanged since the previous version, so that its schema need not be probed.
+    """
     listed = _listed(store)
     matching = choosing.matching(listed, parsing)
     if not matching:

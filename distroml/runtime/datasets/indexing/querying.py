@@ -95,7 +95,10 @@ def concluded(
 ) -> list[str]:
     """Check the query's results across all files, and return a message on how many samples the filter retains.
 
-    ``of_files`` holds each file's position in ``notes``.
+    Args:
+        notes: the files' distinct decoding metadata, which includes the query's results.
+        of_files: each file's position in ``notes``.
+        kept: the total number of retained samples.
 
     Raises:
         InvalidDataset: a queried field is in no file, or the filter retains nothing.

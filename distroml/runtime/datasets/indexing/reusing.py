@@ -1,9 +1,9 @@
 """Caches each file's scan result with a dataset version, so that the next version can skip unchanged files.
 
 A scan depends on the file's name and contents, the options, the plan's settings and the scanning code. It is reused
-only if all of these are unchanged, with the file's size and stamp standing in for its contents. Scans are stored in
-**sections**, one per lot of files, and a rank decompresses only the sections that it needs. Data that cannot be decoded
-counts as a cache miss.
+only if all of these are unchanged, with the file's size and **stamp** (such as its ETag, or its times and inode)
+standing in for its contents. Scans are stored in **sections**, one per batch of files, and a rank decompresses only the
+sections that it needs. Data that cannot be decoded counts as a cache miss.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ RescanReason = Literal["new", "changed", "unstamped", "options", "settings", "co
 """The reason why a file must be scanned again."""
 
 MAX_STAMPS = 16
-"""The maximum number of stamps stored per file. Each node's own copy of a directory has different stamps."""
+"""The maximum number of change stamps stored per file. Each node's copy of a directory has different ones."""
 
 _KEY_BYTES: Final = 12
 _CHOOSING_FILES: Final = ("include", "exclude", "missing_shards", "split", "subset")
@@ -186,7 +186,7 @@ class EarlierScans:
 
 
 def joined(sections: Iterable[bytes]) -> bytes:
-    """Combine the sections of all lots into the data that ``EarlierScans`` reads."""
+    """Combine the results of ``EarlierScans.section`` into the data that the next version's ``EarlierScans`` reads."""
     return msgspec.msgpack.encode(list(sections))
 
 

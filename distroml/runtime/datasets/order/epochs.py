@@ -11,7 +11,7 @@ from msgspec import Struct
 from distroml.model.reports import DataCursor
 
 MAX_KEPT_ENDS = 1024
-"""Limit on remembered epoch ends. A run never rolls back past its newest checkpoints."""
+"""The maximum number of recorded epoch ends. Older ones are not needed, as runs resume from recent checkpoints."""
 _ENDS, _FORGOTTEN = "epoch_ends", "epochs_forgotten"
 
 

@@ -29,7 +29,10 @@ from distroml.runtime.datasets.order.sums import PrefixSums, begins_of, runs
 KEPT_EPOCHS = 2
 """The number of epochs whose order is cached, since read-ahead crosses into the next epoch."""
 KEPT_PIECES = 2**18
-"""The number of pieces cached per epoch, over all lanes. A longer lane is recomputed as its reader advances."""
+"""The number of pieces (a chunk's part in one lane) whose order is cached per epoch, over all lanes.
+
+A lane that exceeds its share is recomputed as its reader advances.
+"""
 ORDERED_PIECES = 2**16
 """The approximate number of pieces whose order is computed in one vectorized pass."""
 OPENING_GROUPS, OPENING_TURNS = 4, 16
@@ -46,16 +49,19 @@ class Located(NamedTuple):
     ids: Numbers
     chunks: Numbers
     reach: Numbers
-    """An upper bound on the number of later positions during which each sample's window stays in use."""
+    """An upper bound on the number of later positions during which each sample's shuffle window stays in use."""
 
 
 def file_axis(files: int, digest: str) -> Numbers:
-    """Return a dataset's file numbers in the shuffled order that they have on the axis."""
+    """Return a dataset's file numbers in the shuffled order in which they are concatenated and split into lanes."""
     return np.argsort(hashed(np.arange(files), key_of(SHUFFLED, "axis", digest)))
 
 
 class _Axis:
-    """Maps positions on the axis to chunks and samples. A chunk's **place** is its ordinal on the axis."""
+    """Maps positions in the concatenated files (the axis) to chunks and samples.
+
+    A chunk's **place** is its ordinal on the axis.
+    """
 
     def __init__(self, ids: PrefixSums, chunk_files: Numbers, files: Numbers) -> None:
         counts = np.zeros(len(files), np.int64)
@@ -79,7 +85,7 @@ class _Axis:
 
 
 class _Pieces(NamedTuple):
-    """A table of pieces in an epoch's order, lane by lane, with their bounds as points on the axis."""
+    """A table of pieces (a chunk's part in one lane) in an epoch's order, with their bounds on the axis."""
 
     begins: Numbers
     chunks: Numbers
@@ -144,7 +150,7 @@ class LaneOrder:
         self._kept = np.minimum(self._counts, max(self._window, KEPT_PIECES // self.lanes))
 
     def lanes_at(self, draws: Numbers) -> Numbers:
-        """Return the lane of each draw. A draw is a position counted across all epochs."""
+        """Return the lane (contiguous slice of the dataset) of each draw, which is a position counted across epochs."""
         return self._lane_at[self._opened(draws) % self.samples % self.lanes]
 
     def _opened(self, positions: Numbers) -> Numbers:
@@ -233,7 +239,7 @@ class LaneOrder:
             table.window_ends[slots[~is_whole]] = 0
 
     def _ordered(self, epoch: int, lanes: Numbers) -> _Pieces:
-        """Compute all pieces of ``lanes`` in the epoch's order, grouped into windows."""
+        """Shuffle the chunks of ``lanes`` for an epoch, and group them into the windows within which samples are mixed."""
         counts = self._counts[lanes]
         lane_of, borders = np.repeat(lanes, counts), begins_of(counts)
         chunks = self._axis.chunks_at(runs(self._first_places[lanes], counts))

@@ -32,7 +32,7 @@ class Draws(NamedTuple):
     ids: Numbers
     chunks: Numbers
     reach_steps: Numbers
-    """An upper bound on the number of later steps during which each sample's window stays in use."""
+    """An upper bound on the number of later steps during which each sample's shuffle window stays in use."""
     sizes: list[list[int]]
     """The sample counts by step and shard. An empty shard gets placeholder samples, marked by a negative count."""
 
@@ -122,7 +122,7 @@ class MixedOrder:
         return members[along], np.concatenate(numbers)[along]
 
     def _located(self, members: Numbers, numbers: Numbers) -> Numbers:
-        """Return four rows for the draws: epoch, sample id, chunk, and reach in steps."""
+        """Return four rows for draws ``numbers`` from datasets ``members``: epoch, id, chunk and ``Draws.reach_steps``."""
         result = np.empty((4, len(members)), dtype=np.int64)
         for member, (order, share) in enumerate(zip(self._orders, self._shares, strict=True)):
             own = np.flatnonzero(members == member)

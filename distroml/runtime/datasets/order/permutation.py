@@ -35,7 +35,7 @@ def half_bits(samples: int) -> int:
 
 
 def mix(value: int) -> int:
-    """A 64-bit finaliser (Steele, Lea and Flood, "Fast Splittable PRNGs", OOPSLA 2014)."""
+    """Scramble a value with a 64-bit finalizer (Steele, Lea and Flood, "Fast Splittable PRNGs", OOPSLA 2014)."""
     value = ((value ^ (value >> 30)) * MULTIPLIER_1) & MASK_64
     value = ((value ^ (value >> 27)) * MULTIPLIER_2) & MASK_64
     return value ^ (value >> 31)
@@ -88,8 +88,11 @@ class Schedule(Struct, frozen=True):
     drop_last: bool = False
     """Whether to drop an epoch's last batch if it is incomplete."""
     least: int = 1
-    """Minimum number of samples that the model needs at a time. No share is smaller, and a smaller
-    remainder at the end of an epoch is merged into its last batch."""
+    """Minimum number of samples that the model needs at a time.
+
+    A rank's non-empty share is smaller only if the whole batch is. Without ``drop_last``, a smaller remainder at the
+    end of an epoch is merged into the previous batch.
+    """
 
     @property
     def batches_per_epoch(self) -> int:

@@ -37,7 +37,7 @@ def place_files(files: int, posts: int, vacant: Sequence[int] = ()) -> NDArray[n
 
 
 def _quotas(files: int, counts: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Divide ``files`` evenly, giving the remainder to the fullest posts so that none has to give up a file."""
+    """Return even file counts per host. The remainder goes to the highest ``counts``, so no host loses a file."""
     share, left_over = divmod(files, len(counts))
     quotas = np.full(len(counts), share)
     quotas[np.argsort(-counts, kind="stable")[:left_over]] += 1
@@ -45,7 +45,7 @@ def _quotas(files: int, counts: NDArray[np.int64]) -> NDArray[np.int64]:
 
 
 def _dealt(files: int, posts: int) -> NDArray[np.int32]:
-    """Return the post of each file when no post is vacant.
+    """Return the post (the host's position in the roster) of each file when no host has left.
 
     Each post has a stack of files, and the stacks are filled level by level. A new post takes its share off the top,
     which keeps the stacks level and moves no other file. This function runs that process backwards, with each file
@@ -64,7 +64,7 @@ def _dealt(files: int, posts: int) -> NDArray[np.int32]:
 
 
 def _put_back(taken: NDArray[np.int32], stacks: NDArray[np.int32], filled: int) -> None:
-    """Continue filling the stacks, which hold ``filled`` files, level by level."""
+    """Append the files ``taken`` to the per-host ``stacks`` round-robin, after the ``filled`` files already there."""
     level, first = divmod(filled, len(stacks))
     head = min(len(taken), len(stacks) - first)
     stacks[first : first + head, level] = taken[:head]

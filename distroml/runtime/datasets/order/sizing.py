@@ -1,4 +1,6 @@
-"""Chooses a dataset's lane count and estimates its working set, without numpy.
+"""Chooses the number of lanes (contiguous slices read in parallel) of a dataset, and estimates its working set.
+
+This module does not need numpy.
 
 A job stores its lanes at submission, but a user's own loop recomputes them at every start. The result of ``lanes_for``
 must therefore never change.
@@ -25,7 +27,7 @@ WORKING_SET_BYTES: Final = 4 * 1024**3
 
 
 def lanes_for(extent: Extent, *, workers: int = 1, shuffle: bool = True) -> Lanes:
-    """Choose the lane count and window size for a job with ``workers`` logical shards.
+    """Choose how many dataset slices (lanes) a job with ``workers`` logical shards reads, and their shuffle window.
 
     With chunks of typical size, the result is the same for up to 64 workers.
     """

@@ -12,7 +12,7 @@ from distroml.runtime.datasets.order import paging
 from distroml.runtime.datasets.order.keyed import Numbers
 
 PLAIN_COUNTS = 2**20
-"""The length up to which every sum is stored in full, which is fastest."""
+"""The array length up to which every prefix sum is stored in full, which is fastest."""
 _SHIFTS: Final = range(7)
 
 

@@ -69,7 +69,7 @@ def size_of(sample: Sample) -> int:
 def _images(value: Any) -> list[NDArray[np.uint8]]:
     items = value if isinstance(value, list) else [value]
     arrays = [item for item in items if isinstance(item, np.ndarray)]
-    # Masks and the like are shown by their numbers.
+    # Non-RGB images, such as masks, are shown as arrays.
     return (
         arrays
         if all(array.dtype == np.uint8 and array.shape[2:] == (3,) for array in arrays)

@@ -146,7 +146,7 @@ def _array(values: NDArray[Any], target: str) -> NDArray[Any]:
             is_lost = np.isinf(cast) & np.isfinite(values)
         else:
             is_lost = (cast.astype(values.dtype) != values) | ((cast < 0) != (values < 0))
-            # What a float beyond the range of an integer becomes depends on the CPU.
+            # Casting an out-of-range float to an integer is CPU-dependent, so check the range explicitly.
             for floats, integers in ((values, cast), (cast, values)):
                 if floats.dtype.kind == "f" and integers.dtype.kind in "iu":
                     end = np.float64(np.iinfo(integers.dtype).max + 1)

@@ -19,7 +19,7 @@ from distroml.runtime.datasets.schema.fields import field_of, type_of
 from distroml.runtime.datasets.schema.value_types import ANY, NULL, NUMBERS, STRUCT, ValueType
 
 SETTING: Final = "query"
-"""The query's key in a dataset's settings and in its file notes."""
+"""The query's key in a dataset's settings and in each file's decoding metadata."""
 
 _OF_JSON: Final = ("list", "object", "json")
 """The displayed types of nested JSON fields, which do not depend on their members."""

@@ -35,7 +35,10 @@ Such chunks are CPU-bound, and each additional thread spends time touching fresh
 IDLE_BYTES = 256 * 1024**2
 """The cache limit for chunks that are not currently needed, so that a small dataset is decoded only once."""
 PASSED_BYTES = 16 * 1024**2
-"""The same cache's limit when streaming a larger dataset, whose chunks would be evicted before their next use."""
+"""The cache limit for unneeded chunks when streaming a dataset that exceeds ``IDLE_BYTES``.
+
+The limit is small because such chunks would be evicted before their next use anyway.
+"""
 SHARED_BYTES = 64 * 1024**2
 """The cache limit for the shared sections of files, such as footers."""
 UNPACKED_BYTES = 1024**3
@@ -258,7 +261,10 @@ class _Renumbered:
 
 
 def _by_member(firsts: Numbers, numbers: Numbers) -> Iterator[tuple[int, Numbers | slice, Numbers]]:
-    """Group mix-wide ``numbers`` by member, yielding the member, their indices, and their member-local values."""
+    """Group mix-wide ``numbers`` by dataset, yielding its index, their positions, and their dataset-local values.
+
+    ``firsts`` holds the first number of each dataset, followed by the total.
+    """
     if len(firsts) == 2:
         yield 0, slice(None), numbers
         return

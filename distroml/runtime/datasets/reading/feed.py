@@ -146,13 +146,16 @@ class Feed:
         return collate.columns(columns)
 
     def drawn(self, step: int) -> list[int]:
-        """Return the number of samples consumed from each member before ``step``, across all epochs."""
+        """Return the number of samples consumed from each dataset of the mix before ``step``, across all epochs."""
         return self._order.drawn(step)
 
     def places(
         self, step: int, count: int, shards: Sequence[int] | None = None
     ) -> list[SampleLocation]:
-        """Locate the first sample that each logical shard reads from each member in ``step``, without fetching data."""
+        """Locate the first sample that each logical shard reads from each dataset in ``step``, without fetching data.
+
+        ``count`` is the total number of logical shards, and ``shards`` optionally selects some of them.
+        """
         shards = range(count) if shards is None else shards
         draws = self._order.draws(range(step, step + 1), shards, count)
         places, begin = [], 0

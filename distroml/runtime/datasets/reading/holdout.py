@@ -1,8 +1,8 @@
-"""Splits a dataset into samples to train on and samples to evaluate on, without reading or copying any.
+"""Splits a dataset into training and evaluation samples, without reading or copying any.
 
-To hold out k samples, a dataset is cut into k equal stretches, and a hash picks one sample of each. So a sorted file is represented
-evenly, and the choice depends only on the two counts: not on a seed, the workers or the job. It is part of every result, and
-must never change.
+To hold out k samples, the dataset is divided into k nearly equal ranges, and a hash picks one sample from each. A
+sorted file is therefore represented evenly, and the choice depends only on k and the dataset's size, not on a seed, the
+workers or the job. Training results depend on this choice, so it must never change.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ _METHOD = "holdout/1"
 
 
 def split(dataset: Dataset, size: float) -> tuple[Dataset, Dataset]:
-    """Return the training part and the held-out part of a dataset. The members of a mix contribute by their sizes.
+    """Return the training part and the held-out part of a dataset.
+
+    Each dataset of a mix contributes held-out samples in proportion to its size.
 
     Args:
-        size: the number of samples to hold out, or below 1 their share, which is rounded up.
+        size: the number of samples to hold out or, if below 1, the fraction, which is rounded up.
 
     Raises:
-        InvalidDataset: a member would have no sample left to train on.
+        InvalidDataset: a dataset would have no sample left to train on.
     """
     count = int(size) if size >= 1 else math.ceil(Fraction(str(size)) * len(dataset))
     sizes = [member.index.extent.samples for member in dataset.members]
@@ -50,7 +52,7 @@ def split(dataset: Dataset, size: float) -> tuple[Dataset, Dataset]:
 
 
 def spread_ids(count: int, samples: int) -> Numbers:
-    """Return ``count`` ascending ids, one from each of as many equal stretches of ``range(samples)``."""
+    """Return ``count`` ascending ids, one from each of ``count`` nearly equal parts of ``range(samples)``."""
     numbers, stretches = np.arange(count + 1), max(1, count)
     length, extra = divmod(samples, stretches)
     borders = numbers * length + numbers * extra // stretches
@@ -66,7 +68,7 @@ class _Selection:
         self._others_before = held - np.arange(len(held))
 
     def ids(self, numbers: Numbers) -> Numbers:
-        """Return the id of the selected sample with each of these numbers."""
+        """Map positions within the selection to sample ids in the whole dataset."""
         if self._is_held_out:
             return self._held[numbers]
         return numbers + np.searchsorted(self._others_before, numbers, "right")
@@ -78,7 +80,7 @@ class _Selection:
 
 
 class _SelectedOrder(LaneOrder):
-    """The order of a dataset whose chunks have only the selected samples, so each rank still keeps to its own files."""
+    """The sample order of one side of a holdout split. Chunks are preserved, so each rank still reads its own files."""
 
     def __init__(self, member: Member, selection: _Selection, seed: int) -> None:
         index = member.index
@@ -106,7 +108,7 @@ class _SelectedMember(Member):
 
 
 class _Part(Dataset):
-    """One side of a split. Transforms and checkpoints see the ids that its samples have in the whole dataset."""
+    """The training or held-out part of a dataset. Transforms and checkpoints see the original sample ids."""
 
     def __init__(self, whole: Dataset, held: Sequence[Numbers], *, is_held_out: bool) -> None:
         vars(self).update(vars(whole))

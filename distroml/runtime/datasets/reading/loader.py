@@ -40,9 +40,9 @@ def loaded(batches: BatchSource, workers: int) -> Iterator[Any]:
 
 
 def _start_method() -> str:
-    """Return fork, unless the script has set another start method than Python's default.
+    """Return the multiprocessing start method: fork, unless the script has chosen a non-default one.
 
-    Python 3.14's default, forkserver, would run the script's top again, and cannot pass on a transform that is a lambda.
+    Python 3.14's default, forkserver, would rerun the script's top-level code, and cannot pickle a lambda transform.
     """
     # Any use of multiprocessing, such as tqdm's lock, makes the default look as if it had been set.
     method, default = (

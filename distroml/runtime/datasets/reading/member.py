@@ -20,7 +20,7 @@ class Member:
     index: Index
     supply: Supply
     lanes: Lanes | None = None
-    """The lanes to read the dataset in, or None for the default for its size."""
+    """The parameters of the sample order (see ``order.lanes``), or None for the default for the dataset's size."""
     weight: float = 1.0
     renumbering: dict[str, dict[int, int]] = field(default_factory=dict)
     """The mapping from stored to returned labels for each field, set by ``Dataset``."""

@@ -14,11 +14,11 @@ from distroml.runtime.datasets.reading.member import Member
 
 _LINE_FORMATS: Final = ("jsonl", "csv", "text")
 _NOT_BY_LINE: Final = ("packed", "array", "sample_by")
-"""Keys in the note of a file that is compressed, is one JSON document, or has samples of several lines."""
+"""Decoding metadata keys of files that are compressed, are one JSON document, or have multi-line samples."""
 
 
 def name_sample(dataset: Dataset, number: int) -> str:
-    """Return a name such as ``Sample #333 of chats@1 (chats.jsonl, line 334)``."""
+    """Describe the sample with id ``number`` for a message, as in ``Sample #333 of chats@1 (chats.jsonl, line 334)``."""
     at = int(np.searchsorted(dataset.first_ids, number, "right")) - 1
     member, number = dataset.members[at], number - int(dataset.first_ids[at])
     file, place = member.index.place_of(number)

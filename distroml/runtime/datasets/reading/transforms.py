@@ -1,4 +1,4 @@
-"""Applies users' per-sample transforms, which see only the sample, seed, epoch and id, and never the rank."""
+"""Applies users' per-sample transforms, which receive only the sample, seed, epoch and id, and not the rank."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ def with_retries(call: Callable[[], _T], check: Check | None = None, what: str =
     def note(detail: str) -> None:
         problem[0] = detail
 
-    # A standby process is held at its first use of a socket. That must come before the wait is timed.
+    # A standby process blocks at its first use of a socket, which must happen before the wait's timer starts.
     announce_reader()
     threads.start(work)
     try:

@@ -94,7 +94,7 @@ class Finisher:
                 timer.cancel()
 
     def due(self) -> list[tuple[Job, Order]]:
-        """Return the completed jobs, with their orders, that this node should try to finish now."""
+        """Return the completed dataset jobs, with their task parameters, that this node should try to finish now."""
         state, now_s = self._state(), self._monotonic()
         tasks = state.dataset_tasks.values() if self._acts() else ()
         running = {task.job_id: task.order for task in tasks if task.is_running}

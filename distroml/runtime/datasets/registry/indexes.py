@@ -92,7 +92,7 @@ class Indexes:
             return b""
 
     async def store(self, index: Index, scans: bytes = b"") -> str:
-        """Store and replicate an index so that it survives this node, and return the name of its tree.
+        """Store an index durably, replicate it unless this node is the only voter, and return the name of its tree.
 
         Raises:
             Unavailable: no other node accepted a replica.

@@ -66,7 +66,10 @@ def open_unpinned(place: str, parsing: Parsing) -> Member:
 
 
 def pinned(place: str, parsing: Parsing, link: NodeLink) -> Member:
-    """Index the files that the job found at ``place`` before its restart, or else pin those that are there now."""
+    """Open the path or URL ``place`` with the files that the job pinned before its restart, if they still match.
+
+    Otherwise open the current files, and try to pin them.
+    """
     in_run = _within(place, link.address.run_dir)
     key = _key(in_run or place, parsing)
     try:
@@ -133,6 +136,9 @@ def _as_before(
     """Index the pinned files. Raise ``InvalidDataset`` if they no longer represent the dataset.
 
     Args:
+        earlier: the pinned file listing.
+        now: the current file listing.
+        digest: the pinned index's digest, which the result must match.
         own_since: the time of the restart, for a path in the run's directory. Newer files there were just written by
             the script, which intends to read them.
     """

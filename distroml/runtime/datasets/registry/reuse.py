@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.indexing.reusing import RescanReason
 
 SCANS_SUFFIX: Final = ".scans"
-"""The suffix of the result file that holds a lot's file scans."""
+"""The suffix of the result file that holds the file scans of one unit of work."""
 REUSED: Final = "reused"
 REUSED_BYTES: Final = "reused_bytes"
 READ_BYTES: Final = "read_bytes"
-"""Keys in a lot's tally, which also counts the scanned files by the reason for scanning them."""
+"""Keys of the counters in ``Lot.tally``, which also counts the scanned files by the reason for scanning them."""
 
 _WHY: Final[dict[RescanReason, str]] = {
     "new": "new",

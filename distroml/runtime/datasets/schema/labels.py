@@ -86,7 +86,10 @@ def _united(lists: list[Names]) -> Names:
 def chosen(
     parts: Sequence[Classes], given: Mapping[str, Sequence[str]] | Literal[False] | None
 ) -> Classes:
-    """Resolve the ``classes`` argument of ``Dataset`` against the members' classes, or raise ``InvalidDataset``."""
+    """Return the class numbering for a mix whose datasets have the classes ``parts``, or raise ``InvalidDataset``.
+
+    ``given`` is the ``classes`` argument of ``Dataset``.
+    """
     classes = dict(united(parts))
     if given is False:
         return {
@@ -126,7 +129,7 @@ def renumbering(own: Classes, wanted: Classes) -> dict[str, dict[int, int]]:
     for field in own.keys() & wanted.keys():
         names = wanted[field]
         numbers = {name: number for number, name in enumerate(names)}
-        # A name may be there twice, as ImageNet's crane is.
+        # A class name may appear twice, as "crane" does in ImageNet.
         moved = {
             at: numbers[name] for at, name in enumerate(own[field]) if names[at : at + 1] != (name,)
         }

@@ -102,7 +102,7 @@ def _wider(first: str, second: str, is_strict: bool) -> str:
 
 
 def _either(first: ValueType, second: ValueType) -> ValueType:
-    """Merge two types, at least one of which has no parts."""
+    """Merge two types, at least one of which has no nested types, returning ``ANY`` if they are incompatible."""
     for empty, full in ((first, second), (second, first)):
         is_tensor = empty == list_of(NULL) and _TENSOR.fullmatch(full.name)
         if is_tensor or (empty == ValueType(STRUCT) and full.name == STRUCT):

@@ -174,7 +174,7 @@ class LocalStore:
 
 
 def stamp_of(found: os.stat_result, began_ns: int, now_ns: int) -> str:
-    """Return a stamp that changes whenever the file does, from a ``stat`` taken between the two given times.
+    """Return a string that changes whenever a file does, from its ``stat`` result taken between the two given times.
 
     The stamp includes the ctime, which unlike the mtime cannot be set back, and the inode, which distinguishes files
     that were written together and then swapped. A recently written file gets an empty stamp, because it could be
@@ -192,7 +192,8 @@ def _write_durably(path: Path, data: bytes) -> None:
     with contextlib.suppress(OSError, AttributeError):  # a real fault shows again below
         with open(os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), "wb") as file:
             _fill(file, data)
-            # With a descriptor of a directory Python calls linkat, which follows the link. The path is absolute.
+            # Passing src_dir_fd makes Python call linkat, which follows the /proc link. The descriptor itself is
+            # ignored, because the path is absolute.
             os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
         return
     with path.open("xb") as file:

@@ -67,7 +67,7 @@ def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
         if not with_room[left]:
             insort(rooms, left)
         with_room[left].append(chosen)
-    # A job mixes only a few chunks at a time, so they must not be sorted by length.
+    # A job shuffles only a few chunks at a time, so the bins must not stay sorted by document length.
     return sorted(bins)
 
 
@@ -87,7 +87,7 @@ class DocumentPacker(Packer):
 
     @abstractmethod
     def documents(self, source: Any, encodings: Sequence[Any]) -> list[Document]:
-        """Build the documents of a ``source`` from ``taken``, given one encoding per text. May raise ``Unfit``."""
+        """Build the documents of ``source``, a result of ``taken``, from one encoding per text. May raise ``Unfit``."""
 
     def files(self, taken: Iterable[Source], tally: Counter[str]) -> Iterator[bytes]:
         windows = batches(self._pieces(taken, tally), 4 * WINDOW_TOKENS)

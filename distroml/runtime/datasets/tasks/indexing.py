@@ -1,4 +1,4 @@
-"""The ``index`` task: each rank lists the files, and scans the new or changed ones in its lots."""
+"""The ``index`` task: each rank lists the files, and scans the new or changed ones in its share."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAME_CHARACTERS = 16
 
 
 def index(rank: Rank, store: DataStore, parsing: Parsing, scans: bytes = b"") -> None:
-    """Index this rank's lots, writing the plan and one partial index per lot as result files.
+    """Index this rank's share of the files, writing the plan and one partial index per lot (batch of files).
 
     Whether all ranks had the same plan is checked when the task is finished.
 
@@ -89,9 +89,9 @@ def _found(
 
 
 def _kept_plan(rank: Rank, store: DataStore) -> Plan | None:
-    """Load the plan written before a restart, if any, so that files added since do not invalidate finished work.
+    """Load the indexing plan written before a restart, if any, so that new files do not invalidate finished work.
 
-    File stamps are refreshed, because the plan may come from another node with its own copy of a directory.
+    The files' version stamps are refreshed, because the plan may come from a node with its own copy of a directory.
     """
     path = min(rank.results.glob(f"*{PLAN_SUFFIX}"), default=None)
     if path is None:

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 MAX_LOTS = 4096
-"""The maximum number of lots, since each writes a file to the job's working directory."""
+"""The maximum number of lots (units of work), since each writes a file to the job's working directory."""
 SPREAD_LOTS = 256
-"""The target number of lots for a small task, so that every rank gets some."""
+"""The target number of work units for a small task, so that every rank gets some."""
 MAX_LOT_BYTES = 256 * 2**20
 """The lot size that bounds the work a rank loses in a failure, unless ``MAX_LOTS`` or a large file forces more."""
 MIN_LOT_BYTES = 2**20
@@ -32,13 +32,13 @@ def cut(sizes: ArrayLike, lot_bytes: int) -> list[range]:
 
 
 def cut_for_reading(sizes: ArrayLike) -> list[range]:
-    """Split files into lots sized for load balancing, for tasks whose result does not depend on the lots."""
+    """Split files into work units sized for load balancing, for tasks whose result does not depend on the split."""
     weights = np.asarray(sizes, np.int64) + REQUEST_BYTES
     return cut(weights, min(MAX_LOT_BYTES, max(MIN_LOT_BYTES, int(weights.sum()) // SPREAD_LOTS)))
 
 
 def assign_lots(sizes: Sequence[int], rank: int, world_size: int) -> list[int]:
-    """Return the lots of ``rank``, assigning the largest lots first, each to the least loaded rank.
+    """Return the indices of the lots (work units) of ``rank``; the largest go first, each to the least loaded rank.
 
     Finished lots are assigned too, because ranks on one node share a directory and could disagree on which are
     finished.

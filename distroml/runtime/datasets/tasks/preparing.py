@@ -1,4 +1,4 @@
-"""The ``prepare`` task: converts each lot of source chunks into new files, and indexes them as they are written.
+"""The ``prepare`` task: converts each lot (a range of source chunks) into new files, and indexes them.
 
 Lots and file names depend only on the source and the task's options, so any number of ranks or attempts writes the same
 bytes. The new version consists of the files listed by finished lots, regardless of other files at the location.

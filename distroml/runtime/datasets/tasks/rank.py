@@ -1,4 +1,4 @@
-"""One rank of a dataset job, which processes its unfinished lots and reports progress."""
+"""One rank of a dataset job, which processes its unfinished lots (units of work) and reports progress."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from distroml.runtime.datasets.tasks.lots import assign_lots
 REPORT_INTERVAL_S = 0.5
 
 ProgressCallback = Callable[[int], None]
-"""A progress callback that receives the number of bytes completed in the current lot."""
+"""A progress callback that receives the number of bytes completed in the current unit of work."""
 
 
 class Rank:
-    """Processes one rank's lots, and reports the bytes completed as its step.
+    """Processes one rank's share of a dataset task, and reports the bytes completed as its step.
 
     Args:
         results: the directory for result files.
@@ -40,10 +40,12 @@ class Rank:
         do: Callable[[int, ProgressCallback], Lot],
         of: str = "lot",
     ) -> None:
-        """Call ``do`` for each of this rank's lots that has no result file yet, and write its result.
+        """Call ``do`` for each of this rank's lots (work units) that has no result file yet, and write its result.
 
         Args:
             sizes: the size in bytes of every lot of the task.
+            files: the task's total number of files, for progress reports.
+            do: processes one lot, given its index and a progress callback.
             of: the prefix of the result files' names.
         """
         assigned = assign_lots(sizes, self.number, self.world_size)

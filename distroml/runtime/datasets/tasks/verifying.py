@@ -19,7 +19,7 @@ from distroml.runtime.datasets.tasks.rank import ProgressCallback, Rank
 
 
 def verify(rank: Rank, store: DataStore, index: Index) -> None:
-    """Verify this rank's lots, and record and log the files that are missing, replaced or new."""
+    """Verify this rank's share of the files, and record and log those that are missing, replaced or new."""
     present = {file.name: file.size_bytes for file in store.list()}
     lots = cut_for_reading(index.files["size_bytes"])
 

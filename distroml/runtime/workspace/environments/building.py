@@ -62,15 +62,17 @@ class Builder:
     def build(self, folder: Path, what: str, make: Callable[[Installer], None]) -> None:
         """Build ``folder`` with ``make`` unless it is cached, and protect it from eviction until this process exits.
 
+        ``what`` describes the folder's contents in log messages.
+
         Raises:
             UnmetRequirement: the build failed.
         """
         self._obtain(folder, what, make, INSTALL_TIMEOUT_S)
 
     def try_to_build(self, folder: Path, what: str, make: Callable[[Installer], None]) -> bool:
-        """Build something that the job may not need, and return whether it is there.
+        """Build an optional cache folder like ``build``, but return whether it is available instead of raising.
 
-        A run tries once on each node, so that no recovery waits for an index that cannot be reached.
+        A run tries only once per node, so that no recovery waits for an unreachable package index.
         """
         failed = Path(self.plan.run_dir, "workers", f"not-installed-{folder.name}")
 

@@ -37,7 +37,7 @@ _ERROR: Final = re.compile(
 )
 
 _DECORATION: Final = re.compile(r"[│├└]|\x1b\[[\d;]*m| =?\*(?=[ ,])")
-"""The branches and colors of a solver's explanation, and its stars for any version or build."""
+"""Matches the tree lines, color codes and version wildcards in a conda solver's output."""
 _NO_CHANNEL: Final = re.compile(
     r"UnavailableInvalidChannel|(?:HTTP|status:|response:) 40[134]|Could not read a file://"
 )
@@ -72,7 +72,7 @@ class TransientError(UnmetRequirement):
 
 
 class OtherTorch(UnmetRequirement):
-    """Something asks for a torch that is not the node's, so the environment cannot be layered over the node's packages."""
+    """The job requires a torch version other than the node's, so it cannot reuse the node's packages."""
 
     def __init__(self, present: str) -> None:
         super().__init__(f"needs another torch than the node's {present}")
@@ -93,10 +93,10 @@ def missing_uv() -> UnmetRequirement:
 
 
 def diagnose(output: str, exit_code: int, torch: str = "") -> UnmetRequirement:
-    """Work out why an installer failed.
+    """Return the error that explains why pip or uv failed, given its output.
 
     Args:
-        torch: the node's version, if the installer was pinned to it.
+        torch: the node's torch version, if the installer was pinned to it.
     """
     text = " ".join(output.split())  # uv wraps its lines
     if exit_code < 0:
@@ -128,7 +128,7 @@ def diagnose(output: str, exit_code: int, torch: str = "") -> UnmetRequirement:
 
 
 def diagnose_conda(output: str, exit_code: int) -> UnmetRequirement:
-    """Work out why micromamba, mamba or conda failed."""
+    """Return the error that explains why micromamba, mamba or conda failed, given its output."""
     text = " ".join(_DECORATION.sub("", output).split())
     general = diagnose(output, exit_code)
     if isinstance(general, TransientError):

@@ -19,7 +19,7 @@ from distroml.runtime.workspace.environments.failures import UnmetRequirement, d
 from distroml.runtime.workspace.environments.interpreters import probe
 
 Explain = Callable[[str, int], UnmetRequirement]
-"""Finds the cause of a failure in a program's output and exit code."""
+"""A callback that turns a failed program's output and exit code into an error."""
 
 SOURCES: Final = "sources"
 KEPT_LINES = 400
@@ -62,12 +62,15 @@ class Installer:
         self.uv = find_uv()
 
     def write_list(self, name: str, lines: list[str]) -> str:
-        """Write a file for installers. Its path is relative, because uv splits some paths at spaces."""
+        """Write ``lines`` to a requirements or constraints file, and return its path.
+
+        The path is relative to the installers' working directory, because uv splits some paths at spaces.
+        """
         (self.folder / name).write_text("\n".join(lines) + "\n", encoding="utf-8")
         return f"../{name}"
 
     def create_venv(self, python: Path | str, *options: str) -> None:
-        """Make the folder a virtual environment of that interpreter, without any package."""
+        """Turn the cache folder into an empty virtual environment for the interpreter ``python``."""
         self.call(python, "-I", "-m", "venv", "--without-pip", *options, self.folder)
 
     def install(self, python: Path | str, *what: str, explain: Explain = diagnose) -> None:
@@ -79,7 +82,7 @@ class Installer:
         self.call(*command, *what, explain=explain)
 
     def uv_options(self) -> list[str]:
-        """Return the options for those settings of pip for which uv has no variable."""
+        """Return ``--no-index`` if ``PIP_NO_INDEX`` is enabled, since uv has no equivalent variable."""
         offline = self.variables.get("PIP_NO_INDEX", "").lower() in ("1", "true", "yes", "on")
         return ["--no-index"] if offline else []
 

@@ -54,7 +54,7 @@ class Interpreter(Struct, frozen=True, kw_only=True):
     glibc: str
     """The version of glibc; empty with another C library."""
     packages: dict[str, str]
-    """The versions of its packages, by normalized name."""
+    """The versions of the installed packages, by normalized name."""
     is_in_container: bool = False
 
     @property
@@ -97,9 +97,9 @@ def probe(python: str, variables: Mapping[str, str], prefix: Sequence[str] = ())
 
 
 def named_by(command: Sequence[str], path: str) -> str | None:
-    """Find the interpreter that a command names in place of the job's own.
+    """Return the path of the interpreter that a command selects explicitly, or None.
 
-    It may stand behind a wrapper such as ``nice``, or in the first line of the program.
+    The interpreter may follow a wrapper such as ``nice``, or be in the program's shebang line.
 
     Args:
         path: the ``PATH`` that the command runs with.

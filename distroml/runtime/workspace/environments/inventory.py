@@ -23,7 +23,7 @@ from distroml.runtime.workspace.secrets import names_by_project
 from distroml.spec.gpus import VISIBLE_GPUS
 
 REFRESH_S: Final = 2.0
-"""The shortest time between two checks."""
+"""The minimum time between two refreshes of the inventory."""
 MAX_SECRET_NAMES: Final = 512
 """Maximum number of secret names in a report.
 

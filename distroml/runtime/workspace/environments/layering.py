@@ -1,6 +1,7 @@
-"""Lays a virtual environment over the node's own packages: what it does not have itself comes from there.
+"""Layers a virtual environment over the node's own packages, which provide whatever it does not install.
 
-``--system-site-packages`` would not do: it reaches the base installation, and a node mostly runs in a virtual environment too.
+``--system-site-packages`` is not enough: it exposes the base installation, but a node usually runs in a virtual
+environment itself.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ def add_commands(folder: Path, commands: Path | None = None) -> None:
     """Add wrappers so that commands of underlying packages, such as ``accelerate``, use this environment.
 
     Args:
-        commands: the folder that has them; default: the node's.
+        commands: the directory with the original commands; by default, the node's scripts directory.
     """
     python = python_of(folder)
     for command in Path(commands or sysconfig.get_path("scripts")).glob("*"):
@@ -114,7 +115,7 @@ def add_commands(folder: Path, commands: Path | None = None) -> None:
 
 
 def _python_script(command: Path) -> str | None:
-    """Return the Python file that a command runs: itself, or the one that a wrapper of ours names."""
+    """Return the Python script behind a command, looking through DistroML's wrappers, or None for other programs."""
     with command.open("rb") as file:
         start = os.fsdecode(file.read(SHEBANG_BYTES))
     if start.startswith(_WRAPPER):

@@ -70,11 +70,11 @@ class Recipe:
         self.names_torch_file = False
         self.is_uv_project = self.kind is Kind.UV_LOCK
         self.sources: set[str] = set()
-        """The packages in ``[tool.uv.sources]`` of a project that is not named by its lock file."""
+        """The packages in ``[tool.uv.sources]``, if the job's dependency file is a ``pyproject.toml``."""
         self.lists_dependencies = True
         """Whether dependencies are listed statically; not so for a workspace root or dynamic dependencies."""
         self.own_package = ""
-        """The name of a project that is itself a package."""
+        """The project's name if it is itself an installable package, else ""."""
         self._local: set[Path] = set()
         """Wheels, folders of wheels and source trees in the code."""
         if self.kind is Kind.REQUIREMENTS:
@@ -227,7 +227,7 @@ class Recipe:
         self.pinned_python = next(filter(None, pins), "")
 
     def _note_sources(self, project: Path, seen: set[Path]) -> None:
-        """Note the local packages and indexes that a ``pyproject.toml`` refers to, and theirs in turn."""
+        """Recursively add the local packages and indexes that a ``pyproject.toml`` refers to."""
         if project in seen or not _is_inside(project) or not (self._code_dir / project).is_file():
             return
         seen.add(project)
@@ -268,7 +268,7 @@ def _required_python(table: dict[str, Any]) -> SpecifierSet:
 
 
 def _first_line(file: Path) -> str:
-    """Return the first line that is neither empty nor a comment; empty if there is none, or no such text file."""
+    """Return a file's first line that is neither empty nor a comment, or "" if there is none or it is unreadable."""
     with suppress(OSError, Unreadable):
         lines = (_COMMENT.sub("", line).strip() for line in decode(file.read_bytes()).splitlines())
         return next(filter(None, lines), "")

@@ -69,7 +69,10 @@ class ExternalFolder(WorkingDirectory):
         self._meet(check, ready=0)
 
     def stored_files(self) -> list[StoredFile]:
-        """Return the newest finished files of this node's scripts. Whether they outlast the node depends on the folder."""
+        """Return this node's recently finished files that may be saves, newest first.
+
+        They survive the loss of the node only if the user's directory does.
+        """
         files = [
             StoredFile(modified_ns, names.suggests_state(path))
             for path, modified_ns in journals.read(self._run.journals).files.items()

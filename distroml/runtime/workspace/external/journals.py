@@ -12,7 +12,7 @@ from distroml.errors import UNDECODABLE
 
 
 class Written(Struct, array_like=True):
-    """The latest writes of one process, or of several together."""
+    """The files and directories that one or more script processes wrote recently."""
 
     files: dict[str, int] = {}
     """Each written file's modification time as of the next step, by relative path; 0 if no step has followed."""

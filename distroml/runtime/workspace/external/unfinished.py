@@ -69,7 +69,7 @@ def _lacking(folder: Path, save: names.Numbered) -> str:
 
 
 def _files_of(folder: Path, save: names.Numbered) -> dict[tuple[str, int], str]:
-    """List the files of a save, under keys that do not depend on the step in their names."""
+    """List a checkpoint directory's paths except logs, keyed so that numbers in their names are ignored."""
     top, files = folder / save.path, {}
     counts: dict[str, int] = {}
     for file in sorted(islice(top.rglob("*"), MAX_COMPARED_FILES)):

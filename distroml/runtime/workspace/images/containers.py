@@ -1,7 +1,7 @@
 """Finds, starts and removes the one container that a run has on a node.
 
-A container ends with the last of its workers, and Podman then removes it. Its name is written down before it is started, so that
-what a killed Podman leaves is removed too: by the run's next worker, or by the agent when the run has ended.
+A container exits with its last worker, and Podman then removes it. Its name is recorded before it starts, so that it
+can be removed even if Podman was killed: by the run's next worker, or by the agent once the run has finished.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ READY_TIMEOUT_S = 60.0
 POLL_S, ASK_PODMAN_EVERY_S = 0.01, 1.0
 _OPTIONS: Final = (
     *("--detach", "--rm", "--pull=never", "--log-driver=none", "--sdnotify=ignore"),
-    # Only the files are the image's: ranks share the network and /proc as they do without one.
+    # Only the file system comes from the image: ranks share the host's network and /proc.
     *("--network=host", "--pid=host", "--uts=host", "--cgroupns=host"),
     *("--security-opt=label=disable", "--security-opt=unmask=ALL"),
     # Under rootless Podman, this user is the node's own.
@@ -48,7 +48,7 @@ class Container(Struct, frozen=True):
     pid: int
     python: str
     variables: dict[str, str]
-    """The image's ``ENV``, with what Podman and its CDI files add."""
+    """The image's ``ENV``, plus the variables that Podman and its CDI device files add."""
     socket: str = ""
     namespaces: tuple[int, ...] = ()
 
@@ -104,7 +104,7 @@ class RunContainers:
         return self._attach_when_ready(name)
 
     def remove(self) -> None:
-        """Remove what is left of the containers that were started so far, or raise ``PodmanError``."""
+        """Remove all containers that were started for the run on this node, or raise ``PodmanError``."""
         if notes := list(self._directory.glob("*.name")):
             self._podman.remove([note.stem for note in notes])
         for note in notes:

@@ -1,7 +1,7 @@
 """Chooses the GPUs and network adapters that a job's container gets.
 
-It gets all GPUs of the node or none. ``CUDA_VISIBLE_DEVICES`` selects the job's own, as it does outside of a container: a rank that
-survives a failure must be able to reach the GPU of a neighbour that comes later.
+A container gets all GPUs of the node or none, because a rank that survives a failure must be able to reach the GPU of a
+rank that joins later. ``CUDA_VISIBLE_DEVICES`` selects the job's own GPUs, as it does outside a container.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def devices_for(plan: WorkerPlan, root: Path = Path("/")) -> Devices:
 
 
 def _present(root: Path, names: tuple[str, ...]) -> list[str]:
-    """Return those of the paths that exist, except empty directories, which Podman refuses."""
+    """Return the paths in ``names`` that exist under ``root``, except empty directories, which Podman rejects."""
     paths = (root / name for name in names)
     return [
         str(path) for path in paths if path.exists() and (not path.is_dir() or any(path.iterdir()))

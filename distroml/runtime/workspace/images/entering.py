@@ -1,4 +1,4 @@
-"""Connects a process to a running container, whose side is in ``holder``.
+"""Attaches a process to a running container. The container's side of the protocol is in ``holder``.
 
 As ``python -I -S entering.py SOCKET COMMAND...`` it enters the container and becomes the command, with the same pid, descriptors,
 variables and working directory. It needs only the standard library, so that it starts quickly.
@@ -61,7 +61,10 @@ def _connect(path: str) -> socket.socket:
 
 
 def _die_when_closed(connection: int) -> None:
-    """Have the kernel kill this process when the other end of a silent connection closes, also after an ``exec``."""
+    """Have the kernel kill this process when the peer closes ``connection``, even after an ``exec``.
+
+    The connection must carry no data, since incoming data would trigger the same signal.
+    """
     os.set_inheritable(connection, True)
     fcntl.fcntl(connection, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(connection, fcntl.F_SETSIG, signal.SIGKILL)

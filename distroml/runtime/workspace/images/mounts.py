@@ -23,11 +23,11 @@ _CGROUPS = "/sys/fs/cgroup"
 
 
 def mounts_for(plan: WorkerPlan) -> list[Mount]:
-    """Return the job's own mounts, and those that the runtime needs at the paths that they have on the node.
+    """Return the mounts that the job requests, plus those that the runtime needs.
 
     Raises:
-        InvalidSpec: the node lacks one of the job's, or it would hide one of the runtime's.
-        OSError: a directory of the runtime cannot be made.
+        InvalidSpec: a requested source is missing on the node, or its target conflicts with a runtime mount.
+        OSError: a runtime directory cannot be created.
     """
     written = _with_real_paths(_written(plan))
     for path in written:
@@ -35,7 +35,7 @@ def mounts_for(plan: WorkerPlan) -> list[Mount]:
     needed = [Mount(path, path) for path in written]
     needed += [Mount(path, path, read_only=True) for path in _with_real_paths(_read(plan))]
     needed.append(Mount(plan.run_dir, str(mount_point_of(os.geteuid()))))
-    # Writable as far as the node's user may write, or another Python would compile their modules at every start.
+    # Mount packages writable, so that another Python version can cache their bytecode.
     needed += [Mount(path, path) for path in _with_real_paths(distroml.__path__)]
     needed += [Mount(path, LENT_AT + path) for path in _package_folders()]
     requested = [parse_mount(text) for text in plan.spec.mounts]
@@ -52,10 +52,12 @@ def mounts_for(plan: WorkerPlan) -> list[Mount]:
 
 
 def unmounted_paths(spec: JobSpec, in_container: Callable[[Path], Path]) -> list[str]:
-    """List the paths in a job's command and variables that lead into a directory which only the node has.
+    """List the absolute paths in a job's command and variables that exist on the node but not in the container.
+
+    A path that does not exist yet is judged by its nearest existing ancestor.
 
     Args:
-        in_container: returns where the node finds a path of the container.
+        in_container: translates a container path to the path at which the node can access it.
     """
 
     def is_unmounted(path: Path) -> bool:
@@ -98,7 +100,7 @@ def _with_real_paths(paths: Iterable[str]) -> set[str]:
 
 
 def _provides(outer: Mount, inner: Mount) -> bool:
-    """Return whether ``outer`` already shows the files of a mount at or below its target."""
+    """Return whether the mount ``outer`` makes ``inner``, whose target is at or below its own, redundant."""
     shown = Path(outer.source, Path(inner.target).relative_to(outer.target))
     return shown == Path(inner.source) and (inner.read_only or not outer.read_only)
 

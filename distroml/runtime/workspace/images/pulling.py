@@ -11,7 +11,10 @@ from distroml.runtime.workspace.images.podman import Image, Podman, PodmanError
 from distroml.spec.frameworks.containers import parse_reference
 
 Pinning = Callable[[ImagePin | None], ImagePin | None]
-"""Returns the job's pin from the log. If it has none, the given one is proposed first."""
+"""A callback that returns the job's pinned image from the replicated log, or None.
+
+If the job has no pin yet and one is passed, that pin is proposed first.
+"""
 
 _BUILT_LOCALLY = "localhost/"
 """The prefix of Podman's names for images that do not come from a registry."""
@@ -45,7 +48,7 @@ def _by_name(podman: Podman, name: str, node: str) -> Image:
 
 
 def _is_refreshed(name: str, stored: Image) -> bool:
-    """Return whether an image is pulled although the node has it. As in Kubernetes, only the tag ``latest`` is."""
+    """Return whether to pull an image that the node already has. As in Kubernetes, only ``latest`` is refreshed."""
     reference = parse_reference(name)
     is_local = name.startswith(_BUILT_LOCALLY) or stored.id.startswith(name)
     is_local |= f"{_BUILT_LOCALLY}{reference.repository}:latest" in (stored.repo_tags or ())

@@ -24,7 +24,10 @@ _CREDENTIALS: Final = ("*_KEY", "*_SECRET", "*_TOKEN", "*_PASSWORD")
 def changes(
     node: Mapping[str, str], image: Mapping[str, str], mounts: Sequence[Mount]
 ) -> dict[str, str | None]:
-    """Return how the node's variables change in a container, as ``Stack.variables``."""
+    """Return the changes to the ``node``'s environment variables inside a container; None removes a variable.
+
+    The ``image``'s variables override the node's, except for those that describe the hardware.
+    """
     removed = {
         name
         for name, value in node.items()

@@ -1,6 +1,6 @@
-"""Copies shards from a run's directory to its store, and checkpoints back.
+"""Copies checkpoint shards from an isolated run's directory to its store, and checkpoints in the other direction.
 
-So an isolated worker needs no credentials for a store, and gets nothing from one but what its job may read.
+An isolated worker therefore needs no store credentials, and receives only what its job may read.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from distroml.runtime.storage.stores.threads import StoreThreads
 from distroml.runtime.workspace.isolation.sandboxes import STORE, Sandboxes
 
 THREADS = 4
-"""Number of threads for each project and store, so that they cannot block each other."""
+"""Number of copy threads per project and store. Separate pools keep projects from blocking each other."""
 COPY_LIMIT_S = 3600.0
 
 
@@ -125,7 +125,7 @@ def _give(need: NeedCheckpoint, run: UserDirectory, store: CheckpointStore) -> N
 
 
 def _prune(job: Job, run: UserDirectory) -> None:
-    """Remove the copies that are older than the newest checkpoint, unless a rank may be reading them."""
+    """Delete the run's local checkpoint copies that are older than the newest checkpoint and no longer needed."""
     newest = job.newest_checkpoint()
     if newest is None:
         return

@@ -72,7 +72,7 @@ class Sandboxes:
         self._memory = Path("/dev/shm", host_wide_name(node, data_dir))
         self.gpu_files = GpuFiles(self._memory / "gpu-files")
         self.hiding_breaks_nccl = False
-        """Whether a trial has shown that NVML counts the GPUs that a sandbox cannot open."""
+        """Whether a test sandbox showed that NVML still counts hidden GPUs, which makes NCCL fail to start."""
         self.control_path = self._memory / "control" / "agent.sock"
         """The agent's socket. It has its own directory, so that workers also see a restarted agent's socket."""
 

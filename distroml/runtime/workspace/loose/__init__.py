@@ -1,1 +1,1 @@
-"""A node's loose files: finding them on its disks, recording them in the log, and handing them over to other nodes."""
+"""Finds, records and replicates loose files: files left on a node's disks that no commit or checkpoint covers."""

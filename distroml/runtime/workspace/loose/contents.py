@@ -1,4 +1,4 @@
-"""Measures the files of a directory, and copies them into the node's blobs. Functions block, and follow no link."""
+"""Measures a directory's files, and copies them into the node's blobs. Functions block and never follow symlinks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def measure(node: str, place: LooseDirectory) -> Measured | None:
     is_empty = True
     for path, status in islice(_walk(place), MAX_MEASURED):
         if isinstance(status, OSError):
-            is_empty = False  # what cannot be read may be a result
+            is_empty = False  # an unreadable path may hold results
             continue
         if stat.S_ISREG(status.st_mode):
             is_empty, file_count, size_bytes = False, file_count + 1, size_bytes + status.st_size
@@ -61,8 +61,8 @@ def copy_to_blobs(measured: Measured, blobs: BlobDirectory, check: Check) -> str
     """Store a directory's loose files and symlinks as a tree of blobs, and return the tree's name.
 
     Raises:
-        DistroMLError: no tree can hold them.
-        OSError: one cannot be read, or the disk is full.
+        DistroMLError: the files do not fit in a tree, or some copies were garbage-collected meanwhile.
+        OSError: a file cannot be read, or the disk is full.
     """
     if measured.directory.file_count > MAX_ENTRIES:
         raise StoreError(f"there are more than {MAX_ENTRIES:,} files")

@@ -15,7 +15,10 @@ from distroml.runtime.storage.blobs.service import Blobs
 from distroml.runtime.workspace.loose.contents import Measured, copy_to_blobs, measure
 
 SMALL_BYTES = 256 * 1024**2
-"""Output up to this size is copied when its job ends. Anything larger may be a cache, so it waits for a drain or a request."""
+"""Size up to which files written outside the working directory are replicated when their job finishes.
+
+Anything larger may be a cache, so it waits for a drain or a request.
+"""
 
 
 def is_due(state: ClusterState, record: LooseFiles) -> bool:
@@ -27,7 +30,7 @@ def is_due(state: ClusterState, record: LooseFiles) -> bool:
     directory, job = record.directory, state.jobs.get(record.directory.job_id)
     if directory.kind is not LooseKind.OUTSIDE or directory.size_bytes > SMALL_BYTES:
         return False
-    # Only once, or a directory that somebody keeps changing would pile up copies.
+    # Copy only once: a directory that keeps changing would otherwise accumulate copies.
     copied = ((other.node, other.directory.path) for other in state.loose.values() if other.tree)
     return job is not None and job.terminal and (record.node, directory.path) not in copied
 
@@ -43,10 +46,10 @@ class Handover:
         self._blobs, self._report = blobs, report
 
     async def copy(self, measured: Measured, *, requested: bool) -> str:
-        """Copy the files to other nodes, and return the name of their tree. Raises ``DistroMLError`` or ``OSError``.
+        """Replicate a directory's loose files, and return their tree's name. Raises ``DistroMLError`` or ``OSError``.
 
         Args:
-            requested: a person has asked for it, so it may take most of a disk's free space.
+            requested: whether a user requested the copy, which may then take more than half of a disk's free space.
         """
         size_bytes = measured.directory.size_bytes
         self._check_room(size_bytes if requested else 2 * size_bytes)
@@ -62,7 +65,7 @@ class Handover:
         return tree
 
     def _check_room(self, needed_bytes: int) -> None:
-        """Raise ``StoreError`` unless this node and all voters have ``needed_bytes`` free.
+        """Raise ``StoreError`` if this node or a voter reports less than ``needed_bytes`` free in its store.
 
         Learners' copies go to voters, whose Raft logs must not run out of space.
         """

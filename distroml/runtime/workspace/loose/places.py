@@ -31,7 +31,7 @@ class LooseDirectory(Struct, frozen=True):
 
 
 def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterator[LooseDirectory]:
-    """Find the directories of runs that have no workers here and have left something behind."""
+    """Yield the run directories that may hold uncommitted files, except for the ``busy`` runs, which have workers here."""
     runs = {name: RunDirectory(runs_dir / name) for name in _names(runs_dir) if name not in busy}
     left = {name: names for name, run in runs.items() if (names := run.loose_names())}
     if not left:
@@ -47,7 +47,7 @@ def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterat
 
 
 def kept_by_restores(*directories: Path) -> Iterator[LooseDirectory]:
-    """Find the directories ``unlisted`` in a node's data and store directories."""
+    """Yield the ``unlisted`` subdirectories, which hold the files that a restored cluster has no record of."""
     roots = (directory / UNLISTED for directory in directories)
     return (LooseDirectory(root, LooseKind.UNLISTED) for root in roots if root.is_dir())
 

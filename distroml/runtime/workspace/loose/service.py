@@ -97,7 +97,7 @@ class LooseFilesService:
                 _log.exception("loose files could not be recorded")
 
     async def round(self) -> None:
-        """Search the disks once, record what has changed, and make the copies that are due."""
+        """Search the disks for loose files once, record changes, and perform the pending deletions and copies."""
         if not self._current() or self._node not in self._state().nodes:
             return
         await self._keep_unlisted()
@@ -118,7 +118,7 @@ class LooseFilesService:
             self.search = DiskSearch(problem=_described(error))
             return
         problem = self._why_unrecorded(found)
-        # The index stays while nothing changes, so that a reader who lags a little can reach it.
+        # Keep the old index while nothing changes, so that a slightly lagging reader can catch up with it.
         if (drained_at, problem) != (self.search.drained_at, self.search.problem):
             index = self._state().index
             self.search = DiskSearch(drained_at=drained_at, index=index, problem=problem)

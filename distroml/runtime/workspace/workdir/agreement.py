@@ -21,7 +21,7 @@ OVERLAP_S = 0.25
 History = Sequence[Moment]
 """One node's directory snapshots, oldest first."""
 Choice = tuple[int, ...]
-"""An index into each history."""
+"""A selection of one directory snapshot per node, as an index into each node's history."""
 
 
 def histories_of(folder: KeptFolder) -> list[History]:
@@ -35,7 +35,10 @@ def newest(histories: Sequence[History]) -> Choice:
 
 
 def agreed(histories: Sequence[History]) -> Choice | None:
-    """Return the newest consistent choice of directory snapshots, or None if only the generation's start is."""
+    """Return the newest consistent choice of one directory snapshot per node.
+
+    Returns None if there is none, in which case the nodes share only the files that the generation started from.
+    """
     if not all(histories):
         return None
     if all(history[-1].basis is Basis.END for history in histories):
@@ -75,7 +78,10 @@ def may_have_continued(histories: Sequence[History], choice: Choice) -> bool:
 
 
 def fallback(histories: Sequence[History], choice: Choice) -> Choice | None:
-    """Return the consistent choice to use if a presumed one proves wrong; None means the generation's start."""
+    """Return the directory snapshots to use if a save in ``choice`` proves incomplete.
+
+    None means the files that the generation started from.
+    """
     return agreed(
         [
             history[: fallback_in(history, at) + 1]

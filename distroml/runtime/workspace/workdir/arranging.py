@@ -22,7 +22,8 @@ CODE_AGE_NS = 2 * 10**9
 class Arrangement:
     """One attempt to make the working directory match the submitted code overlaid with ``entries``.
 
-    It is safe to interrupt: the ledger may then omit correct files, but never lists a wrong one.
+    An attempt is safe to interrupt: the snapshot record (``ledger``) may then omit correct files, but never lists a
+    wrong one.
 
     Args:
         spared: paths that are left unchanged on disk.
@@ -108,7 +109,7 @@ class Arrangement:
         needed.update(path for path, entry in self._wanted.items() if entry.is_directory)
         for path in reversed(listing.directories):
             if path not in needed and (path in emptied or scanner.keeps(f"{path}/")):
-                with contextlib.suppress(OSError):  # it has files that are not kept
+                with contextlib.suppress(OSError):  # it still has unscanned files
                     (scanner.root / path).rmdir()
 
     def _is_there(self, entry: Entry) -> bool:

@@ -30,7 +30,10 @@ class DisplacedFiles:
         (self._run.files / path).rename(target)
 
     def copy(self, paths: Collection[str], ledger: Ledger, exports: Collection[str] = ()) -> bool:
-        """Record copies of files as displaced, leaving the originals in place; return whether all were recorded."""
+        """Record copies of files as displaced, leaving the originals in place; return whether all were recorded.
+
+        ``exports`` names those of ``paths`` that are finished results rather than parts of an interrupted save.
+        """
         prefix = f"{ledger.generation}/{self._node}"
         earlier = ledger.exports.intersection(ledger.set_aside) - {
             f"{prefix}/{path}" for path in paths
@@ -41,14 +44,17 @@ class DisplacedFiles:
         return all(f"{prefix}/{path}" in ledger.set_aside for path in paths)
 
     def gather(self, ledger: Ledger) -> None:
-        """Record all moved files in the ledger. Files that do not fit remain only on this node."""
+        """Add the files that ``move`` displaced to the snapshot record, so that they are committed.
+
+        Files that exceed ``MAX_FILES`` or cannot be copied remain only on this node.
+        """
         for path in (
             Scanner(self._run.set_aside, ["*"]).scan().files.keys() - ledger.set_aside.keys()
         ):
             self._add(path, self._run.set_aside / path, ledger)
 
     def is_committed(self, ledger: Ledger, committed: KeptFolder) -> bool:
-        """Return whether all displaced files in the ledger are committed.
+        """Return whether all displaced files in the snapshot record are part of ``committed``.
 
         Commits omit them below cluster level 8, and once a job has too many.
         """

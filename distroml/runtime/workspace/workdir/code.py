@@ -57,7 +57,7 @@ def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
 
 
 def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
-    """Return the result of ``read``, calling ``fetch`` and retrying whenever a blob is missing."""
+    """Return the result of ``read``, calling ``fetch`` and retrying up to ``MAX_FETCHES`` times per missing blob."""
     fetches: Counter[str] = Counter()
     while True:
         try:

@@ -24,7 +24,7 @@ class WorkingDirectory(ABC):
         self.originals = originals
         """The directory where a new process that joins survivors backs up the files that it is about to change."""
         self.code: frozenset[str] = frozenset()
-        """Paths of the shipped files."""
+        """The paths of the submitted files."""
         self.saved = False
         """Whether earlier scripts have left something to resume from; the same for all ranks."""
 
@@ -45,20 +45,20 @@ class WorkingDirectory(ABC):
         return False
 
     def watch(self, join: Join, pid: int) -> None:  # noqa: B027
-        """Note that this worker's script has started."""
+        """Handle the start of this worker's script. Does nothing by default."""
 
     def pause(self) -> None:  # noqa: B027
-        """Note that the script has died or is about to be killed."""
+        """Handle a script that has died or is about to be killed. Does nothing by default."""
 
     def finish(  # noqa: B027
         self, check: Check, *, whole: bool = True, stopped: bool = False, asked_ns: int = 0
     ) -> None:
-        """Note that the script has ended for good."""
+        """Handle the script's final exit. Does nothing by default; see ``Folder.finish`` for the arguments."""
 
     def leave_failed(  # noqa: B027
         self, *, by_itself: bool, was_killed: bool = False, waiting: Check | None = None
     ) -> None:
-        """Note that the script has failed, and that the job may end with that."""
+        """Handle a script failure that may end the job. Does nothing by default; see ``Folder.leave_failed``."""
 
     def _meet(self, check: Check, **values: int) -> list[int]:
         """Wait for all ranks at one barrier per keyword, and return the largest value passed to each.

@@ -34,11 +34,11 @@ class RunDirectory:
         self.files = root / "files"
         """The working directory of all scripts on this node."""
         self.code = root / "code"
-        """The shipped code alone, for adapters."""
+        """The directory with only the submitted code, used by adapter jobs."""
         self.keeping = root / "keeping"
         self.ledger = self.keeping / "ledger"
         self.lock = self.keeping / "lock"
-        """Held by the one worker that may change the ledger."""
+        """The lock file held by the one worker that may change the snapshot record (``ledger``)."""
         self.boundaries = self.keeping / "boundaries"
         """The step counters of training processes. Any change here wakes the worker that holds the lock."""
         self.wanted = self.boundaries / "wanted"
@@ -48,9 +48,9 @@ class RunDirectory:
         self.kept = self.keeping / "kept"
         """The file with the file system time up to which scripts need not wait for their saves to be committed."""
         self.stored = self.keeping / "stored"
-        """Lists the newest files that are committed (``backup.stored``)."""
+        """The file that lists the newest committed files; see ``backup.stored``."""
         self.versions = self.keeping / "versions"
-        """Kept versions of files, by the names of their blobs."""
+        """The directory of local file copies for rollback, named by content hash."""
         self.writers = self.keeping / "writers"
         self.originals = self.keeping / "originals"
         self.nodes = self.keeping / "nodes.json"
@@ -58,7 +58,7 @@ class RunDirectory:
         self.memory = self.keeping / "memory"
         """The directory of the workers' sockets, from which scripts get their memory snapshots."""
         self.transfers = self.keeping / "transfers"
-        """Files that are on their way from another node."""
+        """The directory for files that are being received from another node."""
         self.external = self.keeping / "external"
         """The settings file that exists only if scripts run in the node's ``script_dir``."""
         self.journals = self.keeping / "journals"
@@ -75,7 +75,10 @@ class RunDirectory:
         _mark(self.agreed, until_ns)
 
     def awaited_commit(self) -> tuple[int, int] | None:
-        """Return ``since`` and ``sequence`` of the commit that has all files, if ``only_copy`` names one."""
+        """Return ``since`` and ``sequence`` of the commit after which the directory may be deleted.
+
+        Returns None unless the ``only_copy`` marker names such a commit.
+        """
         with contextlib.suppress(OSError, ValueError), self._keeping_descriptor() as keeping:
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             mark = os.open(self.only_copy.name, flags, dir_fd=keeping)
@@ -92,7 +95,7 @@ class RunDirectory:
 
     @contextlib.contextmanager
     def _keeping_descriptor(self) -> Iterator[int]:
-        """Open ``keeping`` without following a link, since an isolated job owns it and the agent is root."""
+        """Open the backup state directory without following a symlink: an isolated job owns it and the agent is root."""
         descriptor = os.open(self.keeping, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             yield descriptor
@@ -140,7 +143,7 @@ def locked(path: Path, check: Check) -> Iterator[None]:
 
 
 def remove(path: Path) -> None:
-    """Remove whatever is there, also directories that a script has made read-only. Links are not followed."""
+    """Remove a file, symlink or directory tree if it exists, even if read-only. Symlinks are not followed."""
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
         return

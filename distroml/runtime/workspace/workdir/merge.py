@@ -1,4 +1,4 @@
-"""Merges the parts that a run's nodes have committed into one directory, identically on every node."""
+"""Merges the files that each node of a run has committed (its *part*) into one directory, deterministically."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.workspace.workdir.detection.names import checkpoint_of, is
 Entries = dict[str, Entry]
 """Tree entries by path."""
 _Chosen = Sequence[tuple[FolderPart, str]]
-"""Parts, each with the name of one of its trees."""
+"""Each node's committed part, paired with the name of the tree chosen from it."""
 LAST_SAVE = "last-save/all"
 """The prefix, in place of ``generation/node``, of files that a failed job's exports have displaced."""
 
@@ -146,7 +146,7 @@ def _newest(folder: KeptFolder) -> _Chosen:
 def _changes(
     folder: KeptFolder, trees: Mapping[str, Tree], chosen: _Chosen
 ) -> Iterator[tuple[FolderPart, set[str], Entries]]:
-    """Yield each part with the paths of the base that it has deleted, and with what it has written."""
+    """Yield each node's part with the paths that the node deleted and the entries it wrote since ``folder.base``."""
     base = base_of(folder, trees)
     first = next((by_path(trees[name]) for part, name in chosen if part.node_rank == 0), None)
     for part, name in chosen:
@@ -162,7 +162,7 @@ def _changes(
 
 
 def _merged(folder: KeptFolder, trees: Mapping[str, Tree], chosen: _Chosen) -> Entries:
-    """Return the base with each node's changes applied.
+    """Return the files that all nodes started from, with each node's changes applied.
 
     If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
     wins over a deletion.
@@ -174,7 +174,7 @@ def _merged(folder: KeptFolder, trees: Mapping[str, Tree], chosen: _Chosen) -> E
         written |= {
             path: entry for path, entry in own.items() if _wins(entry, written.get(path), logs)
         }
-    # A directory gets a new time without anything being written that is kept.
+    # A changed time alone must not revive a deleted directory: files that are not backed up also change it.
     for path in (base.keys() - untouched) & written.keys():
         if written[path].is_directory:
             del written[path]

@@ -1,4 +1,4 @@
-"""Rebuilds a directory from parts without directory snapshots, as committed below level 8 or by old versions.
+"""Rebuilds a directory from node commits (parts) that predate directory snapshots and cluster level 8.
 
 Such parts do not record when they were taken, so the names of checkpoint directories must reveal which ones are missing
 a node's files.
@@ -68,11 +68,10 @@ def by_rank(paths: Iterable[str], ranks: Collection[int]) -> list[str]:
 
 
 def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:
-    """Remove some checkpoint directories. Returns the remaining entries and the contents of any
-    newly created blobs.
+    """Remove the ``dropped`` checkpoint directories; return the remaining entries and any new blobs' contents.
 
-    A link or file beside them that names one, such as DeepSpeed's ``latest``, is rewritten to name
-    the newest that is left.
+    A sibling symlink or file that names a dropped directory, such as DeepSpeed's ``latest``, is rewritten to name the
+    newest earlier one, or removed if there is none.
     """
     gone = set(dropped)
     left = {

@@ -73,10 +73,14 @@ class Restorer:
         """Whether the listing in ``_left`` still matches the directory."""
 
     def judge(self) -> None:
-        """Find out whether the last scripts ended in the middle of a save."""
+        """Determine whether the previous generation's scripts stopped in the middle of a save.
+
+        On a node with survivors, also roll back the files that a dying process truncated.
+        """
         if self._ledger.scripts:
             self._left, self._is_listed = self._copier.assess(), True
-            # However long ago that was: the step will be repeated, and its save with it.
+            # With survivors, an unfinished save is incomplete however old it is: the step and its save will be
+            # repeated.
             is_saving = self._left.changes.is_being_saved(self._site.boundaries.read())
             if self._restart.survivors and is_saving and not self._left.doubt:
                 self._left = self._left._replace(doubt="a rank was saving")
@@ -126,7 +130,7 @@ class Restorer:
         return True
 
     def commit(self) -> int:
-        """Commit this node's part, and return a log index at which other nodes will see it."""
+        """Try to commit this node's files, and return a log index at which other nodes see its latest commit."""
         site, ledger, left = self._site, self._ledger, self._left
         if left is not None and not left.doubt and not self._unfinished:
             if not self._copier.snapshot_after_exit(left):
@@ -142,8 +146,7 @@ class Restorer:
         return site.publisher.committed.index
 
     def take_union(self, index: int) -> int:
-        """Make the directory match the log at ``index`` or later, and return the index of the last
-        commit included."""
+        """Restore the merged files of all nodes as of log ``index`` or later; return the last included commit's index."""
         self._mark_assessed()
         return fetching(lambda: self._take(self._fetch(index)), lambda: None)
 
@@ -211,7 +214,7 @@ class Restorer:
         return [rank for rank, node in enumerate(self._join.nodes) if node == self._site.plan.node]
 
     def _take(self, folder: KeptFolder) -> int:
-        """Restore the directory from the committed ``folder``, start the new ledger, and return the folder's log index."""
+        """Restore the directory from the committed ``folder``, reset the snapshot record, and return the log index."""
         site, ledger = self._site, self._ledger
         trees = {name: site.versions.blobs.read_tree(name) for name in folder.working_trees}
         entries, fallback, falls_back = self._choose(folder, trees)
@@ -235,7 +238,7 @@ class Restorer:
         set_aside = self._arrange(
             own, self._spared(own), in_log, only_grown=not self._has_survivors
         )
-        # A node that lives may have moved a newer version from its disk, under the same name.
+        # A live node may have displaced a newer local version under the same name, which must not be overwritten.
         others = set(self._join.nodes) - {site.plan.node}
         ledger.set_aside |= {
             path: entry
@@ -287,7 +290,7 @@ class Restorer:
         return merge.union_at(folder, trees, choice), fallback, False
 
     def _adopt(self, folder: KeptFolder, entries: Entries, *, is_inherited: bool) -> None:
-        """Copy what earlier nodes learned about the scripts, such as logs and save patterns, into the ledger."""
+        """Copy the log file paths, save patterns and inheritance time from ``folder`` into the snapshot record."""
         ledger, join = self._ledger, self._join
         ledger.logs = {path for part in folder.parts for path in part.logs}
         ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
@@ -320,9 +323,9 @@ class Restorer:
             return set()
         changes = left.changes
         if left.doubt and not self._has_survivors:
-            # Where others have survived, nobody writes the lines of earlier steps again.
+            # Keep logs if ranks survived elsewhere, because earlier steps will not be logged again.
             return changes.ongoing.keys() & self._ledger.logs if self._restart.survivors else set()
-        if self._has_survivors:  # who may have files open
+        if self._has_survivors:  # survivors may have files open
             ledger = self._ledger
             is_in_log = not (left.doubt or self._unfinished) and ledger.committed == ledger.revision
             unsent = (
@@ -388,7 +391,10 @@ class Restorer:
     def _begin(
         self, since: int, base: Entries, fallback: Entries | None, stays: ExitAssessment | None
     ) -> None:
-        """Write the ledger of the new generation. ``stays`` is what the scripts had left, if that is still on disk."""
+        """Write the new generation's snapshot record, and reset the scripts' status and step counters.
+
+        ``stays`` describes the files that the previous scripts left, or is None if the directory was restored instead.
+        """
         site, before, join = self._site, self._ledger, self._join
         own = {path: entry for path, entry in before.entries.items() if not entry.is_directory}
         sizes = {

@@ -42,7 +42,7 @@ from distroml.runtime.workspace.workdir.detection import shards
 from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
 
 CATCH_UP_S = 30.0
-"""How long a request waits for this node's copy of the log."""
+"""How long a request waits for this node to catch up with the replicated log."""
 CATCH_UP_POLL = Backoff(first_s=0.001, limit_s=0.05)
 AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
 """Retry count and pause for files on unresponsive nodes, such as during a restart of the whole cluster."""
@@ -126,8 +126,10 @@ class FolderService:
         self._start(serve())
 
     def sweep_when_due(self, runs_dir: Path, busy: Collection[str]) -> None:
-        """Remove the directories of runs that have ended, except those in ``busy``, which still
-        have workers here. Also retry the queued commits."""
+        """Start removing finished runs' directories and retrying queued commits, at most every ``SWEEP_S``.
+
+        Runs in ``busy`` still have workers here and are skipped. A known job's uncommitted files are preserved.
+        """
         if LAUNCHER in os.environ:
             return  # the launcher removes them, once a failed run's scripts have had time to save
         under_way = self._sweeping is not None and not self._sweeping.done()
@@ -153,7 +155,7 @@ class FolderService:
                     if source.unstored:
                         warning = f"this job starts from what is stored of job {source.job_id}, but {source.unstored_text}"
                 omitted = await self._unneeded_shards(folder, source, request.ranks)
-                # In turn, since they share most of their blobs.
+                # Fetch the trees sequentially, since they share most of their blobs.
                 for name in filter(None, (*folder.working_trees, former_code)):
                     await self._supply(name, job, source, omitted)
             case KeepFolder():
@@ -217,7 +219,7 @@ class FolderService:
                 raise StoreError(f"no other node has taken a copy: {why}")
         outcome = await self._propose(await self._measured(commit, job, folder))
         await self._job(job.job_id, outcome.index)
-        # Any other refusal says that the run has moved on, which the worker is about to learn.
+        # Any other rejection means that the commit is obsolete, which the worker is about to learn.
         return outcome.error != "wrong-status"
 
     async def _measured(self, commit: CommitFolder, job: Job, folder: KeptFolder) -> CommitFolder:
@@ -312,7 +314,7 @@ class FolderService:
         if folder is None or any(record.node == self._node for record in job.unstored):
             return False
         if self._state().level < Feature.FILES_SET_ASIDE or len(folder.set_aside) >= MAX_SET_ASIDE:
-            return False  # the log may have dropped what that commit had set aside
+            return False  # the log may have dropped that commit's displaced files
         awaited = run.awaited_commit()
         return awaited is not None and folder.has_commit(self._node, *awaited)
 
@@ -320,7 +322,7 @@ class FolderService:
         kill_marked(run_dir)  # processes that left their worker's process group
         if self._handover is not None:
             self._handover.clear(run_dir.name)
-        else:  # isolated runs have none, and could name those of others
+        else:  # isolated runs have no containers, and could name another run's
             self._remove_containers(run_dir)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -62,7 +62,10 @@ class WorkdirContext:
         self.scanner.left_out = {*directories, *([".git"] if is_shipped else [])}
 
     def mark_only_copy(self, until: Offer | None = None) -> None:
-        """Mark the directory to be preserved after its job, or with ``until``, only until that offer is committed."""
+        """Mark the directory as the only copy of some files, so that it is preserved after the job finishes.
+
+        With ``until``, the directory is preserved only until those snapshots are committed.
+        """
         with contextlib.suppress(OSError):
             self.run.only_copy.write_text(f"{until.ledger.since} {until.sequence}" if until else "")
 

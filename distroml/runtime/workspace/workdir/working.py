@@ -1,4 +1,4 @@
-"""The working directory of a run, as each of its workers uses it: prepare, watch, and then pause or finish."""
+"""A worker's handle on a run's managed working directory: restoring it, backing it up and committing it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _FIRST = Restart()
 
 
 class _CommitOutcome(Enum):
-    """How much of what the scripts have left is committed."""
+    """How much of the exited scripts' output is committed."""
 
     ALL = auto()
     SOME = auto()
@@ -150,17 +150,17 @@ class Folder(WorkingDirectory):
             return
         is_result = writers.have_reached(Status.DONE)
         site.versions.expects_saves = not is_result
-        kept = self._commit_with_retries(join, check, is_result=is_result)
-        if kept in (_CommitOutcome.SOME, _CommitOutcome.QUEUED) and (
+        outcome = self._commit_with_retries(join, check, is_result=is_result)
+        if outcome in (_CommitOutcome.SOME, _CommitOutcome.QUEUED) and (
             left_out := sorted(load(site.run).left_out)
         ):
             problem = f"{', '.join(left_out)} would exceed the limit of {MAX_FILES:,} files"
             self._report(join, UnstoredKind.LEFT_OUT, problem, check)
-        self._leave(kept)
+        self._leave(outcome)
 
     def _commit_with_retries(self, join: Join, check: Check, *, is_result: bool) -> _CommitOutcome:
         """Retry the final commit until it succeeds, the agent takes it over, or it times out."""
-        began_s, limit_s, kept = time.monotonic(), FINISH_S, _CommitOutcome.ALL
+        began_s, limit_s, outcome = time.monotonic(), FINISH_S, _CommitOutcome.ALL
         for failures in itertools.count(1):
             try:
                 return self._commit(
@@ -176,16 +176,16 @@ class Folder(WorkingDirectory):
                     say(f"distroml: the job completes once its files are stored: {error}")
                     return _CommitOutcome.QUEUED
                 self._site.log_uncommitted(error)
-                kept = _CommitOutcome.QUEUED
+                outcome = _CommitOutcome.QUEUED
             except (DistroMLError, OSError) as error:
                 self._site.log_uncommitted(error)
                 if (
-                    kept is not _CommitOutcome.STALE
+                    outcome is not _CommitOutcome.STALE
                     and self._report_error(join, error, check)
                     and is_result
                 ):
                     limit_s = STORE_WAIT_S
-                kept = _CommitOutcome.STALE
+                outcome = _CommitOutcome.STALE
                 if isinstance(error, TooManyFiles):
                     break
             if time.monotonic() - began_s >= limit_s:
@@ -194,14 +194,14 @@ class Folder(WorkingDirectory):
             while time.monotonic() < retry_at_s:
                 time.sleep(CHECK_S)
                 check()
-        return kept
+        return outcome
 
     def _report_error(self, join: Join, error: Exception, check: Check) -> bool:
         kind = UnstoredKind.OVER_LIMIT if isinstance(error, TooManyFiles) else UnstoredKind.BLOCKED
         return self._report(join, kind, getattr(error, "strerror", "") or str(error), check)
 
     def _report(self, join: Join, kind: UnstoredKind, problem: str, check: Check) -> bool:
-        """Have the replicated log note that files are not stored. Returns False if it cannot, as during an upgrade."""
+        """Record in the replicated log that files are not stored; return False if it cannot be, as during an upgrade."""
         request = CannotKeep(
             generation=join.generation,
             since=load(self._site.run).since,
@@ -232,38 +232,38 @@ class Folder(WorkingDirectory):
 
         if (join := self._join) is None:
             return
-        kept = _CommitOutcome.STALE
+        outcome = _CommitOutcome.STALE
         try:
-            kept = self._commit(
+            outcome = self._commit(
                 join, check, is_final=join.local_world_size == 1, sets_aside=by_itself
             )
         except CommitQueued:
-            kept = _CommitOutcome.QUEUED
+            outcome = _CommitOutcome.QUEUED
         except TimeoutError:
             pass  # the agent continues the commit if it has received it
         except (DistroMLError, OSError) as error:
             with contextlib.suppress(DistroMLError, OSError):
                 self._report_error(join, error, check)
-        self._leave(kept, unless=", unless it starts again")
+        self._leave(outcome, unless=", unless it starts again")
 
-    def _leave(self, kept: _CommitOutcome, unless: str = "") -> None:
+    def _leave(self, outcome: _CommitOutcome, unless: str = "") -> None:
         """Protect uncommitted files from cleanup at the end of the job, and log where they remain."""
-        if kept is _CommitOutcome.ALL:
+        if outcome is _CommitOutcome.ALL:
             self._site.run.unmark_only_copy()
         else:
             self._site.mark_only_copy(
-                until=None if kept is _CommitOutcome.SOME else self._whole_offer
+                until=None if outcome is _CommitOutcome.SOME else self._whole_offer
             )
         if strays := self._site.run.strays():
             say(
                 f"distroml: {', '.join(f'../{name}' for name in strays)}: outside of the working directory, so not among the "
                 f"job's files. It stays in {self.path.parent} on node '{self._site.plan.node}' until the job is removed."
             )
-        if kept is _CommitOutcome.QUEUED:
+        if outcome is _CommitOutcome.QUEUED:
             say(
                 f"distroml: node '{self._site.plan.node}' keeps trying to store the files. Until then they are in {self.path}."
             )
-        elif kept is not _CommitOutcome.ALL:
+        elif outcome is not _CommitOutcome.ALL:
             say(
                 f"distroml: not all files could be kept. They stay in {self.path} on node '{self._site.plan.node}' until the "
                 f"job is removed{unless}."
@@ -309,14 +309,16 @@ class Folder(WorkingDirectory):
             if ledger.generation != join.generation or not ledger.scripts:
                 return _CommitOutcome.ALL  # the next generation owns the directory now
             copier = site.copier(ledger)
-            left = copier.assess()
-            has_all = not left.doubt and copier.snapshot_after_exit(left, is_final=is_final)
-            if left.doubt and sets_aside:
+            assessment = copier.assess()
+            has_all = not assessment.doubt and copier.snapshot_after_exit(
+                assessment, is_final=is_final
+            )
+            if assessment.doubt and sets_aside:
                 was_killed = site.writers(ledger).ending() is not ScriptsOutcome.FAILED
-                finished = exports(ledger, copier.finder, left, was_killed=was_killed)
-                has_all = site.aside.copy(left.changes.files, ledger, finished)
-                say(f"distroml: the script ended in the middle of a save: {left.doubt}")
-                log_set_aside(left.changes.files, site.plan.job_id)
+                finished = exports(ledger, copier.finder, assessment, was_killed=was_killed)
+                has_all = site.aside.copy(assessment.changes.files, ledger, finished)
+                say(f"distroml: the script ended in the middle of a save: {assessment.doubt}")
+                log_set_aside(assessment.changes.files, site.plan.job_id)
             site.aside.gather(ledger)
             ledger.versions = site.publisher.needed(ledger)
             store(site.run, ledger)
@@ -330,7 +332,7 @@ class Folder(WorkingDirectory):
                     site.publisher.publish(offer, join.generation, check)
             raise copier.problem or OSError(errno.EBUSY, "another process keeps changing them")
         site.publisher.publish(offer, join.generation, check, is_final=True, is_result=is_result)
-        if left.doubt:
+        if assessment.doubt:
             has_all &= site.aside.is_committed(ledger, site.publisher.committed)
         if is_final:
             site.aside.drop_committed(ledger, site.publisher.committed)

@@ -33,7 +33,7 @@ class JobShards(NamedTuple):
     shards_here: tuple[int, ...]
     shards: int
     is_planned: bool
-    """Whether the job reads exactly these shards' chunks. Otherwise only its past reads are known."""
+    """Whether the job's reads are predictable from ``shards_here``. Otherwise only its past reads are known."""
 
 
 def shares_of(state: ClusterState, node: str) -> list[JobShards]:

@@ -52,9 +52,10 @@ class Sources:
         return self._opened(data_url(place))
 
     def fetch(self, url: str, span: Span, user: str) -> bytes:
-        """Return a verified chunk from the nearest source, raising the same errors as ``Supply.fetch``.
+        """Return a verified chunk from the local cache, a peer or the bucket, raising the errors of ``Supply.fetch``.
 
-        Concurrent requests for a chunk share one fetch, and all but the first count as cache hits.
+        ``user`` identifies the reading job for eviction. Concurrent requests for a chunk share one fetch, and all but
+        the first count as cache hits.
         """
         source, key = "cache", key_of(span.hash, scope_of(self._state(), url))
 

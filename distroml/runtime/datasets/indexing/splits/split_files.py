@@ -171,7 +171,10 @@ def _inferred(
 
 
 def _check_not_left_out(split: str, names: list[str], listed: list[str], parsing: Parsing) -> None:
-    """Raise ``InvalidDataset`` if ``include`` and ``exclude`` drop a whole split, so no other files replace it."""
+    """Raise ``InvalidDataset`` if ``split`` has files in ``listed`` that ``include`` and ``exclude`` dropped.
+
+    Call this when the remaining files (``names``) show no split, so that they are not silently read in its place.
+    """
     if len(names) == len(listed):
         return
     plain = replace(parsing, include=())

@@ -27,7 +27,7 @@ from distroml.runtime.storage.stores.retrying import attempt_timeout_s
 
 DEFAULT_ENDPOINT: Final = "https://huggingface.co"
 SILENCE_S = 10.0
-"""An attempt times out if the server sends nothing for this long."""
+"""The time without data from the server after which an attempt times out."""
 ATTEMPTS = 3
 """The number of attempts before the error reaches the caller, which decides how long to retry."""
 FIRST_PAUSE_S = 0.2
@@ -131,7 +131,7 @@ class HubClient:
         raise DataAway(f"{host} cannot be reached, or fails ({why}). Tried {ATTEMPTS} times.")
 
     def _has_newer_than(self, refused: str) -> bool:
-        """Try to renew a saved token that the hub has refused, and return whether there is another now."""
+        """Try to renew the saved token after the Hub rejected ``refused``; return whether the token now differs."""
         if not _given_token(self._environ):
             renew(_token_file(self._environ), self._environ)
         return self.token() != refused
@@ -145,7 +145,7 @@ async def _send(
     timeout = aiohttp.ClientTimeout(
         total=attempt_timeout_s(size_bytes), sock_connect=SILENCE_S, sock_read=SILENCE_S
     )
-    # With trust_env, aiohttp would also send what a .netrc has.
+    # Resolve the proxy here: with trust_env, aiohttp would also send credentials from .netrc.
     proxy = None if proxy_bypass(url.host_port_subcomponent or "") else getproxies().get(url.scheme)
     async with session.request(
         method,

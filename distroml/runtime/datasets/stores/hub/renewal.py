@@ -26,7 +26,10 @@ _next_attempt_s: dict[Path, float] = {}
 
 
 def renew(token_file: Path, environ: Mapping[str, str]) -> None:
-    """Replace the token in the file if it has expired and can be renewed. Other threads wait for an attempt that is running."""
+    """Renew the token in ``token_file`` if it has expired, trying at most once per ``PAUSE_S``.
+
+    Failures are ignored. Concurrent callers wait for the running attempt.
+    """
     # The hub may replace the refresh token too, so a renewal that cannot be saved would end the login.
     files = token_file, token_file.with_name("stored_tokens")
     if not all(os.access(file, os.W_OK) for file in files):

@@ -164,7 +164,7 @@ class HubStore(BucketStore):
             with self._lock:
                 address = self._addresses.get(key)
             if address is None:
-                # Without a range, to which the signature might be bound.
+                # Send no Range header, since the signed URL might be valid only for that range.
                 resolve_url = self._at(f"{self._bucket}/resolve/{self._revision}/{quote(key)}")
                 response = self._client.request("HEAD", resolve_url)
                 self._check(name, response)

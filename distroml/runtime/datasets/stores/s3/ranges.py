@@ -1,8 +1,9 @@
-"""Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
+"""Reads byte ranges of S3 objects with plain HTTP requests, signed by botocore and sent from the caller's thread.
 
-A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes five times as long as importing
-the signer, and a range through the client twice the CPU time. Only success and transient failures are
-handled here; for any other response the caller falls back to the client, which follows redirects and knows what errors mean.
+A first batch needs dozens of ranges at once. Importing aiobotocore and creating a client takes five times as long as
+importing the signer, and each range costs twice the CPU time with the client. Only success and transient failures are
+handled here. For any other response, the caller falls back to the client, which follows redirects and interprets
+errors.
 """
 
 from __future__ import annotations

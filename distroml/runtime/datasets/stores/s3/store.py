@@ -1,7 +1,7 @@
-"""A prefix in an S3 bucket as the store of a dataset. Reading needs no permission to write.
+"""A dataset store for a prefix in an S3 bucket. Reading needs no write permission.
 
-Listing and writing go through ``S3Bucket``, in another loop thread than checkpoints. Ranges take the fast path of
-``s3_ranges`` where they can.
+Listing and writing go through ``S3Bucket``, in an event loop thread separate from that of checkpoints. Range reads use
+the faster ``ranges`` module where possible.
 """
 
 from __future__ import annotations

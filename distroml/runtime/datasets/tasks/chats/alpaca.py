@@ -27,7 +27,7 @@ def is_alpaca(sample: Mapping[str, Any]) -> bool:
 
 
 def as_messages(sample: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the turns of a row as LLaMA-Factory makes them, without its ``system``. Raises ``Unfit``."""
+    """Convert an Alpaca row to chat messages as LLaMA-Factory does, ignoring ``system``. Raises ``Unfit``."""
     messages = []
     for turn in _turns(sample):
         request = "\n".join(filter(None, (turn.instruction, turn.input)))
@@ -37,7 +37,10 @@ def as_messages(sample: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def as_prompts(sample: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return a prompt and a response for each turn. A ``system`` replaces the preamble. Raises ``Unfit``."""
+    """Return a prompt and a response for each turn of an Alpaca row, or raise ``Unfit``.
+
+    The row's ``system`` field, if any, replaces the standard preamble.
+    """
     turns = _turns(sample)
     opening = _text(sample, "system") or _PREAMBLE.format(_WITH_INPUT if turns[-1].input else "")
     pairs = []

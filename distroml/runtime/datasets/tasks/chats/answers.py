@@ -77,7 +77,7 @@ def by_prompts(
                 f"has an answer (message {at + 1}) that the chat template does not write after its prompt for an answer, "
                 f"which ends in {prompt[-40:]!r}. {_MARK_THEM}"
             )
-        # Generation stops at the end of the turn, so what follows it is not learned.
+        # Generation stops at the end of the turn, so anything after it is excluded from the loss.
         turn = whole.rstrip()
         if (shorter := turn.removesuffix(closing).rstrip()).endswith(ends, len(prompt)):
             turn = shorter

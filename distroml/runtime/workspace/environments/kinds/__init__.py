@@ -1,1 +1,1 @@
-"""The ways to build an environment, one in each file. ``venvs`` chooses among them."""
+"""The types of Python environments, one per module. ``venvs`` chooses among them."""

@@ -31,7 +31,7 @@ _OF_THE_SHELL: Final = frozenset({"_", "PWD", "OLDPWD", "SHLVL", "LC_CTYPE"})
 
 
 def find_tool(variables: Mapping[str, str]) -> str | None:
-    """Find a program that builds conda environments: the one that a variable names, else the fastest on the ``PATH``."""
+    """Return the conda tool named by ``MAMBA_EXE`` or ``CONDA_EXE``, else the fastest on the ``PATH``, or None."""
     named = filter(None, (variables.get("MAMBA_EXE"), variables.get("CONDA_EXE"), *_TOOLS))
     return next(
         filter(None, (shutil.which(name, path=variables.get("PATH")) for name in named)), None
@@ -119,7 +119,7 @@ def _make(recipe: Recipe, version: str | None, installer: Installer) -> None:
     recipe.copy_to(installer.sources)
     create(installer, file.channels, packages)
     if file.pip:
-        # As under conda, the environment's own pip does it, and paths start from the file's folder.
+        # Like conda, use the environment's own pip, and resolve paths relative to the file's folder.
         listed = (installer.sources / recipe.file).with_suffix(".pip-section.txt")
         listed.write_text("\n".join(file.pip) + "\n", encoding="utf-8")
         installer.variables |= activation(prefix, recipe, installer.variables)

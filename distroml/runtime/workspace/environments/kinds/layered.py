@@ -21,7 +21,10 @@ _REFUSAL: Final = "cannot-be-layered"
 
 
 class CannotLayer(Exception):
-    """The node's Python or torch does not suit a recipe. The message follows the name of its file."""
+    """A job's dependencies cannot be installed on top of the node's Python and packages.
+
+    The message continues a sentence whose subject is the dependency file.
+    """
 
 
 def obtain(recipe: Recipe, builder: Builder) -> Path:

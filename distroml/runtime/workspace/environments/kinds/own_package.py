@@ -14,13 +14,13 @@ from distroml.runtime.workspace.environments.recipe import Recipe
 
 
 def obtain(recipe: Recipe, below: Path, builder: Builder, *, is_layered: bool) -> Path:
-    """Return the folder of an environment that adds the project's own package on top of ``below``.
+    """Return the folder of an environment that adds the project's own package on top of the environment ``below``.
 
     Args:
-        is_layered: ``below`` lies over the node's packages. It is then returned itself if the package cannot be built.
+        is_layered: whether ``below`` reuses the node's packages. If so, a failed build returns ``below``.
 
     Raises:
-        UnmetRequirement: the package cannot be built.
+        UnmetRequirement: the package cannot be built, and ``is_layered`` is false.
     """
     whole = recipe.with_project()
     folder = builder.folder_for(below, whole.digests(), section="projects")
@@ -45,14 +45,15 @@ def obtain(recipe: Recipe, below: Path, builder: Builder, *, is_layered: bool) -
 
 
 def _modules_in(sources: Path) -> set[Path]:
-    """List the modules of a source tree. Those that a build adds exist only in the copy."""
+    """List the ``.py`` and ``.so`` files of a source tree, to detect whether a build generated any."""
     return {path for path in sources.rglob("*") if path.suffix in (".py", ".so")}
 
 
 def _prefer_working_directory(site: Path, sources: Path, project: Path) -> None:
-    """Have the package imported from the job's own code, and from the copy only where a process runs elsewhere.
+    """Make Python import the package from the working directory, falling back to the cached copy in ``sources``.
 
-    Projects often write their results relative to ``__file__``, and the copy is neither kept nor private to one job.
+    Projects often write their results relative to ``__file__``, and the copy is neither backed up nor private to one
+    job.
     """
     copy = sources.resolve()
     lines = (line for file in site.glob("*.pth") for line in file.read_text("utf-8").splitlines())

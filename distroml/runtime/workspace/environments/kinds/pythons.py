@@ -29,7 +29,7 @@ _PIN: Final = re.compile(r"(?:c?python[-@]?)?(3\.\d+(?:\.\d+)?)(?:-.*)?")
 
 
 def named(python: str, builder: Builder) -> Interpreter:
-    """Return the interpreter with this path, or one with this version.
+    """Return the interpreter that ``python`` names by path or version, installing that version if necessary.
 
     Raises:
         UnmetRequirement: the node has none, and cannot install one.
@@ -62,7 +62,7 @@ def for_recipe(recipe: Recipe, builder: Builder) -> Interpreter:
 
 
 def under_plain_name(found: Interpreter, builder: Builder) -> Path:
-    """Return a path to the interpreter whose name is ``python``, so that shell scripts can call it so.
+    """Return a path to the interpreter ``found`` whose file name is ``python``, as shell scripts expect.
 
     An interpreter such as ``/usr/bin/python3.12`` is wrapped in an empty virtual environment that sees its packages.
     """

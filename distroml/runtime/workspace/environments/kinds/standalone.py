@@ -1,4 +1,4 @@
-"""Builds a virtual environment that has nothing of the node's packages, on any interpreter."""
+"""Builds a virtual environment that is independent of the node's packages, for any interpreter."""
 
 from __future__ import annotations
 

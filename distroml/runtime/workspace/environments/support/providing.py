@@ -1,4 +1,4 @@
-"""Prepares the folder that gives an interpreter the node's DistroML, once it is on its ``PYTHONPATH``."""
+"""Prepares the folder that makes the node's DistroML importable from another interpreter's ``PYTHONPATH``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MARSHAL_VERSION: Final = 2
 _MANYLINUX: Final = (28, 17)
 """The minor versions of glibc that wheels are commonly built for."""
 _FOR_THE_JOBS_PACKAGES: Final = ("CONSTRAINT", "REQUIRE_HASHES", "REQUIRE_VIRTUALENV", "NO_DEPS")
-"""Settings of pip and uv that are not meant for DistroML's requirements."""
+"""The job's pip and uv settings that are ignored when installing DistroML's own requirements."""
 
 
 def provide(python: Interpreter, builder: Builder) -> str:
@@ -105,7 +105,7 @@ def _installed(
 
 
 def _install(ranges: list[str], pins: list[str], python: Interpreter, installer: Installer) -> None:
-    """Install the node's versions, or others if those have no wheels for this interpreter."""
+    """Install the requirements in ``ranges``, at the node's versions (``pins``) if possible, else at any allowed ones."""
     for name in _FOR_THE_JOBS_PACKAGES:
         installer.variables.pop(f"PIP_{name}", None)
         installer.variables.pop(f"UV_{name}", None)

@@ -1,4 +1,4 @@
-"""Lists the packages that DistroML needs in a job's process, and finds those that the node can lend from its own."""
+"""Lists the packages that DistroML needs in a job's process, and finds those reusable from the node's installation."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def needed_by(spec: JobSpec) -> list[Requirement]:
 
 
 def on_node(name: str) -> Distribution | None:
-    """Return the node's distribution of this name."""
+    """Return the distribution with this name that is installed on the node, or None."""
     return next(iter(distributions(name=name)), None)
 
 
@@ -85,7 +85,10 @@ def modules_of(package: Distribution) -> dict[str, str]:
 
 
 def _for_stores(spec: JobSpec) -> list[str]:
-    """List the clients of the stores whose checkpoints a job writes or reads. One that starts from another job may read any."""
+    """List the client packages for the object stores that a job may use.
+
+    A job that starts from another job may read any store, so it also gets all clients installed on the node.
+    """
     own = spec.checkpointing.store.partition("://")[0]
     reads_others = bool(spec.init_from or spec.continues or spec.after)
     return [
@@ -96,7 +99,7 @@ def _for_stores(spec: JobSpec) -> list[str]:
 
 
 def _fits_glibc(wheel: str, glibc: str) -> bool:
-    """Return whether a wheel's tags promise that it needs no library of the host, and no newer glibc than this."""
+    """Return whether a wheel's metadata has a manylinux tag that the given ``glibc`` version satisfies."""
     needed = map(int, re.findall(r"manylinux_2_(\d+)", wheel))
     return bool(glibc) and any(minor <= int(glibc.split(".")[1]) for minor in needed)
 

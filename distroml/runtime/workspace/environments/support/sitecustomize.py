@@ -1,8 +1,8 @@
-"""Lets this interpreter import the node's DistroML, and those of its requirements that the interpreter lacks.
+"""Lets this interpreter import the node's DistroML, and those of its requirements that are not installed.
 
-A copy of this file lies on a job's ``PYTHONPATH``, beside a table of where each module is. Any Python 3 that the job starts
-loads it, so it uses neither DistroML nor new syntax. ``sys.path`` stays as it was: the requirements come from the last finder,
-which is asked only for what nothing of the user's provides.
+A copy of this file is on a job's ``PYTHONPATH``, next to a table of module locations. Any Python 3 that the job starts
+loads it, so it uses neither DistroML nor new syntax. Nothing is added to ``sys.path``: the requirements come from the
+last import finder, so the user's own packages take precedence.
 """
 
 import importlib.machinery

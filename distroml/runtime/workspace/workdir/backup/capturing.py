@@ -26,7 +26,10 @@ from distroml.runtime.workspace.workdir.merge import Entries
 MAX_FILES = 50_000
 """Maximum number of files and directories that one node backs up for a run."""
 MAX_HELD = 256
-"""Number of most recently changed files that are frozen together. Others are copied if still unchanged."""
+"""Number of most recently changed files that are locked against writers together.
+
+The other files are copied only if they are still unchanged.
+"""
 SYNCED_BYTES = 64 * 1024**2
 """Size from which a memory-mapped file is synced instead of being copied for every snapshot.
 
@@ -143,7 +146,7 @@ class Capturer:
             if twice and entry != self._versions.add(path, file, stamp):
                 return False
             now = file.restamp()
-        # A rename or a deletion changes nothing of what was read.
+        # Ignore ctime: a rename or deletion updates it without affecting the contents.
         is_same = now._replace(changed_ns=0) == stamp._replace(changed_ns=0)
         has_grown = now.inode == stamp.inode and entry.size_bytes == stamp.size_bytes
         if not (is_same or (path in changes.ongoing and has_grown)):
@@ -192,7 +195,7 @@ class Capturer:
         most = max(counts.values(), default=0)
         if most < len(paths) - MAX_FILES or not most:
             raise TooManyFiles(errno.EDQUOT, f"the job has more than {MAX_FILES:,} files")
-        # The innermost one, so that saves beside it are still kept.
+        # Choose the innermost such directory, so that saves next to it are still backed up.
         crowded = max((path for path in counts if counts[path] >= 0.9 * most), key=len)
         ledger.left_out.add(crowded)
         self._scanner.left_out.add(crowded)
@@ -208,7 +211,7 @@ class Capturer:
 
 
 def _await_next_tick(changed_ns: int) -> None:
-    """Wait until the file system clock passes ``changed_ns``, so that any later write changes the stamp."""
+    """Wait briefly for the file system clock to pass ``changed_ns``, so that a later write changes the ctime."""
     for _ in range(MAX_TICKS):
         if file_time_ns() > changed_ns:
             return

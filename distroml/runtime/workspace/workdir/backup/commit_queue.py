@@ -44,7 +44,7 @@ SLOW_S = 2.0
 HAND_OVER_S = 10.0
 """Time after which a successful script's unfinished final commit is queued, releasing its worker."""
 MIN_RETRY_S, MAX_RETRY_S, RETRY_SHARE = 2.0, 300.0, 0.05
-"""The pause between two attempts is a share of the time since the first failure, within these limits."""
+"""Bounds of the pause between two attempts, and its length as a fraction of the time spent in the queue."""
 COPY_WAIT_S = 300.0
 """How long final files wait for a second copy before they are committed with one and left to repair."""
 
@@ -59,7 +59,7 @@ class Attempt(NamedTuple):
 
     problem: str = ""
     is_queued: bool = False
-    """Whether the log records that this agent is retrying the commit."""
+    """Whether the replicated log records that this agent is retrying the commit."""
 
 
 _UNDER_WAY = Attempt("they are still being copied", is_queued=True)
@@ -102,7 +102,7 @@ class CommitQueue:
         await cancel_all(self._tasks)
 
     async def commit(self, request: KeepFolder) -> Attempt:
-        """Try a worker's commit, and queue it if that fails."""
+        """Try a worker's commit, and queue it if it fails in a retryable way, or is final and slow."""
         attempt = self._start(self._attempt(request))
         if request.is_final:
             await asyncio.wait([attempt], timeout=HAND_OVER_S if request.is_result else SLOW_S)
@@ -120,7 +120,10 @@ class CommitQueue:
                 self._start(self._attempt(queued.request, is_retry=True))
 
     async def note(self, note: NoteUnstored) -> bool:
-        """Propose a ``NoteUnstored``, retrying while there is no leader; return whether the log accepted it."""
+        """Record in the replicated log that a job has unstored files; return whether the log accepted that.
+
+        The proposal is retried while the leader is missing or overloaded.
+        """
         note = msgspec.structs.replace(note, problem=shortened(note.problem, MAX_PROBLEM_BYTES))
         while self._job_of(note) is not None:
             with contextlib.suppress(Unavailable, TooManyRequests):
@@ -129,7 +132,7 @@ class CommitQueue:
         return False
 
     def _job_of(self, command: CommitFolder | NoteUnstored) -> Job | None:
-        """Return the command's job, if the log would still take a note on that generation."""
+        """Return the command's job, or None if the log would reject a ``NoteUnstored`` for that generation."""
         state = self._state()
         job = state.jobs.get(command.job_id) if state.level >= Feature.STORED_RESULTS else None
         return job if job and job.generation_number == command.generation else None
@@ -165,7 +168,7 @@ class CommitQueue:
             return False
         before = self._queued.get(job.job_id)
         if before is not None and _order(before.request.commit) > _order(commit):
-            request = before.request  # which has all files of the older one
+            request = before.request  # the newer commit supersedes the older one
         since_s = before.since_s if before else now_s
         pause_s = min(MAX_RETRY_S, max(MIN_RETRY_S, RETRY_SHARE * (now_s - since_s)))
         self._queued[job.job_id] = _Queued(request, since_s, now_s + pause_s)
@@ -263,7 +266,7 @@ def _write_request(path: Path, request: KeepFolder | None) -> None:
 
 def _read_requests(directory: Path) -> list[KeepFolder]:
     requests = []
-    for path in directory.glob("[!.]*"):  # drafts begin with a dot
+    for path in directory.glob("[!.]*"):  # temporary files start with a dot
         try:
             requests.append(msgspec.json.decode(path.read_bytes(), type=KeepFolder))
         except (OSError, *UNDECODABLE) as error:

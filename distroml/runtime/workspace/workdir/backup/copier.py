@@ -30,20 +30,20 @@ from distroml.runtime.workspace.workdir.merge import Entries
 EVERY_S, BYTES_PER_S = 1.0, 1024**2
 """The minimum interval and maximum rate at which logs and memory-mapped files are copied between saves."""
 SAVE_PARTS, ONGOING_PARTS = 10, 100
-"""Minimum time between holds of the ranks, as a multiple of the last hold: with a save, and without one."""
+"""Minimum time between pauses of the ranks, as a multiple of the last pause: for saves, and for logs."""
 SLOW_BYTES_PER_S = 20e6
 STILL_S = 0.02
 """Delay before validating a capture of unpaused scripts, since an appended line may precede a rewrite."""
 RETRY_S = 5.0
 START_S, START_SAVES = 600.0, 2
-"""The time, or number of saves, after which a script without steps counts as started.
+"""The time, or number of saves, after which a script that reports no steps counts as successfully started.
 
 One save is not enough, because it may be just the script's settings.
 """
 
 
 class Snapshotter:
-    """Decides when to snapshot a working directory, and records the snapshots in a ledger.
+    """Decides when to snapshot a working directory, and adds the snapshots to its record (``ledger``).
 
     The caller is responsible for writing the ledger to disk.
 
@@ -81,7 +81,7 @@ class Snapshotter:
         """The error of the last capture, if it failed."""
 
     def look(self) -> None:
-        """Scan once while the scripts run; if a snapshot is due, take it or request a hold at a step boundary."""
+        """Scan the directory once; if a snapshot is due, take it or ask the ranks to pause at a step boundary."""
         # Read the ranks before scanning: later steps prove nothing about files that the scan missed.
         ranks, now_s = self._living_ranks(), time.monotonic()
         needs_hold = False
@@ -115,7 +115,8 @@ class Snapshotter:
         """Snapshot the files that the stopped scripts left behind; return whether that succeeded.
 
         Args:
-            is_final: all scripts of the node have ended.
+            left: the result of ``assess``.
+            is_final: whether all scripts on the node have exited.
         """
         ranks, now_s, changes = self._boundaries.read(), time.monotonic(), left.changes
         if changes:
@@ -171,7 +172,8 @@ class Snapshotter:
             self._pauses.see(now_s, 0.0 if is_stall else changes.pause_s, changes.saved_ns)
         else:
             self._pauses.settle()
-            # Other nodes would put their newer saves beside logs and maps that are not copied yet.
+            # Do not extend the snapshot while logs or mapped files are uncopied: a restore would combine their stale
+            # copies with other nodes' newer saves.
             self.recorder.prolong(ranks, now_s, lasts=not changes or self._ledger.node_count == 1)
         is_late = now_s - self._ledger.began_s >= START_S
         if ranks.training or is_late or self.recorder.save_count >= START_SAVES:
@@ -187,7 +189,7 @@ class Snapshotter:
         if changes.has_save:
             return not evidence.awaits_declaration(self._ledger, ranks)
         if self.recorder.shares_maps(changes) and age_s(ranks.passed_ns) < QUIET_S:
-            return True  # the stride says how often
+            return True  # _stride limits the frequency
         return bool(changes) and (now_s >= self._ongoing_due_s or ranks.are_held)
 
     def _is_overdue(self, now_s: float) -> bool:

@@ -1,4 +1,6 @@
-"""A node's record of a working directory's state, stored on disk so that any worker can take over.
+"""The ledger: a node's record of a working directory's snapshots and file states.
+
+The ledger is stored on disk, so that any worker can take over.
 
 Neither the ledger nor the files that it describes are fsynced. It is therefore invalid after a reboot or in a copy of
 the data directory, and the node then starts from the committed files.
@@ -21,7 +23,10 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Version(Struct, frozen=True):
-    """A local directory snapshot: its metadata, without a tree name yet, and all that scripts had written."""
+    """A local directory snapshot: its metadata, and the entries of all files that scripts had written.
+
+    ``moment.tree`` is filled in only when the snapshot is committed.
+    """
 
     moment: Moment = Moment()
     entries: Entries = {}
@@ -42,7 +47,10 @@ class Ledger(Struct, kw_only=True):
     scripts: int = 0
     """The number of the generation's scripts on this node; 0 once their remaining files were assessed."""
     since: int = 0
-    """Mirrors ``KeptFolder.since``. The next five fields also mirror ``KeptFolder`` and ``FolderPart``."""
+    """The generation that started from ``base``.
+
+    This field and the next five mirror those of ``KeptFolder`` and ``FolderPart``.
+    """
     node_count: int = 1
     node_rank: int = 0
     logs: set[str] = set()
@@ -57,11 +65,14 @@ class Ledger(Struct, kw_only=True):
     versions: list[Version] = field(default_factory=lambda: [Version()])
     """The retained directory snapshots, oldest first."""
     fallback: Entries | None = None
-    """The files to roll back to if scripts fail to start from a presumed save; see ``FolderPart.fallback``."""
+    """The files to roll back to if scripts fail to start from a save that was only presumed complete.
+
+    See ``FolderPart.fallback``.
+    """
     set_aside: Entries = {}
     """Displaced files that are not yet committed."""
     exports: frozenset[str] = frozenset()
-    """The paths in ``set_aside`` that are exports; see ``SetAside.is_export``."""
+    """The paths in ``set_aside`` that are finished results of a failed script; see ``SetAside.is_export``."""
     revision: int = 0
     """A counter that is incremented whenever there is something new to commit."""
     committed: int = -1
@@ -71,7 +82,7 @@ class Ledger(Struct, kw_only=True):
     directories: set[str] = set()
     """The directories that existed when ``settled`` was recorded."""
     left_out: set[str] = set()
-    """Directories with too many files to keep."""
+    """Directories with too many files to back up."""
     closed: Stamps = {}
     """Stamps of the files that a script has written and closed since the newest snapshot."""
     opened: dict[str, int] = {}
@@ -126,7 +137,11 @@ _decoder = msgspec.msgpack.Decoder(Ledger)
 
 
 def load(run: RunDirectory) -> Ledger:
-    """Load the ledger; an empty one if there is no valid one."""
+    """Load the working directory's snapshot record from disk.
+
+    Returns an empty record if the file is missing or undecodable, or was written before a reboot, in another copy of
+    the data directory, or in an earlier format.
+    """
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     home = f"{boot} {run.lock.stat().st_ctime_ns} 2"  # earlier versions wrote other fields
     try:
@@ -137,7 +152,7 @@ def load(run: RunDirectory) -> Ledger:
 
 
 def store(run: RunDirectory, ledger: Ledger) -> None:
-    """Replace the ledger atomically."""
+    """Write the working directory's snapshot record to disk atomically, without fsync."""
     data, following = msgspec.msgpack.encode(ledger), run.ledger.with_suffix(".next")
     with replacing(run.ledger, following), following.open("wb") as file:
         # Without preallocation, ext4 flushes the contents before the rename.

@@ -28,7 +28,7 @@ MAX_PATHS_BYTES = 4096
 
 @dataclass(frozen=True)
 class Offer:
-    """A point-in-time copy of a ledger, handed to another thread to commit."""
+    """A point-in-time copy of a working directory's snapshot record, which another thread can safely commit."""
 
     ledger: Ledger
     sequence: int = field(default_factory=time.monotonic_ns)
@@ -47,7 +47,7 @@ def offer_of(ledger: Ledger) -> Offer:
 
 
 class Publisher:
-    """Commits a ledger's directory snapshots through the agent, one commit at a time."""
+    """Commits a node's directory snapshots through the agent, one commit at a time."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink, versions: Versions) -> None:
         self._plan, self._link, self._versions = plan, link, versions
@@ -69,7 +69,7 @@ class Publisher:
         is_final: bool = False,
         is_result: bool = False,
     ) -> bool:
-        """Commit an offer and wait; return False if the run has continued without it.
+        """Commit the directory snapshots in ``offer`` and wait; return False if the run has continued without them.
 
         See ``KeepFolder`` for the flags.
 
@@ -95,7 +95,10 @@ class Publisher:
         ).folder
 
     def awaits_base(self, ledger: Ledger, check: Check) -> bool:
-        """Return whether to wait for rank 0's node to commit the base, rather than fetch all shards to do so."""
+        """Return whether this node must wait for rank 0's node to commit the files that all nodes started from.
+
+        A node without the other ranks' checkpoint shards would have to fetch them to commit those files itself.
+        """
         if ledger.lacks_shards and self.committed.since < ledger.since:
             self.listen(check)
         return ledger.lacks_shards and self.committed.since < ledger.since

@@ -17,7 +17,7 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Recorder:
-    """Adds directory snapshots to a ledger and updates their metadata.
+    """Adds directory snapshots to a working directory's record, and updates their metadata.
 
     ``now_s`` is always the monotonic time of the scan that found the changes.
     """
@@ -46,7 +46,7 @@ class Recorder:
             if basis is Basis.DECLARATION:
                 self._confirm(basis, ranks)
             return
-        # Other nodes have written their shares by the time of a boundary, not by that of this node's last write.
+        # Date the snapshot at the step boundary: other nodes may still have been saving at this node's last write.
         is_at_boundary = basis is Basis.STEP and (ranks.are_held or not has_new_map)
         quiet_s = 0.0 if has_new_map else changes.quiet_s
         began_s = now_s if is_at_boundary else time.monotonic() - quiet_s
@@ -67,14 +67,15 @@ class Recorder:
         return self._ledger.node_count > 1 and not self._ledger.in_place.isdisjoint(changes.ongoing)
 
     def prolong(self, ranks: Ranks, now_s: float, *, lasts: bool = True) -> None:
-        """Record that no save has followed the newest snapshot, and confirm it if a step has passed since.
+        """Record that no save has followed the newest snapshot, and mark it complete if a step has passed since.
 
         With ``lasts``, the period in which the snapshot is current is extended to ``now_s``.
         """
         moment, until_s = self._ledger.versions[-1].moment, now_s - self._ledger.began_s
         if lasts:
             self._change(until_s=until_s, last_step=ranks.steps)
-            # A pause counts after a node's loss only if the log says that it was long.
+            # Commit again: after a node's loss, a pause proves a save complete only if its committed length is long
+            # enough.
             is_long_now = moment.until_s < moment.since_s + saves.SAVE_TIMEOUT_S <= until_s
             self._ledger.revision += moment.basis is Basis.PAUSE and is_long_now
         is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
@@ -87,7 +88,10 @@ class Recorder:
         self._ledger.revision += 1
 
     def withdraw_presumed(self, cut_short: Changes) -> None:
-        """Discard a presumed snapshot if it looks like the first half of the interrupted save ``cut_short``."""
+        """Discard the newest snapshot if it was only presumed complete and ``cut_short`` seems to continue its save.
+
+        ``cut_short`` holds the changes of a save that was interrupted.
+        """
         ledger, newest = self._ledger, self._ledger.versions[-1]
         before = fallback_in(ledger.moments, len(ledger.versions) - 1)
         presumed = self._save_between(ledger.versions[before].entries, newest.entries)
@@ -111,7 +115,7 @@ class Recorder:
         *earlier, newest = ledger.versions
         if not earlier:
             return
-        # Where steps are the signal, a presumed version may have been the first half of this save.
+        # If the script reports steps, a snapshot taken after a mere pause may have been the first half of this save.
         whole = [
             version
             for version in earlier

@@ -25,7 +25,7 @@ MAX_FILES = 32
 
 
 class StoredFile(NamedTuple):
-    """A file that this job wrote, and that is neither a log nor its settings."""
+    """A committed file that this job wrote and that may be a save, since it does not look like a log or settings."""
 
     modified_ns: int
     is_named_like_a_save: bool

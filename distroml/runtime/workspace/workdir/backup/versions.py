@@ -21,8 +21,7 @@ from distroml.runtime.workspace.workdir.detection.leases import LeasedFile
 from distroml.runtime.workspace.workdir.detection.scanning import Stamp
 
 RESERVE_BYTES = 64 * 1024**2
-"""A copy must leave this much disk space free, plus its own size: the script's next save comes
-first."""
+"""Disk space that a copy must leave free, in addition to room for the script's next save of that file."""
 
 
 class Versions:
@@ -34,9 +33,9 @@ class Versions:
         """False once the scripts have succeeded, so that no space is kept free for another save."""
 
     def add(self, path: str, file: LeasedFile, stamp: Stamp) -> Entry:
-        """Copy a file, up to the size in ``stamp``."""
+        """Copy a file into the store, up to the size in ``stamp``, and return its tree entry."""
         if file.link:
-            file.link.encode()  # raises for what no tree can hold
+            file.link.encode()  # raises if the target is not UTF-8, which a tree cannot store
             return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)
         needed_bytes = RESERVE_BYTES + (2 if self.expects_saves else 1) * stamp.size_bytes
         if shutil.disk_usage(self._own.root).free < needed_bytes:

@@ -63,7 +63,10 @@ class Watch:
             ).start()
 
     def stop(self) -> None:
-        """Signal the threads to stop, without waiting. The lock is released once the ledger is written."""
+        """Signal the threads to stop, without waiting.
+
+        The scanning thread writes the snapshot record and then releases the directory's lock.
+        """
         for event in (self._stopped, self._news, self._call):
             event.set()
         with self._offered:
@@ -90,7 +93,7 @@ class Watch:
         with locked(site.run.lock, lambda: self._rest(BUSY_POLL_S * 4)):
             site.run.wanted.unlink(missing_ok=True)
             ledger = load(site.run)
-            # Or else another worker has begun the next generation.
+            # Skip scanning if another worker has started the next generation.
             if ledger.generation == self._generation and ledger.scripts:
                 copier = site.copier(ledger)
                 watcher = FileWatcher(
@@ -179,7 +182,7 @@ class Watch:
         has_all = not (copier.has_unkept_save or ledger.left_out or copier.finder.has_skipped)
         is_late = (offer.sequence - under_way.sequence) / 1e9 >= PATIENCE_S
         is_only_here = not has_all or site.publisher.failed or is_late
-        # How long a version has lasted is not worth a write.
+        # Do not rewrite the ledger merely because the newest snapshot has stayed current for longer.
         summary = (ledger.revision, ledger.committed, ledger.declared_ns, has_all, is_only_here)
         state = (*summary, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
         if state != self._stored:
@@ -224,7 +227,7 @@ class Watch:
     def _note_stored(self) -> None:
         entries = self._site.publisher.agreed_entries()
         if self._committed is not None and entries is not None and entries is not self._noted:
-            self._rest()  # the next generation writes its own note
+            self._rest()  # abort if stopped: the next generation writes its own list
             note_stored(self._site.run, self._committed.ledger, entries)
             self._noted = entries
 

@@ -18,7 +18,7 @@ import msgspec
 from distroml.errors import UNDECODABLE
 
 ARRIVAL_S = 1.0
-"""How long a process waits at a boundary for the others of its node, and for the worker."""
+"""How long a process waits at a step boundary for its node's other processes and for the worker."""
 POLL_S = 0.0005
 SAVED = "saved"
 """The file that a loop which recovers in place touches at the end of a step in which it saved."""
@@ -75,7 +75,10 @@ class Ranks(NamedTuple):
 
     @property
     def passed_ns(self) -> int:
-        """The time of the last boundary that all ranks passed; training threads' earlier saves are complete."""
+        """The time of the last step boundary that all ranks passed.
+
+        Saves that the training threads started before that time are complete.
+        """
         return max(self.saved_ns, min((process.passed_ns for process in self.training), default=0))
 
     @property
@@ -156,7 +159,7 @@ class Boundaries:
             )
 
     def gather(self) -> Ranks:
-        """Read the ranks' state; if any is held, first wait up to ``ARRIVAL_S`` for the others to arrive."""
+        """Read the ranks' state; if any is paused at a step boundary, first wait up to ``ARRIVAL_S`` for the others."""
         ends_s = time.monotonic() + ARRIVAL_S
         while True:
             ranks = self.read()

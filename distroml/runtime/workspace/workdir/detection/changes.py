@@ -32,7 +32,7 @@ COMPARED_BYTES = 4096
 MARKER_BYTES = 64
 """Maximum size of a marker file, which a script is assumed to write in a single call."""
 CLOCK_SLACK_S = 0.05
-"""The times of files lag behind the wall clock by less than this."""
+"""Upper bound on how far file timestamps lag behind the wall clock."""
 
 
 def age_s(changed_ns: int) -> float:
@@ -55,7 +55,7 @@ class Changes:
     open: set[str] = field(default_factory=set)
     """The files in ``written`` that are still open for writing."""
     saved_s: float = -math.inf
-    """``saved_ns`` by the monotonic clock."""
+    """The time of the latest change (``saved_ns``), converted to the monotonic clock."""
     scanned_s: float = field(default_factory=time.monotonic)
     """When the scan began."""
     skipped: frozenset[str] = frozenset()
@@ -115,7 +115,7 @@ class Changes:
 
 
 class ChangeFinder:
-    """Finds the changes in a working directory, and tracks its open files in the ledger.
+    """Finds the changes in a working directory, and tracks its open files in the snapshot record.
 
     Args:
         pinned: files whose changes are never backed up.
@@ -198,7 +198,7 @@ class ChangeFinder:
             ):
                 is_closed = file.freeze()
                 holders = [] if is_closed else file.holders()
-                # A small file is closed sooner than its writer is found.
+                # Try again: a small file may have been closed during the search for its writer.
                 if is_closed or (not holders and file.freeze()):
                     closed[path] = file.stamp
                 elif self._becomes_long_lived(path, file, holders, changes, ranks):
@@ -296,7 +296,10 @@ class ChangeFinder:
     def _has_passed_a_boundary(
         self, path: str, file: LeasedFile, holders: list[Holder], ranks: Ranks
     ) -> bool:
-        """Return whether a file stayed open across a boundary, in a training process or since before training."""
+        """Return whether a file stayed open across a step boundary, and so is not part of a save.
+
+        This applies only to files that a training process has open, or that were opened before the first step.
+        """
         opened_ns, idle_pids = (
             self._ledger.opened[path],
             {process.pid for process in ranks.processes},

@@ -39,7 +39,7 @@ def assess(ledger: Ledger, finder: ChangeFinder, ranks: Ranks, writers: Writers)
         return ExitAssessment(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
     if basis := _known_complete(ledger, changes, ranks):
         return ExitAssessment(changes, basis)
-    # A step says nothing of what other threads and processes write.
+    # A step boundary does not prove that other threads and processes have finished writing.
     is_elsewhere = (
         changes.is_being_saved(ranks) or unfilled_directory(ledger, changes) or ledger.opened
     )
@@ -48,7 +48,7 @@ def assess(ledger: Ledger, finder: ChangeFinder, ranks: Ranks, writers: Writers)
     if scripts is ScriptsOutcome.STOPPED:
         torn = [path for path in torn if finder.is_complete(path) is False]
         first_ns = min((file.modified_ns for file in save if file.modified_ns), default=0)
-        # A save in response to a stop may be unlike all before.
+        # A save in response to a stop request may differ from all earlier saves.
         if not torn and writers.chose_to_write(first_ns):
             return ExitAssessment(changes, Basis.END)
     is_repeated = saves.is_repeated(save, ledger.saves)
@@ -62,7 +62,7 @@ def assess(ledger: Ledger, finder: ChangeFinder, ranks: Ranks, writers: Writers)
 def exports(
     ledger: Ledger, finder: ChangeFinder, left: ExitAssessment, *, was_killed: bool
 ) -> list[str]:
-    """Return the files of a failed script that count as results, although they are no save to resume from.
+    """Return the files of a failed script that count as results, although no restart will resume from them.
 
     These are the changed files outside numbered checkpoints that are not truncated. In a directory with a truncated
     file, only new files count.
@@ -82,7 +82,7 @@ def exports(
 
 
 def unfinished(ledger: Ledger, changes: Changes, ranks: Ranks) -> str:
-    """Return ``ledger.unfinished`` until the interrupted step has been repeated, and "" afterwards.
+    """Return why the changes belong to an interrupted save, or "" once the interrupted step has been repeated.
 
     The first step proves nothing: it may be the repeated step, whose save comes after its optimizer step.
     """

@@ -36,7 +36,7 @@ def is_complete(path: str, descriptor: int, size_bytes: int) -> bool | None:
             return _safetensors(descriptor, size_bytes, int.from_bytes(head[:8], "little"))
         if size_bytes > MAX_PARSED_BYTES:
             return None
-        if _PICKLE.match(head) and b"joblib" not in head:  # which puts raw arrays in between
+        if _PICKLE.match(head) and b"joblib" not in head:  # joblib embeds raw arrays in the pickle
             stream = io.BytesIO(os.pread(descriptor, size_bytes, 0))
             for _ in pickletools.genops(stream):
                 pass
@@ -47,7 +47,7 @@ def is_complete(path: str, descriptor: int, size_bytes: int) -> bool | None:
     except ValueError:
         return False
     except (LookupError, TypeError, RecursionError, OverflowError):
-        pass  # it only began like that format
+        pass  # only the first bytes resembled that format
     return None
 
 
@@ -73,5 +73,5 @@ def _safetensors(descriptor: int, size_bytes: int, header_bytes: int) -> bool | 
         return None
     header = json.loads(os.pread(descriptor, header_bytes, 8))
     ends = [int(info["data_offsets"][1]) for name, info in header.items() if name != "__metadata__"]
-    # Some versions give the file its full size first, so that proves nothing.
+    # Some versions preallocate the file, so a full size does not prove that it is complete.
     return False if size_bytes < 8 + header_bytes + max(ends, default=0) else None

@@ -1,6 +1,6 @@
-"""Sees files being closed and renamed as it happens (inotify), so that a save just before a kill is known to be complete.
+"""Watches for closed and renamed files with inotify, so that a save just before a kill is known to be complete.
 
-Nothing depends on seeing everything: what is missed here is found by the next scan, a little later.
+Missed events are harmless: the next scan finds the changes a little later.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_WATCHES = 4096
 READ_BYTES = 64 * 1024
 WAIT_MS = 200
 REST_PARTS = 20
-"""The pause, as a multiple of the time worked; the CPU belongs to the scripts."""
+"""The watcher's pause, as a multiple of the CPU time it just used, which leaves the CPU to the scripts."""
 
 _ATTRIB, _CLOSE_WRITE, _MOVED_TO, _CREATE, _DELETE = 0x4, 0x8, 0x80, 0x100, 0x200
 _IGNORED, _IS_DIRECTORY = 0x8000, 0x4000_0000

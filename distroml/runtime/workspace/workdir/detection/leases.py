@@ -1,8 +1,9 @@
-"""Keeps a file from changing while it is read.
+"""Prevents a file from changing while it is read.
 
-Linux grants a read lease (fcntl(2)) only on a file that nobody has open for writing, and whoever opens it for that waits until
-the lease is given up. So even a file that is rewritten all the time can be copied consistently. On file systems without leases ``/proc``
-says who writes, and the stamp whether somebody did meanwhile.
+Linux grants a read lease (fcntl(2)) only on a file that no process has open for writing, and a process that then opens
+it for writing blocks until the lease is released. Even a constantly rewritten file can therefore be copied
+consistently. On file systems without leases, ``/proc`` shows the current writers, and the file's metadata shows whether
+it changed during the read.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class LeasedFile:
         return True
 
     def restamp(self) -> Stamp:
-        """Refresh and return the stamp. It may have changed, since the kernel breaks leases held for too long."""
+        """Reread and return the file's metadata, which may have changed if the kernel broke a long-held lease."""
         self.stamp = self._stamp()
         return self.stamp
 
@@ -85,7 +86,7 @@ class LeasedFile:
             for pid, flags in _open_flags(self._path.name, status)
             if flags & os.O_ACCMODE
         ]
-        # A map outlasts the descriptor that it was made from.
+        # A memory mapping outlives the descriptor that it was created from.
         pids = [holder.pid for holder in writers if holder.reads] if writers else _pids()
         mapping = (pid for pid in pids if _maps(pid, self._path.name, status.st_ino))
         return writers + [Holder(pid, reads=True, maps=True) for pid in mapping]
@@ -143,7 +144,8 @@ def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
             for entry in descriptors:
                 with contextlib.suppress(OSError):
-                    # Scripts have it at another path. The name avoids accessing files that may be remote.
+                    # Scripts see the file at another path, so compare names only. That also avoids a stat of unrelated
+                    # files, which may be remote.
                     is_named_so = os.path.basename(os.readlink(entry.path)) == name
                     if is_named_so and os.path.samestat(entry.stat(), wanted):
                         fdinfo = Path(f"/proc/{pid}/fdinfo/{entry.name}").read_text()

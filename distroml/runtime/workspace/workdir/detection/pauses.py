@@ -12,7 +12,7 @@ from distroml.runtime.workspace.workdir.detection.saves import QUIET_S
 
 REMEMBERED_S = 10.0
 MIN_PAUSE_S = 0.1
-"""Shorter pauses are not waited for: scans would miss them."""
+"""The shortest pause in writing that is waited for, since scans would miss shorter ones."""
 HABIT = 3
 """Number of pauses after which a save that differs from earlier ones counts as the script's new way of saving."""
 
@@ -22,7 +22,7 @@ class Pauses:
 
     def __init__(self) -> None:
         self._longest: deque[tuple[float, float]] = deque()
-        """When pauses were seen and how long they were by then, the longest first."""
+        """Pairs of observation time and pause length, longest pause first."""
         self._began_s: float | None = None
         self._counted_ns, self._count = 0, 0
 

@@ -18,7 +18,7 @@ from distroml.model import Pattern
 from distroml.model.trees import Entry
 
 QUIET_S = 2.0
-"""A save is presumed to be over after a pause of this length."""
+"""Length of a pause in writing after which a save is presumed complete."""
 SAVE_TIMEOUT_S = 60.0
 """Length of a pause after which a save counts as complete despite evidence to the contrary."""
 TORN_FILE_TIMEOUT_S = 1800.0
@@ -27,13 +27,13 @@ MAX_PATTERNS, MAX_SHAPES = 4, 32
 MANY = 16
 SHRUNK = 0.9
 STEADY_BYTES = 1024
-"""Files from this size on are expected to stay about as large from save to save."""
+"""Size from which a file is expected to stay about equally large from save to save."""
 CACHED_PATHS = 65_536
 _DIGITS: Final = re.compile(r"\d+")
 
 
 class Written(NamedTuple):
-    """A file that was written; or a directory that was made, with a slash at the end of its path."""
+    """A file that a script wrote, or a directory that it created. A directory's path ends with a slash."""
 
     path: str
     modified_ns: int = 0
@@ -47,7 +47,7 @@ def shape_of(path: str) -> str:
 
 
 def pattern_of(save: Collection[Written]) -> Pattern:
-    """Summarize a save as its path shapes in write order, each with a file count.
+    """Summarize a save as its paths in write order, with numbers replaced by ``#``, each with a file count.
 
     If it spans several numbered directories, the counts are those of the newest.
     """
@@ -62,9 +62,9 @@ def pattern_of(save: Collection[Written]) -> Pattern:
 
 
 def without_batch(pattern: Pattern, ranks: int) -> Pattern:
-    """Reduce a pattern to one file if it only has more same-shaped files than there are ranks.
+    """Reduce a save pattern to one file if it is just one series of numbered files, more than there are ranks.
 
-    Such files are independent results that happened to be written together.
+    Such files are independent results that happened to be written together. Files in numbered directories are exempt.
     """
     files = [(shape, count) for shape, count in pattern if count]
     if len(files) == 1 and files[0][1] > ranks and "#" not in dirname(files[0][0]):
@@ -73,7 +73,10 @@ def without_batch(pattern: Pattern, ranks: int) -> Pattern:
 
 
 def are_results(begun: Collection[str], finished: Collection[str]) -> bool:
-    """Return whether every file in ``begun`` has the shape of many finished ones, as a process pool's output does."""
+    """Return whether every open file in ``begun`` is named like ``MANY`` finished ones, apart from numbers.
+
+    That is typical of a process pool that writes independent results.
+    """
     counts = Counter(map(shape_of, finished))
     return all(counts[shape_of(path)] >= MANY for path in begun)
 
@@ -90,10 +93,11 @@ def with_pattern(known: Sequence[Pattern], new: Pattern) -> list[Pattern]:
 
 
 def awaited(save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True) -> str:
-    """Return the shape of a file that earlier saves suggest is still to come in ``save``, or "".
+    """Return the path pattern of a file that earlier saves suggest is still to come in ``save``, or "".
 
     Args:
-        in_order: the last file of that save must be the last of this one too.
+        known: the patterns of earlier saves.
+        in_order: also require that the file which an earlier save wrote last is the newest in ``save``.
     """
     lacks = _lacks(save, known, in_order=in_order)
     explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
@@ -135,7 +139,7 @@ def shrunk(save: Collection[Written], before: Mapping[str, Entry]) -> str:
 
 
 def unreplaced(deleted: Collection[str], present: Collection[str]) -> str:
-    """Return a deleted path whose shape no remaining path has, or "".
+    """Return a deleted path that matches no ``present`` path even when numbers are ignored, or "".
 
     A script may delete its last save before it writes the next one.
     """
@@ -150,7 +154,10 @@ def numbered_directory(save: Collection[Written]) -> str:
 
 
 def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
-    """Return whether ``save`` looks like the rest of ``presumed``, by sharing its new directory or a file type."""
+    """Return whether ``save`` looks like the rest of ``presumed``, an earlier save that was presumed complete.
+
+    It does if it writes into the numbered directory that ``presumed`` created, or shares a file extension with it.
+    """
     directory = numbered_directory(presumed)
     types = {splitext(file.path)[1] for file in presumed if not file.path.endswith("/")}
     return any(
@@ -162,7 +169,7 @@ def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
 def _lacks(
     save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True
 ) -> dict[Pattern, str]:
-    """Map each known pattern that overlaps ``save`` to its first shape that is still to come, or ""."""
+    """Map each ``known`` save pattern that overlaps ``save`` to its first path that is still to come, or ""."""
     counts = dict(pattern_of(save))
     times = {
         shape_of(file.path): file.modified_ns for file in sorted(save, key=lambda file: file[1])

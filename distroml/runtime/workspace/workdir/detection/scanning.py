@@ -17,7 +17,10 @@ from distroml.runtime.workspace.workdir.detection.names import CACHES
 from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
 
 _READ_BY_ALL = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
-"""The owner's bit alone proves nothing, since a container may have written a file as another user."""
+"""Mode bits of a file that everyone can read.
+
+The owner's bit alone proves nothing, since a container may have written the file as another user.
+"""
 
 
 class Stamp(NamedTuple):
@@ -60,7 +63,7 @@ class Scanner:
         self.left_out: set[str] = set()
         """Additional directories that scans skip."""
         self.unreadable: set[str] = set()
-        """Files, links and directories that the last scan has passed over, since they cannot be copied."""
+        """Files, links and directories that the last scan skipped because they cannot be copied."""
         lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
         try:
             self._patterns = PathSpec.from_lines("gitignore", lines)
@@ -78,7 +81,10 @@ class Scanner:
         return False
 
     def scan(self, below: str = "", skipped: Collection[str] = ()) -> Listing:
-        """List files and links, but not the directories ``skipped``. No link is followed, and what vanishes is left out."""
+        """List the files, symlinks and directories under ``below``, except for the directories in ``skipped``.
+
+        Symlinks are not followed, and entries that vanish during the scan are omitted.
+        """
         listing, entered = Listing({}, {}), [below]
         self.unreadable.clear()
         for directory in entered:
@@ -98,7 +104,7 @@ class Scanner:
                         and (stamp := self.stamp(path))
                     ):
                         self._add(listing, path, stamp)
-                # After the listing, so that its time covers each deletion that the listing shows.
+                # Stat the directory after listing it, so that its ctime covers every deletion that the listing shows.
                 if stamp := self.stamp(directory):
                     listing.directories[directory] = stamp
         return listing
@@ -127,7 +133,7 @@ class Scanner:
         listing.files[path] = stamp
 
     def stamp(self, path: str) -> Stamp | None:
-        """Return a path's stamp, or None if it does not exist."""
+        """Return a path's ``lstat`` metadata, or None if it does not exist."""
         try:
             return stamp_of(os.lstat(f"{self.root}/{path}"))
         except (FileNotFoundError, NotADirectoryError):

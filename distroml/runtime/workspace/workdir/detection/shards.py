@@ -1,6 +1,6 @@
-"""Decides which shards of torch's distributed checkpoints count, and which a node needs.
+"""Decides which shards of torch's distributed checkpoints are obsolete, and which a node must fetch.
 
-The node of rank 0 has each such checkpoint whole. Another node has only copies of its own ranks' shards.
+The node of rank 0 has all files of each such checkpoint. Other nodes have only copies of their own ranks' shards.
 """
 
 from __future__ import annotations

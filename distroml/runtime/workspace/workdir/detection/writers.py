@@ -21,7 +21,7 @@ from distroml.runtime.control.messages import Join
 
 _RECORD: Final = struct.Struct("<3q")
 _PF_EXITING: Final = 0x4
-"""Set by the kernel before it closes the files of a process."""
+"""The process flag that the kernel sets before it closes an exiting process's files."""
 _WRAPPERS: Final = frozenset({b"sh", b"bash", b"dash", b"zsh", b"uv", b"make", b"timeout"})
 
 
@@ -130,7 +130,7 @@ def runs(pid: int) -> bool:
     stat = stat_of(pid)
     if stat is None or stat.state in "ZXT" or stat.flags & _PF_EXITING:
         return False
-    if stat.name in _WRAPPERS:  # which outlives the process that writes by a moment
+    if stat.name in _WRAPPERS:  # a wrapper briefly outlives the child that writes
         with contextlib.suppress(OSError):
             children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
             return bool(children) and all(runs(int(child)) for child in children)

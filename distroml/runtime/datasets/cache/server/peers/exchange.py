@@ -1,4 +1,4 @@
-"""RPCs about chunks between nodes, sent over the transport's bulk lane."""
+"""RPCs about dataset chunks between nodes, sent over the transport's lane for bulk data."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ LONGEST_QUEUE_S = 0.1
 TURN_S = 0.1
 """How long the same subset of a large cluster's peers is queried, so that requests to them can be batched."""
 READS_PER_PEER = 4
-"""The maximum number of concurrent reads from a peer, which bounds the delay of reports on the same lane."""
+"""The maximum number of concurrent reads from a peer, which bounds the delay of reports that share the link."""
 DISK_THREADS = 4
 MAX_DISK_READS = 64
 
@@ -201,7 +201,7 @@ class Peers:
     # --- serving ---
 
     def stage(self, digest: bytes) -> Stage:
-        # In this order: a chunk is put into the cache before its stage is removed.
+        # Read the stage first: a chunk is added to the cache before its stage is removed.
         stage = self._stages.get(digest, Stage.NONE)
         return Stage.HELD if digest in self._cache else stage
 

@@ -1,7 +1,7 @@
 """Chooses which peers to query for a chunk, and which node fetches it from the bucket. No I/O.
 
-Ranks run in lockstep, so two hosts that share a lane miss the same chunk at the same moment. Each marks itself as
-looking before it queries, so at least one sees the other. The chunk's hash breaks the tie, so each host fetches half of
+Ranks run in lockstep, so two hosts that read the same chunks miss one at the same moment. Each marks itself as looking
+before it queries, so at least one sees the other. The chunk's hash breaks the tie, so each host fetches about half of
 the chunks.
 """
 
@@ -45,6 +45,7 @@ def to_ask(peers: Sequence[str], helpful: Sequence[str], turn: int) -> list[str]
 
     Args:
         helpful: peers that recently had or were obtaining a requested chunk, the most recent last.
+        turn: a counter that advances the rotation.
     """
     if len(peers) <= MAX_ASKED:
         return list(peers)

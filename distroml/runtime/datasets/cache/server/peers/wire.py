@@ -21,7 +21,7 @@ class Stage(IntEnum):
     """A node's progress in obtaining a chunk."""
 
     NONE = 0
-    """The node does not have the chunk and will not fetch it from the bucket."""
+    """The node does not have the chunk, and is not currently about to fetch it from the bucket."""
     LOOKING = 1
     """The node is querying its peers, and will fetch the chunk from the bucket if none has it."""
     FETCHING = 2
@@ -29,7 +29,7 @@ class Stage(IntEnum):
 
 
 class Have(Struct, frozen=True, array_like=True, tag=1):
-    """A request for a peer's ``Stage`` for each of several chunks."""
+    """A request for a peer's progress (``Stage``) in obtaining each of several chunks."""
 
     number: Number
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HASHES)]
