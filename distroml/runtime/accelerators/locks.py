@@ -55,7 +55,7 @@ def claim(
     ends_s = time.monotonic() + timeout_s
     while True:
         for place, uuid in enumerate(uuids):
-            # Without the prefix, as torch and the workers of earlier versions name it.
+            # Drop the UUID's prefix, to match the lock names that earlier releases took from torch.
             name = uuid.removeprefix("GPU-").removeprefix("MIG-").replace("/", "-")
             if (descriptor := _lock(directory / f"{name}.lock")) is not None:
                 return Claim(place, descriptor)

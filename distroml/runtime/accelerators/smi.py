@@ -113,7 +113,7 @@ class Smi:
             raise QueryFailed(f"{self._program} cannot be started: {error.strerror}") from error
         finally:
             if self._child is not None and self._child.returncode is None:
-                with contextlib.suppress(OSError):  # it is not waited for, since it may never end
+                with contextlib.suppress(OSError):  # do not wait: the process may never exit
                     os.killpg(self._child.pid, signal.SIGKILL)
 
     async def _call(self, arguments: Sequence[str]) -> str:

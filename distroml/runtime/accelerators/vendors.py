@@ -53,7 +53,7 @@ _ABORTABLE: Final = {
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": "120",
     # Connect rings and trees at once, and not within the first collective that uses them.
     "NCCL_RUNTIME_CONNECT": "0",
-    # NVIDIA's resiliency extension demands this of processes that outlive a communicator.
+    # NVIDIA's resiliency extension requires this setting for processes that outlive a communicator.
     "NCCL_NVLS_ENABLE": "0",
 }
 _FORCES_BLOCKING: Final = ("NCCL_COMM_BLOCKING",)

@@ -23,7 +23,7 @@ class Spawn(Struct, frozen=True, tag=True, kw_only=True):
     This keeps its contents out of the forkserver's memory, which later workers inherit.
     """
     needs_starter: bool = False
-    """Whether the worker must be forked by its stack's own forkserver (``worker.startup.stacks``)."""
+    """Whether the worker needs a separate forkserver for the job's Python environment (``worker.startup.stacks``)."""
 
 
 class Close(Struct, frozen=True, tag=True, kw_only=True):

@@ -12,7 +12,10 @@ from distroml.runtime.control.messages import WorkerPlan
 from distroml.spec.scripts import variables_of
 
 SINCE_ARITHMETIC: Final = 4
-"""The first arithmetic version that honors these variables, some of which change the result."""
+"""The first version of the numerical rules (``WorkerPlan.arithmetic``) that honors these variables.
+
+Older jobs ignore them, because some change the training result.
+"""
 _OF_TORCH: Final = ("TORCH", "PYTORCH_")
 _READ_LATER: Final = ("TORCH_HOME", "TORCH_NCCL_", "PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF")
 

@@ -18,7 +18,7 @@ MASKED = "***"
 SHORTEST_PART_CHARS = 4
 """The shortest line of a multi-line secret to mask. Shorter ones, like a brace, reveal nothing."""
 MAX_HELD_CHARS = 1024 * 1024
-"""Limit on the text held back for an endless chain of overlapping secrets."""
+"""The most characters that ``Mask.split`` holds back when overlapping secrets form an unbroken chain."""
 
 _Value = TypeVar("_Value")
 

@@ -161,7 +161,7 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     initial_store: str = LOCAL
     """The store of the checkpoint that the job starts from, which its container has to mount."""
     starter: int = 0
-    """The pid of the process that built the worker's stack and leads its process group, or 0."""
+    """The pid of the process that set up the worker's Python environment and leads its process group, or 0."""
 
     def store_for(self, name: str) -> str:
         """Return the store that the worker accesses in place of the store ``name``.
@@ -267,14 +267,14 @@ class Parked(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class ShardDurable(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank's shard of a checkpoint is fsynced under its final name."""
+    """A report that this rank's checkpoint shard is fsynced under its final name."""
 
     generation: int
     shard: ShardFact
 
 
 class ShardAbandoned(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank could not write its shard after retries; training continues."""
+    """A report that this rank could not write its checkpoint shard despite retries. Training continues."""
 
     generation: int
     step: int
@@ -288,7 +288,7 @@ class AnomalyFound(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Arrive(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank has arrived at a barrier of its generation; see ``barrier``."""
+    """A report that this rank has arrived at a barrier of its generation. See ``barrier``."""
 
     generation: int
     name: BarrierName
@@ -325,7 +325,7 @@ class NeedFolder(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class KeepFolder(Struct, frozen=True, tag=True, kw_only=True):
-    """A request to make the locally stored trees of ``commit`` durable and then commit them."""
+    """A request to make a locally stored directory snapshot durable, and then to propose its ``commit``."""
 
     number: int = 0
     commit: CommitFolder
@@ -347,7 +347,10 @@ class CannotKeep(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class NeedImagePin(Struct, frozen=True, tag=True, kw_only=True):
-    """A request for the job's pinned container image. If there is none yet, ``found`` is proposed."""
+    """A request for the job's pinned container image.
+
+    If none is pinned yet, the agent proposes ``found``, the image that this worker resolved.
+    """
 
     number: int = 0
     found: ImagePin | None = None
@@ -473,7 +476,7 @@ class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
     warning: str = ""
     """A warning about files that are missing from an inherited ``folder``."""
     is_noted: bool = False
-    """Whether the Raft log records that files are not stored.
+    """Whether the failure to store the files has been recorded in the Raft log.
 
     For a ``KeepFolder``, the agent then keeps retrying the commit on its own.
     """

@@ -10,20 +10,23 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_PROTOCOL: Final = 1
-"""Version of workers on nodes that do not report one."""
+"""The worker protocol version assumed for nodes that do not report one."""
 WORKER_PROTOCOL: Final = 14
-"""Version of this program's workers. All changes between two releases share one number.
+"""The worker protocol version of this release. All changes between two releases share one number.
 
-It must be above the last release's if a worker of that release could not take part in the same generation, or could not be
-supervised by this agent: when messages of ``control`` or between ranks change, when a step gives bitwise different results, and
-when a name that workers import is moved or removed. An upgrade to a higher number ends the forkserver and the workers of each node
-as it restarts."""
+Increase it if a worker of the last release could not join the same generation, or could not be supervised by this
+agent. That is the case when control messages or messages between ranks change, when a step's result changes bitwise, or
+when a name that workers import is moved or removed. After an upgrade to a higher number, each node terminates its
+forkserver and workers when it restarts.
+"""
 RANK_PROTOCOL: Final = 13
-"""The oldest worker protocol whose ranks can train with this version's. Ranks find each other only if they have the same number.
+"""The oldest worker protocol whose ranks can train with this release's ranks.
 
-A version that is installed over a running node starts scripts before that node restarts, and these must find the surviving ranks.
-Set it to ``WORKER_PROTOCOL`` when older ranks would misread what these send, or would compute other bits. ``docs/upgrades.md`` must
-then tell operators to stop a node before they install."""
+Ranks find each other only if this number is equal. When a release is installed over a running node, new scripts run the
+new code before the node restarts, and they must find the surviving ranks. Set this to ``WORKER_PROTOCOL`` when older
+ranks would misread the new messages or compute bitwise different results. ``docs/upgrades.md`` must then tell operators
+to stop a node before they install.
+"""
 
 
 FILLED_IN: Final = "DISTROML_FILLED_IN"

@@ -73,16 +73,15 @@ class KeyExchange:
         """Return all stored keys of a generation."""
         return self._known.get((run_id, generation), {})
 
-    def forget(self, present: Mapping[str, int]) -> None:
+    def forget(self, current_generations: Mapping[str, int]) -> None:
         """Drop the keys of past generations and finished runs, but not those of future generations.
 
-        Args:
-            present: the current generation number of each unfinished run.
+        The argument maps each unfinished run's id to its current generation number.
         """
         self._known = {
             (run_id, generation): keys
             for (run_id, generation), keys in self._known.items()
-            if generation >= present.get(run_id, generation + 1)
+            if generation >= current_generations.get(run_id, generation + 1)
         }
 
     def __len__(self) -> int:

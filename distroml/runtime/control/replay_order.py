@@ -60,7 +60,7 @@ class Export(Struct, frozen=True, kw_only=True):
     backend: str
     path: str
     names: tuple[str, ...]
-    """The names of the checkpoint's unsharded tensors. The file omits the prefix of the model's."""
+    """The names of the checkpoint's unsharded tensors. In the exported file, model tensors have no name prefix."""
 
 
 class Order(Struct, frozen=True, kw_only=True):

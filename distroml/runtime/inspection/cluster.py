@@ -24,7 +24,7 @@ from distroml.runtime.inspection.local_stacks import LocalStacks
 from distroml.runtime.inspection.sessions import START_S, Sessions
 
 STACKS_S = 3.0
-"""How long a node may take to send its stacks."""
+"""The timeout for a node to return its stack dumps."""
 HANG_STACKS_S = 1.5
 """The shorter timeout for stack dumps that delay the recovery from a hang."""
 MAX_STACKS_BYTES = 4 * 1024 * 1024

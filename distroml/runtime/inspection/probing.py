@@ -108,7 +108,7 @@ class _DumpRequest:
 
     def look(self) -> Dump | None:
         """Poll for the dump and return it, or None while it is pending. Force it if the GIL is stuck."""
-        status = self._status()  # first: once the handler has returned, all of its text is there
+        status = self._status()  # read first: a finished handler implies a complete dump
         data = os.pread(self._answers, min(os.fstat(self._answers).st_size, MAX_DUMP_BYTES), 0)
         text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
         is_whole = END in text or len(data) == MAX_DUMP_BYTES

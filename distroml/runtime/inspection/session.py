@@ -148,7 +148,7 @@ class _Output:
             self._loop.add_reader(self._pipe, self._read)
 
     def after(self, offset: int) -> bytes:
-        """Return the chunk at ``offset``, or b"" if a later request has already moved past it."""
+        """Return up to ``CHUNK_BYTES`` of output from ``offset``, or b"" if a later request has moved past it."""
         return bytes(self.kept[:CHUNK_BYTES]) if offset == self._offset else b""
 
     def close(self) -> None:

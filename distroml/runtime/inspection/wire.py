@@ -11,7 +11,10 @@ from distroml.model.jobs.stacks import Stacks
 CHUNK_BYTES = 512 * 1024
 """The most bytes per stream in one message, and roughly the size of the node's buffer."""
 POLL_S = 2.0
-"""How long a request waits for output, or for buffer space for input; clients give up on a node after 6 s."""
+"""How long a request waits for output, or for room in the input buffer.
+
+This must stay below the 6 s after which clients give up on a node.
+"""
 LEASE_S = 15.0
 """The time without a client request after which a command is terminated."""
 

@@ -17,7 +17,7 @@ GRACE_S: Final = 30.0
 MOVE_GRACE_S: Final = 18.0
 """The default grace period when a run will resume elsewhere or later."""
 FILES_S, FILES_SHARE = 7.0, 0.1
-"""The time (seconds, share) reserved from a termination notice for replicating the script's files."""
+"""The time reserved from a termination notice for replicating files, in seconds and as a fraction."""
 
 
 def grace_within(notice_s: float) -> float:

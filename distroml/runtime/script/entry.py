@@ -145,7 +145,7 @@ class ScriptWorker:
         return self._membership.status.waiting_s if self._membership is not None else 0.0
 
     def _report_parked(self, generation: int, end: Departure) -> None:
-        """Report to the agent that this worker has left ``generation`` and is parked."""
+        """Report to the agent that this worker has left ``generation`` and is waiting for the next one."""
         self._left_at = host_time()
         self.link.send(
             Parked(

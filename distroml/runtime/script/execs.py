@@ -36,7 +36,7 @@ def start_exec(order: Exec, control_path: str, launch: Callable[[], Launch | Non
     thread = threading.Thread(
         target=_serve, args=(order, control_path, launch), name="exec", daemon=True
     )
-    with contextlib.suppress(RuntimeError):  # at the limit of processes; the agent gives up
+    with contextlib.suppress(RuntimeError):  # thread limit reached; the agent will time out
         thread.start()
 
 

@@ -108,10 +108,10 @@ class Membership:
     """
 
     def __init__(
-        self, join: Join, around: WorkerContext, left_at: float | None, before: Membership | None
+        self, join: Join, context: WorkerContext, left_at: float | None, before: Membership | None
     ) -> None:
-        self._join = replace(join, host=join.host or around.plan.host)
-        self._context, self._manager, self._relay = around, around.manager, around.relay
+        self._join = replace(join, host=join.host or context.plan.host)
+        self._context, self._manager, self._relay = context, context.manager, context.relay
         self._last_observer: Observer | None = (
             (before._observer or before._last_observer) if before else None
         )
@@ -119,13 +119,13 @@ class Membership:
         self._store_suits: bool = before._store_suits if before else True
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
-        """Whether the log has yet to report the outcome of this restart."""
+        """Whether the outcome of this restart still has to be logged."""
         self._said_outcome = ""
         self._asked_ns = 0
         self._observer: Observer | None = None
-        self._deadline_file = deadline.file_of(around.plan.run_dir, around.plan.worker)
+        self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
         deadline.announce(self._deadline_file, None)
-        around.link.meetings.join(join.generation)
+        context.link.meetings.join(join.generation)
         self.progress: ScriptProgress = ScriptProgress(
             before.progress.saves if before else None,
             restarted=join.generation > 1,
@@ -136,21 +136,21 @@ class Membership:
         self._outlook: RecoveryEvidence = (
             before._outlook if before else RecoveryEvidence(self._manager.folder)
         )
-        in_place = before._survival.in_place if before else around.plan.spec.in_place
+        in_place = before._survival.in_place if before else context.plan.spec.in_place
         self._survival: Survival = Survival(
             self._join, self._manager, self._relay, self.progress, self._kill, in_place=in_place
         )
         self.status = Status(
-            around.link, join.generation, left_at, holds_state=self._survival.holds_state
+            context.link, join.generation, left_at, holds_state=self._survival.holds_state
         )
-        self._data_waits = WaitMeter(around.link.data_waits.waited_s)
+        self._data_waits = WaitMeter(context.link.data_waits.waited_s)
 
     def run(self) -> WorkerOutcome | Departure:
         """Run the script until it finishes, fails or is stopped. Call ``leave`` before the next generation.
 
         Raises:
-            DistroMLError: it cannot be started.
-            KillFailed: something of an earlier generation does not end.
+            DistroMLError: the script cannot be started.
+            KillFailed: a process from an earlier generation could not be killed.
         """
         try:
             return self._watch(*self._start(*self._rendezvous()))
@@ -163,7 +163,7 @@ class Membership:
             self._manager.folder.pause()
 
     def leave(self) -> None:
-        """Kill the script, unless it parks with its state to wait for the next generation."""
+        """Kill the script, unless it keeps its state and waits for the next generation."""
         manager = self._manager
         parks = manager.program is not None and self._wait_until_parked()
         if self._survival.in_place and manager.program is not None and self._observer is not None:
@@ -244,7 +244,7 @@ class Membership:
         return any(node == self._context.plan.node and not offer.survivor for node, offer in places)
 
     def _exchange(self, own: Offer) -> list[Offer]:
-        """Publish this rank's offer and wait for the offers of all ranks.
+        """Publish this rank's addresses and status (``Offer``), and wait for those of all ranks.
 
         There is no timeout here, because the coordinator enforces one.
         """
@@ -329,7 +329,7 @@ class Membership:
             if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)
             self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
-            # Only the first step is urgent.
+            # Wake up early only for the first step, so that it is reported without delay.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
             context.alarm.wait(POLL_S, urgent)
         if self._survival.in_place:
@@ -402,7 +402,7 @@ class Membership:
         for key in keys:
             context.link.send(key)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
-            # If the step was only parsed from output, the optimizer may still reveal more.
+            # A step that was parsed from output is provisional until optimizer steps are counted.
             self._owes_outcome = not (final or self.progress.counted)
             outcome = restart_outcome(self.progress, has_files=self._manager.folder.saved)
             # distroml.elastic logs the source of its state itself.
@@ -534,7 +534,7 @@ class Membership:
         return self._outcome(stopped=stopped)
 
     def _wait_until_parked(self) -> bool:
-        """Wait for the script to park with its state, and return whether it did so in time."""
+        """Wait for the script to pause for the next generation with its state, and return whether it did in time."""
         began_s = time.monotonic()
         while self._relay.attached:
             if self._relay.await_parked(self._join.generation, POLL_S):

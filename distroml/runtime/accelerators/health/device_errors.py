@@ -35,8 +35,8 @@ MAX_CHARACTERS: Final = 200
 def device_error_in(text: str) -> str | None:
     """Return the first line of ``text`` that suggests a GPU fault, or None.
 
-    Also return None if any line blames the program, because all calls fail once a program has corrupted its GPU
-    context.
+    The result is also None if any line shows a program bug, exhausted resources or a broken installation. For example,
+    all calls fail once a program has corrupted its GPU context.
     """
     lines = [line.strip() for line in text.splitlines()]
     suspect_lines = [line for line in lines if _OF_THE_DEVICE.search(line)]

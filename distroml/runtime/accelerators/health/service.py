@@ -28,7 +28,7 @@ MAX_PROBES: Final = 4
 """The limit on concurrent probes, each of which loads torch."""
 RETRY_S: Final = 0.5
 REPEAT_S: Final = 60.0
-"""How often a fault is reported again while a quarantine limit keeps its GPU in use."""
+"""The interval between repeated reports of a fault whose GPU stays in use because too many GPUs are quarantined."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -69,7 +69,7 @@ class GpuHealth:
         self._watched: dict[str, str] = {}
 
     def check(self) -> None:
-        """Wake the service if there are faults to report, GPUs to probe, or other GPUs to watch."""
+        """Wake the service if faults are pending, a GPU is suspect, or the set of GPUs to watch has changed."""
         if (
             self._faults
             or any(gpu.state is GpuState.SUSPECT for gpu in self._gpus())
@@ -186,7 +186,7 @@ class GpuHealth:
     async def _probe(self, gpu: Gpu) -> None:
         try:
             finding, reason = await self._examine(gpu.device)
-            # A fault that the probe does not show may have been counted since the last query.
+            # Query the driver again, since it may have recorded a fault that the probe cannot detect.
             await self._discovery.refresh()
             if (fault := self._faults.get(gpu.uuid)) and fault.finding is not Finding.SUSPECT:
                 finding, reason = fault

@@ -41,7 +41,7 @@ def printed(error: BaseException) -> str:
 
 
 def traceback_of(error: BaseException, first: TracebackType | None = None) -> str:
-    """Format an error's traceback, truncated to its last ``MAX_TRACEBACK_BYTES``.
+    """Format an error's traceback from entry ``first``, if given, truncated to its last ``MAX_TRACEBACK_BYTES``.
 
     For a ``SystemExit``, return only the line that raised it.
     """
@@ -58,7 +58,10 @@ def traceback_of(error: BaseException, first: TracebackType | None = None) -> st
 
 
 def clip(text: str, limit_bytes: int, keep_end: bool = False) -> str:
-    """Mask the secrets in ``text``, and fit it into ``limit_bytes`` by dropping its middle, or with ``keep_end`` its beginning."""
+    """Mask the secrets in ``text`` and truncate it to ``limit_bytes``.
+
+    The middle is dropped, or the beginning if ``keep_end`` is set.
+    """
     masked = OWN_SECRETS.text(text)
     if keep_end:
         return masked.encode(errors="replace")[-limit_bytes:].decode(errors="ignore")

@@ -14,7 +14,7 @@ import socket
 import struct
 
 SEND_TIMEOUT_S = 1.0
-"""How long an agent that does not read can hold up the forkserver."""
+"""The timeout for sending a final message, so that an unresponsive agent cannot block the forkserver."""
 MAX_MESSAGE_BYTES = 1024 * 1024
 _DESCRIPTOR = struct.Struct("i")
 

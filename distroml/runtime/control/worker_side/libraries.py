@@ -64,7 +64,11 @@ def is_in_environment(path: str) -> bool:
 
 @functools.lru_cache(MAX_CACHED_FILES)
 def is_library(path: str) -> bool:
-    """Return whether a module's file is in an environment, was installed elsewhere by pip, or is of a known library."""
+    """Return whether a source file is library code.
+
+    Library code is in the standard library or ``site-packages``, was installed elsewhere by pip, or belongs to a known
+    library's source checkout.
+    """
     if is_in_environment(path):
         return True
     try:

@@ -74,12 +74,12 @@ MAX_REPEATED_METRICS = MAX_PENDING_METRICS
 Storing takes less than a second, but a restarted agent receives the whole backlog at once.
 """
 MAX_LIFECYCLE_FRAMES = 4096
-"""An agent that leaves this many frames unread counts as dead."""
+"""The number of queued, unsent frames at which the agent is considered dead."""
 READ_BYTES = 65_536
 AGENT_GONE_EXIT = 1
 RECONNECT_S = 0.05
 ACCEPTED_S = 1.0
-"""An agent that keeps a connection open for this long has accepted this worker."""
+"""How long a connection must stay open before the agent is considered to have accepted this worker."""
 MAX_REMEMBERED = 64
 _REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, Failed, Finished)
 _STARTING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
@@ -132,7 +132,7 @@ class ControlLink:
         self._position: Position | None = None
         """Progress of the step loop that is not yet queued."""
         self._last: Position | None = None
-        """The progress message that a pulse repeats."""
+        """The last reported position, which heartbeats repeat."""
         self._marks: Marks | None = None
         self._remembered: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
         """The current generation's lifecycle messages, to resend to a restarted agent."""
@@ -207,7 +207,7 @@ class ControlLink:
             self._deferred_metrics = records
 
     def phase(self, position: Position, marks: Marks | None = None) -> None:
-        """Report a change of phase now."""
+        """Report a phase change immediately, with the timestamps of the recovery stages in ``marks``."""
         with self._wake:
             if position.phase is not WorkerPhase.TRAINING:
                 self._flush_deferred_metrics()
@@ -222,8 +222,10 @@ class ControlLink:
             self.send(progress_of(position, marks=marks))
 
     def leave_behind(self, heir: socket.socket, message: Failed | Finished) -> None:
-        """Have the forkserver send ``message`` if this process ends without sending it
-        (``final_message``)."""
+        """Have the forkserver send ``message`` to the agent after this process exits, in case it crashes first.
+
+        ``heir`` is the socket to the forkserver. See ``final_message``.
+        """
         with self._wake:
             leave(heir, encode_frame(message), self._socket)
 
@@ -368,7 +370,7 @@ class ControlLink:
                 else:
                     self._on_message(message)
 
-    # --- an agent that comes back ------------------------------------------------------------------------------
+    # --- reconnecting to a restarted agent ---
 
     def _connect(self) -> socket.socket:
         agent = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

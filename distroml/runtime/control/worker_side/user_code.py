@@ -31,7 +31,7 @@ MAX_LISTED = 5
 DIGEST_CHARS = 16
 SUFFIXES = (".py", ".pyw", ".ipynb")
 CODE_VALUE = "code"
-"""The key of the source digests among a checkpoint's values. Like the ledger, it is not user state."""
+"""The key of the source digests among a checkpoint's values. The entry is metadata, not user state."""
 _OURS = "distroml"
 
 

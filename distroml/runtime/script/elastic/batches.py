@@ -87,7 +87,7 @@ class Batches:
         """Advance past the batch of rank ``turn`` and return it. Another rank's batch may be None."""
         while True:
             if self._open is None:
-                if self.sharded:  # the world may have had another size
+                if self.sharded:  # the world size may have changed since the position was saved
                     self._taken -= self._taken % world_size
                 self._open = self._rest_of_epoch((rank - turn) % world_size, world_size)
             if (batch := next(self._open, _END)) is not _END:
@@ -129,7 +129,7 @@ class Batches:
         return (next(batches) if number in local_numbers else None for number in numbers)
 
     def _streamed(self, repeats: int, shard: int) -> Iterator[Any]:
-        """Yield each remaining batch of an iterable loader ``repeats`` times.
+        """Yield each remaining batch of an iterable loader ``repeats`` times, with seeds offset by ``shard``.
 
         A loader without a ``state_dict`` is read again from the start of the epoch.
         """

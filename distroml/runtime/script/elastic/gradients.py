@@ -145,7 +145,11 @@ class GradientMean:
         """Stop background work at the end of the generation or the loop."""
 
     def average(self, touched: set[int]) -> None:
-        """Average the gradients that any rank has touched, and leave the others unchanged, even if None."""
+        """Average the gradients of all parameters that received one on any rank.
+
+        ``touched`` holds the indexes of those that received one on this rank. Other gradients stay unchanged, even if
+        None.
+        """
         if self._group.world_size == 1:
             return
         used, _ = self._agree(touched, set())
@@ -159,7 +163,11 @@ class GradientMean:
     def _agree(
         self, touched: set[int], outdated: set[nn.Parameter]
     ) -> tuple[Used, set[nn.Parameter]]:
-        """Exchange flags, and return the parameters used on any rank and those ``outdated`` on any rank."""
+        """Exchange gradient flags with all ranks, and return the used and the outdated parameters.
+
+        A parameter is used if any rank has its gradient, and outdated if any rank changed that gradient after sending
+        it.
+        """
         local_flags = bytearray(len(self._parameters))
         for index in touched:
             if (gradient := self._parameters[index].grad) is not None:

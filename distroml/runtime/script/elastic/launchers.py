@@ -55,7 +55,7 @@ class Standalone:
         self.stop = threading.Event()
 
     def options(self, own: JobSpec) -> JobSpec:
-        """Return the script's options without redundant copies of pieces, since no rank is ever replaced."""
+        """Return the script's ``own`` options without redundant copies of sharded state, since no rank is replaced."""
         resources = Resources(workers=place_in_environment()[1])
         return replace(own, resources=resources, distributed=replace(own.distributed, copies=1))
 

@@ -17,10 +17,10 @@ def may_leave_early(caller: FrameType) -> bool:
         tree = ast.parse("".join(lines))
     except (SyntaxError, ValueError, SystemError, RecursionError):
         return True
-    around = [node for node in ast.walk(tree) if _contains(node, caller.f_lineno)]
-    if any(map(_catches, around)):
+    enclosing = [node for node in ast.walk(tree) if _contains(node, caller.f_lineno)]
+    if any(map(_catches, enclosing)):
         return True
-    for loop in around:
+    for loop in enclosing:
         if isinstance(loop, ast.For) and _contains(loop.iter, caller.f_lineno):
             body = (node for statement in loop.body for node in ast.walk(statement))
             return not _takes_all_steps(loop.iter) or any(map(_is_way_out, body))

@@ -122,7 +122,7 @@ class Member:
         Raises:
             SystemExit: the job is stopped or moved, and the state is saved.
         """
-        # A ``break`` does not close a loop that a variable holds, as a progress bar does.
+        # A ``break`` does not close this generator while something, such as a progress bar, references it.
         atexit.register(self._save_on_leaving)
         try:
             self._await_generation()
@@ -171,7 +171,10 @@ class Member:
         self._waited_s += time.monotonic() - began_s
 
     def gather(self, occasion: str, data: bytes) -> list[bytes]:
-        """Gather ``data`` from all ranks for the loop body. After a failure, return only this rank's."""
+        """Gather ``data`` from all ranks for the loop body. After a failure, return only this rank's.
+
+        ``occasion`` labels the call, such as ``"run.mean()"``, and must match on all ranks.
+        """
         rows = [data]
         with self.exchanging(), torch.no_grad():
             self._gradients.flush()  # the script may have caught an error within backward
@@ -179,7 +182,10 @@ class Member:
         return rows
 
     def before_update(self, *_: object) -> None:
-        """Release the live memory snapshot. Torch calls this hook before any optimizer step."""
+        """Release the uncopied (live) memory snapshot, which the update will invalidate.
+
+        Torch calls this hook before any optimizer step.
+        """
         self._protection.before_update(self.group)
 
     def waited_for_data(self, seconds: float) -> None:
@@ -189,7 +195,7 @@ class Member:
     def _save_on_leaving(self) -> None:
         """Save the last copy of the state, if possible, when a ``break`` or an error exits the loop."""
         if self._has_threads():
-            if self._can_exchange:  # else the device may still wait for a sum
+            if self._can_exchange:  # otherwise the device may be blocked in a reduction
                 self._protection.rescue()
             # An error within backward, such as a lack of memory, leaves the others waiting for its gradients.
             can_exchange = self._can_exchange and not self._gradients.is_awaited
@@ -255,10 +261,10 @@ class Member:
             self._devices.open()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
-        meeting = RecoveryContext(
+        context = RecoveryContext(
             self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
         )
-        step, source, self._has_old_ranks = self._store.resume(group, meeting)
+        step, source, self._has_old_ranks = self._store.resume(group, context)
         self._restart_if_ahead_of(step)
         self.step, self._protection.skipped_copy = step, False
         self._gradients = self._new_mean(has_old_ranks=self._has_old_ranks)
@@ -283,7 +289,7 @@ class Member:
         return DeviceMean(group, state.parameters, options)
 
     def _delivery(self) -> Delivery:
-        """Return settings that transfer state over the fast device links, in chunks smaller than the model."""
+        """Return the state transfer settings: use the model's device, in chunks of about a quarter of the model."""
 
         def count(size_bytes: int) -> None:
             self._transferred_bytes += size_bytes
@@ -307,7 +313,10 @@ class Member:
             )
 
     def _hand_over(self, why: str, *, writes: bool = True) -> NoReturn:
-        """Write the memory snapshot for this worker's next process if ``writes`` is set, and wait to be killed."""
+        """Leave the loop so that the worker restarts the script, and wait to be killed.
+
+        If ``writes`` is set, the memory snapshot is first written to a file for the new process. ``why`` is logged.
+        """
         say(
             f"distroml: the script restarts with the state of step {self._store.newest_step}: {why}"
         )

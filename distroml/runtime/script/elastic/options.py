@@ -81,6 +81,6 @@ def tell_worker(spec: JobSpec, copy_every: int = 1) -> None:
 
 def _spec(reduction: str, **fields: Any) -> JobSpec:
     spec = convert_spec({"script": "python train.py", **msgspec.to_builtins(fields, enc_hook=repr)})
-    # Set after the checks, since the specification of a script's job has no such field.
+    # Set this after validation, which does not allow the field in a script job.
     distributed = msgspec.structs.replace(spec.distributed, reduction=reduction)
     return msgspec.structs.replace(spec, distributed=distributed)

@@ -54,7 +54,7 @@ class OverlappedMean(GradientMean, ABC):
     def arrived(self, index: int) -> None:
         self._group.check()
         unsent, parameter = self._begin(), self._parameters[index]
-        # Another hook may still change this gradient. Its bucket then waits for the next one.
+        # If another hook may still change this gradient, its bucket is not sent until the next gradient arrives.
         if len(accumulation_hooks(parameter) or ()) == 1:
             self._ready.add(parameter)
         while unsent and self._ready.issuperset(reversed(unsent[0][1].values())):
@@ -172,7 +172,7 @@ class ThreadedMean(OverlappedMean):
         self._thread = None
 
     def _gains_by_overlap(self, buckets: list[Bucket]) -> bool:
-        # A sum in shared memory waits for no link, and would only take the processor from the backward pass.
+        # A reduction in shared memory has no network wait to hide, and would only take CPU time from the backward pass.
         early_bytes = sum(bucket.size_bytes for bucket in buckets[:-1])
         return early_bytes > SMALL_BYTES and not self._group.traffic.shares_memory
 

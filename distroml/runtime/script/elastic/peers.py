@@ -51,7 +51,9 @@ def gather(group: RankGroup, occasion: str, data: bytes) -> list[bytes]:
 
 
 def compare(group: RankGroup, occasion: str, mine: dict[str, bytes]) -> ByRank:
-    """Gather named values from all ranks, collapsing those that are identical everywhere to one entry.
+    """Exchange this rank's named values (``mine``) with all ranks, and return each name's values in rank order.
+
+    A value that is identical on all ranks is collapsed to one entry.
 
     This raises the same errors as ``gather``.
     """
@@ -88,7 +90,7 @@ def all_leave(group: RankGroup) -> bool:
 def _begin(
     group: RankGroup, occasion: str, data: bytes
 ) -> tuple[list[str], list[int], list[bytes]]:
-    """Run an exchange's first collective, and return each rank's occasion, data size and raw row."""
+    """Run an exchange's first collective, and return each rank's label, data size and raw message."""
     first = _HEADER.pack(occasion.encode(), len(data)) + data[:FIRST_BYTES]
     rows = _rows(group, first, _HEADER.size + FIRST_BYTES)
     occasions, sizes = zip(*map(_HEADER.unpack_from, rows), strict=True)

@@ -1,4 +1,4 @@
-"""Recovery in place (``--in-place``): survivors wait in their collectives while a newcomer catches up.
+"""Recovery in place (``--in-place``): surviving ranks wait while a replacement process (*newcomer*) catches up.
 
 This package runs in the script's process. Framework integrations call ``steps``, and torch calls ``hooks``. Both lead
 to the ``session``, which has a ``member`` for its generations, a ``loop`` for its steps and a ``channel`` for each

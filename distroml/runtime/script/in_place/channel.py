@@ -221,7 +221,7 @@ class Channel:
         return self.has_fallen_back and (operation.kind in OURS or not self._member.has_recovered)
 
     def _result(self, call: _Call) -> Tensor | None:
-        """Return the result of ``call``, or None if the ranks fell back without completing it."""
+        """Return the result of ``call``, or None if the ranks disabled recovery in place before completing it."""
         operation, loop = call.operation, self._loop
         if len(self.members) == 1:
             return self._alone(operation).clone()
@@ -241,10 +241,10 @@ class Channel:
         return operation.combine([flat_bytes(operation.sent)] * len(self.members))
 
     def _setup_entry(self, operation: Operation) -> Entry | None:
-        """Return the journal entry for a collective that a newcomer issues before its first step, if any.
+        """Return the journal entry for a collective that a replacement process issues before its first step, if any.
 
-        A newcomer finds caches filled and checkpoints absent, so it may skip collectives and add barriers. Any other
-        mismatch restarts all ranks.
+        Its setup may differ from the lost process's, because caches are already filled and checkpoints are absent. It
+        may therefore skip collectives and add barriers. Any other mismatch restarts all ranks.
         """
         if self._loop.is_steered:
             return None
@@ -272,7 +272,11 @@ class Channel:
         return entry
 
     def _complete(self, call: _Call) -> list[Entry]:
-        """Execute the batch of ``call`` and return its journal entries, retrying in each new generation."""
+        """Execute ``call`` and any calls batched with it, and return their journal entries.
+
+        A result that is already in the journal is replayed. After a failure, the calls are retried in the next
+        generation.
+        """
         member, operation, journal = self._member, call.operation, self._member.holdings.journal
         while True:
             if entry := self._replayed_entry(call):

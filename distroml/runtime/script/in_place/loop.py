@@ -1,4 +1,4 @@
-"""Step boundaries of a script: taking memory snapshots, and verifying a newcomer's replay."""
+"""Step boundaries of a script: taking memory snapshots, and verifying a replacement process's replay."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ KEPT_EXCHANGES = 4
 
 
 class ResumePoint(NamedTuple):
-    """The step boundary at which a newcomer must resume."""
+    """The step boundary at which a replacement process must resume."""
 
     step: int
     position: Any
@@ -67,7 +67,7 @@ class Loop:
         self._notes: list[Note] = []
         self._has_ended = self._has_said_why_copied = False
         self._changed_here: set[str] | None = set() if member.is_behind else None
-        """The variables that a newcomer has changed, tracked until all ranks have fully compared large ones."""
+        """The variables changed by a replacement process, tracked until all ranks have compared large ones."""
         self._ended_with: int | None = None
         """The checksum of the weights at the end of training."""
         self._generation = self._thorough_until = self._frozen_checks = 0
@@ -104,7 +104,7 @@ class Loop:
                 snapshots.trained.close()
 
     def pass_top(self, step: int, state: State, position: Any) -> None:
-        """Take a memory snapshot at a step boundary; a newcomer first restores the lost rank's state.
+        """Take a memory snapshot at a step boundary; a replacement process first restores the lost rank's state.
 
         No collective may be in progress.
         """
@@ -135,7 +135,7 @@ class Loop:
             log.caught_up()
             self._say_limits(snapshots)
             if snapshots.size_bytes >= own_memory.WORTH_RELEASING_BYTES:
-                own_memory.trim_heap()  # no step reuses what the threads that loaded the model have freed
+                own_memory.trim_heap()  # return the memory that model-loading threads freed; steps never reuse it
 
     def end(self) -> None:
         """Mark the end of training, and schedule a comparison of all weights across ranks."""
@@ -174,7 +174,10 @@ class Loop:
         return None
 
     def take_notes(self) -> bytes:
-        """Remove and serialize the pending notes, which are sent with the default group's next collective."""
+        """Remove and serialize the pending per-rank state and checksums (``Note``).
+
+        They are sent with the default group's next collective.
+        """
         notes, self._notes = self._notes, []
         return msgspec.msgpack.encode(notes) if notes else b""
 
@@ -211,7 +214,10 @@ class Loop:
             )
 
     def check(self, entry: Entry) -> None:
-        """Verify the notes of a completed collective and trim the journal, before the script gets the result."""
+        """Compare the ranks' checksums that came with a completed collective, and trim the journal.
+
+        This also stores the ranks' replicated values. It must run before the script gets the collective's result.
+        """
         if any(entry.notes) and not self.reason:
             notes = [decode_notes(data) for data in entry.notes]
             self._compare(notes)
@@ -243,7 +249,7 @@ class Loop:
                 )
 
     def _drop_last_step(self) -> None:
-        """Free the previous step, now that replaying the current step is enough to verify a newcomer."""
+        """Drop the previous step's memory snapshot and journal entries, once the current step can verify a replay."""
         with self.member.steady() as holdings:
             if self.top - 1 in holdings.snapshots and holdings.note_of(0, self.top):
                 self._drop_before(holdings, self.top, reuses=True)
@@ -277,7 +283,10 @@ class Loop:
             )
 
     def _check_late_changes(self, notes: list[list[Note]]) -> None:
-        """Restart if a rank reports a late change that the lost rank may have made but this newcomer has not."""
+        """Restart all ranks if this replacement process may have missed a change to a large variable.
+
+        That is the case if another rank reports such a change as detected late, and this process has not made it.
+        """
         late = {name for rank_notes in notes for note in rank_notes for name in note.late}
         if self._changed_here is not None and (missed := late - self._changed_here):
             self.member.restart(
@@ -293,7 +302,7 @@ class Loop:
         return changes.late
 
     def _report_last_step(self, holdings: Holdings) -> None:
-        """Report whether a newcomer could verifiably replay the previous step."""
+        """Report whether a replacement process could verifiably replay the previous step."""
         if self.top - 1 not in holdings.snapshots:
             return
         journal, reason = holdings.journal, ""
@@ -302,7 +311,10 @@ class Loop:
         log.at_risk("collectives", reason, "run a backward pass through DDP in each step")
 
     def _overflow(self, excess: str) -> None:
-        """Drop history because the journal is over its limit, or fall back if training has not started."""
+        """Shrink the journal, which is over the limit that ``excess`` describes, by dropping steps.
+
+        Before the first step nothing can be dropped, so recovery in place is disabled instead.
+        """
         if self.top == OPENING:
             self.fall_back(f"it makes {excess} before its first step, which are too many to keep")
             return

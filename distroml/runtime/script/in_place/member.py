@@ -41,7 +41,10 @@ IMPORT_LOCK_LIMIT_S = 30.0
 """The longest time that the recovery thread may wait for an import lock while the script is blocked."""
 FLUSH_TIMEOUT_S = 1.0
 CATCH_UP_LIMIT_S = 2 * 3600.0
-"""The timeout for a newcomer's setup and replay. Workers consider any process that prints healthy."""
+"""The timeout for a replacement process's setup and replay.
+
+It is needed because workers never time out a process that keeps printing.
+"""
 
 
 class Member:
@@ -87,7 +90,7 @@ class Member:
 
     @contextmanager
     def steady(self) -> Iterator[Holdings]:
-        """Wait until no recovery is reading the holdings, then yield them with the lock held."""
+        """Wait until no recovery is in progress, then yield the journal and memory snapshots with the lock held."""
         with self._changed:
             self._await(lambda: not self._is_meeting)
             yield self.holdings
@@ -136,7 +139,7 @@ class Member:
         self._common_step = max(step, self._common_step)
 
     def leave(self) -> None:
-        """Stop taking part in recoveries and free the holdings. The current generation's group stays usable."""
+        """Stop taking part in recoveries, and free the recovery data. The current generation's group stays usable."""
         with self._changed:
             self._await(lambda: self._has_left or self._is_open)
             self._has_left = True
@@ -185,7 +188,7 @@ class Member:
                     group = self._next_group()
                     with inside_torch():
                         self._join_generation(group)
-        # Also SystemExit, or the script would wait for a thread that is gone.
+        # Catch SystemExit too, or the script would wait for a thread that is gone.
         except BaseException as error:
             if not isinstance(error, DistroMLError):
                 say(traceback.format_exc())
@@ -215,7 +218,9 @@ class Member:
         return group
 
     def _join_generation(self, group: RankGroup) -> None:
-        """Connect to the new generation, agree on a plan, transfer state, and wait for newcomers to catch up."""
+        """Connect to the new generation, agree on a plan, transfer state, and wait for replacement processes to catch
+        up.
+        """
         group.open()
         met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
         own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step

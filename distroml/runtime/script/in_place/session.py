@@ -32,7 +32,7 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 class Session:
     """The ``steps.Recovery`` implementation in which surviving ranks continue to run.
 
-    Before ``connect``, it only records a reason to fall back.
+    Before ``connect``, it only records why recovery in place was disabled, if it was.
     """
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Session:
 
     @property
     def active_loop(self) -> Loop | None:
-        """The loop, or None after a fallback and in a forked child, which has none of the threads."""
+        """The step tracker, or None if recovery in place is inactive or this is a forked child without its threads."""
         return self.loop if not self.reason and os.getpid() == self._pid else None
 
     @property
@@ -72,7 +72,10 @@ class Session:
         return self.member is not None and self.member.has_recovered
 
     def connect(self, address: str) -> None:
-        """Rendezvous with the other ranks through the worker's relay, or fall back if it is unreachable."""
+        """Rendezvous with the other ranks through the worker at ``address``.
+
+        If the worker is unreachable, recovery in place is disabled.
+        """
         try:
             self.member, self._pid = Member(address), os.getpid()
         except DistroMLError:
@@ -184,7 +187,7 @@ class Session:
             yield
 
     def updated(self) -> None:
-        """Record an optimizer step, and fall back if it is outside the loop of a supported framework."""
+        """Record an optimizer step. One outside a supported framework's loop disables recovery in place."""
         if torch.compiler.is_compiling() or (loop := self.active_loop) is None:
             return
         self._updates += 1
@@ -193,7 +196,7 @@ class Session:
             loop.fall_back("it trains outside of the loop of a supported framework")
 
     def meet(self, kind: Kind) -> None:
-        """Run an internal barrier with all ranks, unless the group has fallen back."""
+        """Run an internal barrier with all ranks, unless they have disabled recovery in place."""
         if (world := self._channels.get(WORLD)) is not None:
             world.drain()
             if not world.has_fallen_back:
@@ -215,7 +218,7 @@ class Session:
         self._gather(b"" if loop is None else str(loop.checksum()).encode(), is_repeatable=True)
 
     def _gather(self, own: bytes, *, is_repeatable: bool) -> bytes:
-        """Gather and concatenate ``own`` from all ranks. The result is empty after a fallback."""
+        """Gather and concatenate the bytes ``own`` from all ranks, or return b"" if recovery in place is disabled."""
         world, gathered = self._channels.get(WORLD), bytearray()
         if world is not None and not world.has_fallen_back and os.getpid() == self._pid:
             operation = Operation(Kind.AGREEMENT, tensor_of(own), is_repeatable=is_repeatable)

@@ -106,7 +106,7 @@ def leave(reason: str) -> None:
 
 
 def is_active() -> bool:
-    """Return whether recovery in place or from memory is set up, and this rank has not fallen back."""
+    """Return whether recovery in place or from memory is set up, and has not been disabled on this rank."""
     return _recovery.is_active
 
 
@@ -128,12 +128,12 @@ def restart(reason: str) -> NoReturn:
 
 
 def resume_point() -> ResumePoint | None:
-    """Return the point at which this newcomer must resume, or None if there is none or it was reached."""
+    """Return the point at which this replacement process must resume, or None if there is none or it was reached."""
     return _recovery.resume_point()
 
 
 def steer() -> ResumePoint | None:
-    """Declare that a newcomer now skips ahead to its ``resume_point``, and return that point.
+    """Declare that a replacement process now skips ahead to its ``resume_point``, and return that point.
 
     Until its ``top_of_step``, its collectives complete locally, as if all ranks had sent the same data.
     """
@@ -141,7 +141,7 @@ def steer() -> ResumePoint | None:
 
 
 def top_of_step(step: int, state: State, position: Any = None) -> None:
-    """Mark a step boundary, at which the state is captured, or restored in a newcomer.
+    """Mark a step boundary, at which the state is captured, or restored in a replacement process.
 
     All ranks call this before each step, when no accumulated gradient is needed any more.
 

@@ -167,7 +167,7 @@ class Recorder:
             self._write("exit", self._step, digest=self._whole_digest())
 
     def _marks(self) -> dict[str, Any]:
-        """Describe the state from which a step begins."""
+        """Return the sampled weight digest and optimizer step count that identify the state at the start of a step."""
         return {
             "sample": digest(_parameters(self._optimizers), sampled=True),
             "optimizer_step": self._update_count if self._is_watched() else self._count_updates(),
@@ -216,7 +216,7 @@ class Recorder:
 
 
 def matching_step(earlier: list[dict[str, Any]], marks: dict[str, Any]) -> int:
-    """Return the recorded step that started from the state described by ``marks``, or 1 without records.
+    """Return the step among the ``earlier`` records whose starting state best matches ``marks``, or 1 if none exist.
 
     The weights decide. Counters break ties, as after a step with a learning rate of 0, and are the fallback if a
     checkpoint rounds the weights.

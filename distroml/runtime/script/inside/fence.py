@@ -64,7 +64,7 @@ _UNSEEN = {
 }
 """Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
 _DEVICE_CALLS = ("_lazy_init", "set_device")
-"""The functions by which a module such as ``torch.cuda`` starts to use a device. Counting uses none."""
+"""The functions by which a module such as ``torch.cuda`` starts to use a device. Counting devices does not."""
 _USES_OF_A_LIST = (
     *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
     *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
@@ -92,7 +92,7 @@ class _Unbound(functools.partial):  # type: ignore[type-arg]
 
 
 class Fence:
-    """Intercepts a standby process's effects until its gate opens."""
+    """Hooks that block a standby process before its first side effect, until its worker releases it."""
 
     def __init__(self, gate: Gate, imports: Imports) -> None:
         self._gate, self._imports = gate, imports

@@ -67,7 +67,10 @@ class Gate:
         self._seen.pop(path, None)
 
     def wait(self, before: str, *, run_ahead: bool = True) -> None:
-        """Block until the process is released as a rank. ``before`` describes what it was about to do."""
+        """Block until the standby process is released as a rank. ``before`` describes what it was about to do.
+
+        With ``run_ahead``, the main thread preloads the running script's imports while it waits.
+        """
         if not self.holds:
             return
         is_main = threading.current_thread() is threading.main_thread()

@@ -75,7 +75,10 @@ class Imports:
         return spec
 
     def run_ahead(self, notes: bytes, goes_on: Callable[[], bool]) -> None:
-        """Import the libraries that another process recorded, in the same order, which matters for cycles."""
+        """Preload the libraries in ``notes``, another process's import record, while ``goes_on`` returns true.
+
+        The recorded order is preserved, because it matters for import cycles.
+        """
         for line in notes.decode(errors="replace").split("\n")[:-1]:
             name, _, stage = line.partition(" ")
             if not goes_on():

@@ -45,7 +45,13 @@ def launch_agent(launch: Callable[..., Any], /, *arguments: Any, **named: Any) -
 
 
 def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> None:
-    """Replace this launcher with its worker's rank, or return if it has to start its ranks itself."""
+    """Replace this launcher with its worker's rank, or return if it has to start its ranks itself.
+
+    Args:
+        command: the command line of one rank.
+        nodes: the launcher's minimum and maximum number of nodes.
+        per_node: the launcher's number of ranks per node.
+    """
     # Shell scripts often set RANK and WORLD_SIZE for their launcher, but leave these alone.
     rank, size = os.environ.get("JAX_PROCESS_ID"), os.environ.get("JAX_NUM_PROCESSES")
     if not (rank and size and os.environ.get(DIRECTORY)) or _is_called_by_a_rank():
@@ -92,7 +98,10 @@ def note_rank() -> None:
 
 
 def without_earlier_keys(store: Any) -> Any:
-    """Hide the keys of a script's earlier launches, each of which would have had a new store."""
+    """Return a view of the c10d ``store`` without the keys of the script's earlier launcher calls.
+
+    Under a real launcher, each call would get a new store.
+    """
     number = os.environ.get(_LAUNCH, "0")
     if number == "0":
         return store
@@ -128,7 +137,11 @@ def _store_address() -> tuple[str, str]:
 
 
 def _agree(command: list[str], number: int, workers: int) -> str:
-    """Return ``_AGREED``, or why the workers do not share the ranks. The first verdict in the job's store holds for all."""
+    """Check that all workers run the same ``command`` as their launcher call ``number``.
+
+    Return ``_AGREED`` if so, or else why each launcher must start its own ranks. The first verdict written to the job's
+    store applies to all workers.
+    """
     import importlib
 
     try:

@@ -110,9 +110,12 @@ class Rank:
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
         self._unreported_steps: list[tuple[float, int | None, int]] = []
-        """The first steps, withheld for the script's loop to report. They are sent if it falls back too early."""
+        """The first optimizer steps, unreported because the script's loop counts steps itself.
+
+        They are sent if recovery in place is disabled before the first step boundary.
+        """
         self._risks: dict[str, tuple[str, str]] = {}
-        """The reason and the advice of each source, the oldest first."""
+        """The active risks to recovery in place, as (reason, advice) by reporting source, oldest first."""
         self.own_count: Callable[[], int] | None = None
         """A callback that returns the number of completed steps, if the script's loop counts them itself."""
 
@@ -147,7 +150,9 @@ class Rank:
         imports.after("distroml.runtime.script.elastic.run", lambda _: self._line.tell("Elastic"))
 
     def guard_files(self, directory: str) -> None:
-        """Start tracking this process's writes. In a newcomer and its children, back up files for later undo."""
+        """Start tracking this process's writes. In a replacement process and its children, back up files for later
+        undo.
+        """
         self._boundaries.begin_journal()
         if began_ns := os.environ.get(JOINS):
             from .in_place.originals import Guard, Originals
@@ -198,7 +203,10 @@ class Rank:
             self._line.tell("Stepped", *self._unreported_steps.pop(0))
 
     def at_risk(self, source: str, reason: str, advice: str) -> None:
-        """Record or withdraw a source's risk. Only the oldest active risk is reported to the worker."""
+        """Record why a failure would now force a restart, or withdraw ``source``'s report if ``reason`` is empty.
+
+        Only the oldest active report is sent to the worker.
+        """
         before = self._oldest_risk()
         if reason:
             self._risks[source] = _shortened(reason), advice[:MAX_ADVICE_CHARACTERS]
@@ -214,7 +222,7 @@ class Rank:
         return bool(self._risks)
 
     def begins_loop(self) -> None:
-        """Begin a training that restarts from memory."""
+        """Report the start of a training loop that recovers from memory snapshots. A standby process blocks here."""
         self._wait("begins its steps")
         self._line.tell("InMemory", 0)
 

@@ -102,7 +102,7 @@ class SavingThreads:
     def _look(self) -> None:
         saves = self._saves.copy()  # first, so that the frames are no older than any of them
         innermost = sys._current_frames()
-        # Or this frame would keep all others alive, in a cycle.
+        # Drop this thread's frame, which would keep all others alive in a reference cycle.
         del innermost[threading.get_ident()]
         for thread, save in saves.items():
             stack = list(_outwards(innermost.get(thread)))

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def take_over(directory: str, *, shows_held: bool) -> None:
-    """Give a released standby process the streams of its rank, and print what it has written while it waited."""
+    """Give a released standby process the standard streams of its rank.
+
+    With ``shows_held``, also print the output that it wrote while it waited.
+    """
     for number, target in enumerate(_orders(directory)["targets"]):
         source = target if isinstance(target, int) else os.open(target, os.O_WRONLY | os.O_APPEND)
         os.dup2(source, number)

@@ -1,4 +1,4 @@
-"""Stores one rank's blobs in a file in memory, which stays consistent wherever its process is killed."""
+"""Crash-consistent storage of one rank's memory snapshots in an in-memory file."""
 
 from __future__ import annotations
 

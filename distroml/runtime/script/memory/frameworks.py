@@ -34,7 +34,7 @@ class FromMemory:
     """
 
     _peers: Peers
-    """A separate group for decisions, because the snapshots' group may be busy in another thread."""
+    """A separate group for the broadcasts of ``decide``, because another thread may be using the snapshots' group."""
 
     def __init__(self) -> None:
         self.is_between_steps, self._is_active, self._pid = True, True, os.getpid()
@@ -54,7 +54,7 @@ class FromMemory:
 
     def fall_back(self, reason: str) -> None:
         if self._goal is not None and self.is_active:
-            self.restart(reason)  # it has ignored the script's own save
+            self.restart(reason)  # this process has skipped loading the script's checkpoint
         self._give_up(reason)
 
     def restart(self, reason: str) -> NoReturn:

@@ -33,7 +33,10 @@ class Keeper:
 
     def __init__(self, directory: Path, worker: int) -> None:
         self.seat: Callable[[], Seat | None] = lambda: None
-        """A callback that computes the rank's ``Seat`` in this generation. It is lazy, as few scripts need it."""
+        """A callback that returns the rank's identity and topology (``Seat``) in this generation.
+
+        It is lazy, because few scripts need the result.
+        """
         self._files: list[int] = []
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with contextlib.suppress(OSError):
@@ -58,7 +61,10 @@ class Keeper:
 
 
 def ask(directory: Path, rank: int) -> tuple[Seat | None, list[int]]:
-    """Return a rank's seat, and a descriptor of each file that the node's workers keep, in the same order for all ranks."""
+    """Query the node's workers for a rank's identity and topology (``Seat``), and for their snapshot files.
+
+    The files are returned as descriptors, in the same order for all ranks.
+    """
     seats: list[Seat] = []
     files: dict[int, int] = {}
     for keeper in _keepers(directory):

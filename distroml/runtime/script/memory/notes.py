@@ -23,7 +23,10 @@ class Notes(msgspec.Struct):
 
 
 def merged(found: Sequence[Notes], generation: int) -> Notes:
-    """Merge the ranks' notes for a snapshot of ``generation``. A kill may have left some of them stale."""
+    """Merge the metadata records ``found`` on all nodes, for a memory snapshot taken in ``generation``.
+
+    Only the newest generation's records count. A killed rank may have left a stale one.
+    """
     newest = max((rank_notes.generation for rank_notes in found), default=generation)
     notes = Notes(generation)
     for rank_notes in found:
@@ -35,7 +38,7 @@ def merged(found: Sequence[Notes], generation: int) -> Notes:
 
 
 def read(directory: Path) -> list[Notes]:
-    """Return the notes of all ranks that have run on this node."""
+    """Return the memory snapshot metadata written by all ranks that have run on this node."""
     notes = []
     for path in directory.glob("*.notes"):
         with contextlib.suppress(OSError, *UNDECODABLE):
@@ -44,7 +47,7 @@ def read(directory: Path) -> list[Notes]:
 
 
 def write(directory: Path, rank: int, notes: Notes) -> None:
-    """Replace a rank's notes atomically. On a full disk the old notes stay, and training continues."""
+    """Atomically replace a rank's memory snapshot metadata. On a disk error the old file stays."""
     path = directory / f"{rank}.notes"
     with contextlib.suppress(OSError), replacing(path, path.with_suffix(".draft")) as draft:
         draft.write_bytes(msgspec.msgpack.encode(notes))

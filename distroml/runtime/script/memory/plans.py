@@ -36,7 +36,7 @@ class Seat(Struct, frozen=True, kw_only=True):
     domains: tuple[int, ...]
     """The failure domain number of each rank. A domain is a node, unless the job spans racks or zones."""
     buddies: tuple[int, ...]
-    """The buddy of each rank, which stores a copy of the blobs that only one domain has."""
+    """The backup rank of each rank, which stores a copy of the blobs that only one failure domain has."""
     failed_at_start: bool = False
     """Whether a script of the generation before failed by itself, and before its first step."""
 
@@ -55,13 +55,13 @@ class Offer(NamedTuple):
     """A rank's blobs and free memory, from which a new memory snapshot is planned."""
 
     sizes: dict[Digest, int]
-    """The size of each blob of the rank's state, starting with the outline."""
+    """The size of each blob of the rank's state, starting with the manifest that describes the others."""
     held: Collection[Digest]
-    """The blobs that the rank's arena already holds."""
+    """The blobs that the rank's in-memory file already holds."""
     room_bytes: int
     """The free memory on the rank's node."""
     reusable_bytes: int = 0
-    """The free space within the rank's arena."""
+    """The reusable space within the rank's in-memory file."""
     frozen: Collection[Digest] = ()
     """The blobs that are not expected to change."""
 
@@ -158,9 +158,9 @@ def plan_recovery(held: Sequence[Blobs], seat: Seat) -> Plan:
 
 
 def interval(cost_s: float, step_s: float, present: int) -> int:
-    """Return a round number of steps between two snapshots that keeps their cost within ``COST_SHARE``.
+    """Return a round number of steps between memory snapshots that keeps their cost within ``COST_SHARE``.
 
-    It falls only by half or more, so that noise does not change the job's protection all the time.
+    The current interval, ``present``, is lowered only by half or more, so that timing noise does not keep changing it.
     """
     least = math.ceil(cost_s / (COST_SHARE * max(step_s, 1e-6)))
     wanted = next((steps for steps in _ROUND_INTERVALS if steps >= least), _ROUND_INTERVALS[-1])

@@ -12,9 +12,10 @@ from distroml.spec import JobSpec
 
 
 def seat_of(join: Join, spec: JobSpec, store: str, *, failed_at_start: bool = False) -> Seat:
-    """Return a rank's ``Seat``, with buddies paired across the outermost tier at which that is balanced.
+    """Return a rank's identity and topology, including which rank backs up each rank's memory snapshot.
 
-    The pairing is the same as for the ranks of a sharded adapter.
+    Ranks are paired as for a sharded adapter. Failure domains are those of the outermost tier that separates every
+    pair, or else the nodes.
     """
     nodes, locations = join.nodes or ("",) * join.world_size, join.rank_locations
     holders = layout_of_shards(spec, join.world_size, nodes, locations).holders

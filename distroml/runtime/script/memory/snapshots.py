@@ -88,12 +88,15 @@ class Snapshots:
     def take(
         self, step: int, blobs: Mapping[Digest, Tensor] | None, frozen: Collection[Digest]
     ) -> bool:
-        """Copy a rank's blobs, the outline first, into its node's memory.
+        """Store this rank's blobs as the memory snapshot of ``step``, and return whether it was taken.
 
-        Returns False, and leaves the last snapshot as it is, if any rank has None.
+        Args:
+            blobs: the state's tensors by digest, starting with the manifest. If any rank passes None, no snapshot is
+                taken and the previous one stays.
+            frozen: the blobs that are not expected to change.
 
         Raises:
-            TooLittleMemory: nothing was copied.
+            TooLittleMemory: a node has too little free memory. Nothing was copied.
         """
         self.wait()
         arena, held = self._arena, self._arena.held
@@ -157,7 +160,7 @@ class Snapshots:
                 )
 
     def _open_arenas(self) -> tuple[Arena, list[Arena]]:
-        """Take over one of the node's arenas, or make one. Return it, and those of the node's other ranks."""
+        """Open this rank's in-memory snapshot file and those of the node's other ranks, creating missing ones."""
         index, count = self._team.index(self._seat.rank), len(self._team)
         if index == 0:
             _, files = keeper.ask(self._directory, self._seat.rank)

@@ -227,7 +227,10 @@ class Training:
         self._due_step = self._step + self._every
 
     def _restore(self, outline: plans.Digest) -> None:
-        """Load a snapshot on all ranks, or drop it on all and fail, so that the next start does without."""
+        """Load the memory snapshot whose manifest has the digest ``outline``, together with all other ranks.
+
+        If any rank fails, all drop the snapshot and raise, so that the next start uses the script's own checkpoint.
+        """
         problem = ""
         try:
             self._state.restore(outline, self._snapshots.blobs())

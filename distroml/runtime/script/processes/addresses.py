@@ -53,7 +53,7 @@ class Offer(Struct, frozen=True, array_like=True):
     local_rank: int = 0
     """The local rank that the script was started with."""
     holds_state: bool = False
-    """Whether the rank's script holds the training state, as in ``Marks``."""
+    """Whether the rank's script holds the training state for a recovery in place."""
     files: str = ""
     """The ``KEY@HOST:PORT`` of this worker's file server, or an empty string if it runs none."""
     has_fallen_back: bool = False

@@ -1,4 +1,4 @@
-"""Wakes a worker's main thread when a child has ended, an order has come, or one of its descriptors can be read."""
+"""Wakes a worker's main thread when a child exits, the agent sends a message, or a descriptor is readable."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ class ProcessManager:
         self.local_rank = 0
         """The local rank that the script was started with."""
         self.has_fallen_back = False
-        """Whether its last script could not recover in place, although the job asks for that."""
+        """Whether the worker's last script could not recover in place, although the job requests that."""
         self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
         lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
         self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
@@ -73,7 +73,7 @@ class ProcessManager:
         """The folder as scripts see it, from ``prepare`` on."""
         self.standby = StandbySlot(self._root, wanted=plan.spec.standby)
         self.program: Program | None = None
-        """The script. One that uses ``distroml.elastic`` stays between generations."""
+        """The current script process. It outlives generations with ``distroml.elastic`` or recovery in place."""
 
     def install(self, check: Callable[[], None]) -> None:
         """Fetch the job's secrets and install its packages, once. ``check`` may raise to abort.
@@ -188,7 +188,7 @@ class ProcessManager:
         """Kill the script and all its descendants, but not the standby process.
 
         Raises:
-            KillFailed: something does not end.
+            KillFailed: a killed process did not exit in time.
         """
         self.await_shutdown()
         end_all(but_for=self.standby.pids)

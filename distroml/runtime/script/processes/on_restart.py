@@ -94,7 +94,10 @@ def _newest(matches: list[str], pattern: str, folder: Path) -> str:
 
 
 def _suitability(path: str, name: str, folder: Path) -> tuple[bool, ...]:
-    """Rank a match; higher is better. ``name`` is the part of it that the pattern leaves open."""
+    """Return a sort key for how much ``path`` looks like a complete, regular checkpoint. Higher is better.
+
+    ``name`` is the part of the path that the wildcard matched.
+    """
     text = _MARKED_BEST.sub("", f"{name} {os.path.basename(path)}".lower())
     words = set(re.findall("[a-z]+", text))
     return (

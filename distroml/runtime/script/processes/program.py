@@ -97,11 +97,11 @@ class Program:
         self._targets: list[int | str] = []
         self.pid = 0
         self.is_cold = True
-        """Whether the process became a rank without already waiting at its standby gate."""
+        """Whether the process became a rank without first being a ready standby process."""
         self.can_be_fenced = False
         """Whether the command runs Python directly and has loaded ``inside``, as a standby process requires."""
         self.waits_before = ""
-        """The action before which the standby process waits at its gate, or an empty string."""
+        """A description of the action before which the standby process is blocked, or "" if it is not ready."""
         self.has_met = self.has_caught_up = self.is_elastic = False
         self.first_top: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
@@ -129,6 +129,8 @@ class Program:
     def start(self, generation: int, late: Mapping[str, str], words: Sequence[str] = ()) -> None:
         """Run the script as a rank of ``generation``, by releasing it from standby or by spawning it.
 
+        ``late`` holds the generation's environment variables, and ``words`` any extra command-line arguments.
+
         Raises:
             InvalidSpec: there is no such command or file.
             OSError: there are no resources for another process.
@@ -146,13 +148,15 @@ class Program:
         set_expendable(self.pid, False)
         self.is_cold = not self.waits_before
         if self.is_cold:
-            send([self.pid], signal.SIGURG)  # calls it to the gate, wherever it is
+            send([self.pid], signal.SIGURG)  # interrupt it to read the release message
         send([self.pid], signal.SIGCONT)
         with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
             pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
 
     def stand_by(self, running: Program, code: Collection[str]) -> None:
-        """Spawn the script as the standby process for ``running``. It runs until its fence stops it.
+        """Spawn the script as the standby process for ``running``. It blocks before its first side effect.
+
+        ``code`` lists the submitted files, which it may read without blocking.
 
         Raises:
             InvalidSpec, OSError: as for ``start``.

@@ -90,7 +90,10 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
 
 
 def for_recovery(*, in_place: bool) -> dict[str, str]:
-    """Return the defaults that shorten a recovery in place, in which a new process touches all of its memory for the first time."""
+    """Return default environment variables that speed up a recovery in place, if the job uses it.
+
+    They tune ``malloc``, because a replacement process has to fault in all of its memory.
+    """
     return {"GLIBC_TUNABLES": MALLOC_TUNABLES} if in_place else {}
 
 

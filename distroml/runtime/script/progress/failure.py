@@ -53,11 +53,12 @@ _NAMESPACE_ADVICE: Final = (
 
 
 def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
-    """Describe how a script ended.
+    """Describe how a script failed, with its error, its traceback and advice for common causes.
 
     Args:
-        error_file: where ``@record`` of ``torch.distributed.elastic`` leaves an exception.
-        output: the end of what it printed.
+        at: the time of the exit.
+        error_file: the file to which ``@record`` of ``torch.distributed.elastic`` writes an exception.
+        output: the end of the script's output.
     """
     error, traceback = _recorded(error_file)
     if not error and exit_code in (1, -signal.SIGABRT):  # Gloo's threads abort a Python that ends

@@ -77,7 +77,10 @@ class Observer:
             return self.progress.records(time.time())
 
     def poll(self, standby: Iterable[int], *, final: bool = False) -> None:
-        """Poll the script's messages, metrics and activity. With ``final``, read everything that remains."""
+        """Poll the script's messages, metrics and activity, ignoring the processes with pids in ``standby``.
+
+        With ``final``, the remaining output is read too.
+        """
         now_s = time.monotonic()
         # A failed script is not polled again. After a kill, the recovery is more urgent than metrics.
         final |= self._program is not None and (self._program.exit_code() or 0) > 0

@@ -30,7 +30,7 @@ class Started(_News, frozen=True):
 
 
 class Waits(_News, frozen=True):
-    """A standby process is waiting at its gate, before the action described by ``before``."""
+    """A standby process is blocked until its release, before the action described by ``before``."""
 
     before: str
 
@@ -119,7 +119,7 @@ class AtRisk(_News, frozen=True):
 
 
 class CaughtUp(_News, frozen=True):
-    """The script has the state of a job that recovers in place, and could send it to a newcomer."""
+    """The script has the state of a job that recovers in place, and could send it to a replacement process."""
 
     step: _Step | None = None
 

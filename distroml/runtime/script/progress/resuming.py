@@ -7,11 +7,11 @@ from distroml.runtime.script.progress.tracker import ScriptProgress
 
 
 def resumption_shown(progress: ScriptProgress, *, had_save: bool, had_files: bool) -> Resumption:
-    """Conclude from a restart whether the script loads its saves.
+    """Infer from a restarted script's progress whether it resumes from its checkpoints.
 
     Args:
-        had_save: a save was stored when it started.
-        had_files: its working directory had anything that might be one.
+        had_save: whether a stored checkpoint existed when the script started.
+        had_files: whether its working directory had any file that might be a checkpoint.
     """
     if progress.resume_step:
         return Resumption.RESUMED if had_files else Resumption.FROM_ELSEWHERE

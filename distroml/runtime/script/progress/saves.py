@@ -62,11 +62,12 @@ class SaveTimes:
         self.revision += 1
 
     def newest(self, stored: Sequence[StoredFile], known: Mapping[int, int]) -> StoredSave | None:
-        """Choose the newest save whose step is known, or else the newest of all.
+        """Return the newest stored checkpoint whose step is known, else the newest of all, or None.
 
         Args:
-            stored: the newest first.
-            known: steps by the exact time of a file, also from other ranks and earlier starts.
+            stored: the stored files, newest first.
+            known: the step of each checkpoint by its exact modification time, including those from other ranks and
+                earlier starts.
         """
         undated = None
         for file in stored:

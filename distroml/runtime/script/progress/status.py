@@ -38,7 +38,7 @@ class Status:
         link.phase(self.position, self._marks)
 
     def mark(self, **marks: object) -> None:
-        """Note stages of a recovery, to be reported with the next phase."""
+        """Update the recovery's timestamps and facts (fields of ``Marks``), to be sent with the next phase change."""
         self._marks = replace(self._marks, **marks)
 
     def report_preparing(self) -> None:
@@ -57,12 +57,12 @@ class Status:
         joins: bool,
         holds_state: bool,
     ) -> None:
-        """Report the script's position.
+        """Report a running script's phase, step and metrics to the agent.
 
         Args:
-            loop: what ``distroml.elastic`` has last reported in this generation.
-            joins: whether such a loop has yet to begin with its steps.
-            holds_state: as in ``Marks``.
+            loop: the latest report in this generation from ``distroml.elastic`` or recovery in place.
+            joins: whether such a loop is still joining the generation.
+            holds_state: whether the script holds the training state for a recovery in place.
         """
         progress, marks, now_s = observer.progress, self._marks, time.monotonic()
         self._resume_step = progress.resume_step

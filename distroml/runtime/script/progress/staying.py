@@ -1,4 +1,4 @@
-"""Pure decisions for recovery in place: the local ranks of newcomers, and reasons to restart instead."""
+"""Pure decisions for recovery in place: the local ranks of replacement processes, and reasons to restart instead."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended:
     """Return why the script cannot recover in place, or an empty string while it still may.
 
     Args:
-        has_attached: a script has connected to its worker in order to stay.
+        has_attached: whether a script has connected to its worker's relay, as recovery in place does.
+        has_ended: whether the script has exited.
     """
     if progress.fallback:
         return progress.fallback
@@ -49,7 +50,7 @@ def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended:
 
 
 def why_not_joining(progress: ScriptProgress, error: str) -> str:
-    """Return why this newcomer, and any successor, cannot join the survivors, or an empty string.
+    """Return why this replacement process, and any successor, cannot join the survivors, or an empty string.
 
     Args:
         error: the error with which the newcomer exited, if any.

@@ -115,7 +115,7 @@ class ScriptProgress:
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
 
     def continues(self, before: ScriptProgress, *, survived: bool) -> None:
-        """Carry over the previous generation's progress, for a survivor or a newcomer that replays its step."""
+        """Carry over the previous generation's progress, for a survivor or a replacement process that replays its step."""
         self.latest, self.reported = dict(before.latest), dict(before.reported)
         self._sources = dict(before._sources)
         if survived:
@@ -124,7 +124,7 @@ class ScriptProgress:
             self._repeated = before.reported
 
     def forget_metrics(self) -> None:
-        """Discard the pending metrics, which a newcomer logged before reaching its resume point.
+        """Discard the pending metrics, which a replacement process logged before reaching its resume point.
 
         In the history they would hide all steps in between.
         """
@@ -267,7 +267,7 @@ class ScriptProgress:
             self._pending.add(metric_step, name, value)
 
     def _is_repeated(self, source: Source, name: str, step: int) -> bool:
-        """Return whether a metric value is a duplicate from a newcomer's setup or replayed step.
+        """Return whether a metric value is a duplicate from a replacement process's setup or replayed step.
 
         Output and files are read with a delay, so for those sources only a higher step shows that it has caught up.
         """

@@ -103,7 +103,10 @@ class ModelState:
 
 
 def check_same_names(kind: str, saved: Iterable[str], live: Iterable[str]) -> None:
-    """Raise ``DistroMLError`` if a snapshot and this process differ in the names of their parameters, or of another ``kind``."""
+    """Raise ``DistroMLError`` if the ``saved`` and ``live`` names differ.
+
+    ``kind`` says in the message what they name, such as "parameter" or "buffer".
+    """
     if other := sorted({*saved} ^ {*live}):
         raise DistroMLError(f"only one of the two processes has the {kind} {other[0]}")
 

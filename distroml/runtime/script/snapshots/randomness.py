@@ -33,7 +33,10 @@ class Randomness:
                 set_state(generator, states[name])
 
     def take_over(self, states: dict[str, Any]) -> None:
-        """Load a lost process's states, also for an accelerator that it began to use during training, as ``torch.compile`` does."""
+        """Load a lost process's RNG states, first initializing the accelerator if they include its state.
+
+        The lost process may have first used the accelerator during training, as ``torch.compile`` does.
+        """
         if _ACCELERATOR in states and torch.accelerator.is_available():
             torch.accelerator.current_stream()  # initializes it
         self.load_state_dict(states)

@@ -92,7 +92,7 @@ class Relay:
         self._keys: list[RendezvousKeys] = []
         """The newest generation's keys; the agent sends them after its ``Join``, each once."""
         self._joined = self._over = self._vacated = 0
-        """The newest generations that the script was told to join, that is over, and that must stop gracefully."""
+        """The numbers of the last generations that were joined, aborted and asked to stop gracefully."""
         self._stop = False
         listener = socket.socket(socket.AF_UNIX)
         listener.bind("\0" + self.address)
@@ -136,16 +136,17 @@ class Relay:
             self._admit()
 
     def await_parked(self, generation: int, timeout_s: float) -> bool:
-        """Abort ``generation`` in the script, and return whether the script parks within the timeout."""
+        """Abort ``generation`` in the script, and return whether it is waiting for the next one within the timeout."""
         with self._changed:
             self._end(generation)
             self._changed.wait_for(lambda: self._waiting or not self.attached, timeout_s)
             return self._waiting is not None
 
     def keeps(self, join: Join) -> bool:
-        """Return whether the parked script can continue with the rank in ``join``.
+        """Return whether the script, which is waiting between generations, can continue with the rank in ``join``.
 
-        A script that is pinned to another rank first hands its state over to its successor, and must then be killed.
+        A script that may have cached a different rank or world size is first asked to write its state for its
+        successor. The caller must then kill it.
         """
         with self._changed:
             if self._waiting is None or self._join is None:
@@ -157,7 +158,7 @@ class Relay:
             return False
 
     def is_parked_as(self, join: Join) -> bool:
-        """Return whether the script is parked, and had the rank, world size and local rank of ``join``."""
+        """Return whether the script is between generations, and had the rank, world size and local rank of ``join``."""
         with self._changed:
             return bool(self._waiting and self._join and _place(join) == _place(self._join))
 

@@ -50,12 +50,14 @@ class Survival:
 
     @property
     def is_loading(self) -> bool:
-        """Whether the script is a newcomer that has not reached the survivors' step yet."""
+        """Whether the script is a replacement process that has not reached the survivors' step yet."""
         return self.is_newcomer and self._manager.program is not None and not self._has_caught_up
 
     @property
     def is_plain(self) -> bool:
-        """Whether an in-place script is monitored like any other: before its first step, or after a fallback."""
+        """Whether the job requests recovery in place, but the script has not reached a step boundary or has disabled
+        it.
+        """
         return self.in_place and bool(self._progress.fallback or not self._has_caught_up)
 
     @property
@@ -96,7 +98,8 @@ class Survival:
     def kill_if_restart_needed(self, error: str = "") -> str:
         """Kill the script if all ranks must restart, and return the reason, or else an empty string.
 
-        The next offer notifies the other ranks.
+        ``error`` is the error with which the script exited, if any. The other ranks learn the reason at the next
+        rendezvous.
         """
         reason = self._relay.restarting
         if not reason and self.is_newcomer:

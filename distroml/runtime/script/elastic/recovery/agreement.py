@@ -142,7 +142,7 @@ class SnapshotRecovery(RecoveryExecutor):
         self._snapshot = self._share(self._snapshot, source, others)
 
     def _share(self, local: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
-        """Send the memory snapshot of ``source`` to the ranks ``behind``, and return this rank's copy.
+        """Send the memory snapshot of rank ``source`` to the outdated ranks in ``behind``, and return this rank's.
 
         Other ranks that are up to date may each send a share of the large tensors.
         """

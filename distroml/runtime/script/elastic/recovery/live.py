@@ -30,7 +30,7 @@ LARGE_BYTES = 64 * 1024
 """The size below which tensors are cloned on their device, so that a step may change them at any time."""
 
 Key = tuple[int, str]
-"""A tensor's piece or ``COMMON``, and its name."""
+"""A tensor's key: the index of its piece of sharded state (``COMMON`` if replicated), and its name."""
 
 
 class LiveSnapshot:

@@ -32,7 +32,11 @@ from distroml.spec import JobSpec
 
 
 class PieceState(ABC):
-    """The sharded part of a script's state, split into ``resources.workers`` pieces at any world size."""
+    """The sharded part of a script's state.
+
+    The state is split into ``resources.workers`` fixed shards, called pieces, regardless of the world size. The rest,
+    called the common part, is replicated on all ranks.
+    """
 
     copied = "the state (copy_every)"
     """The name, for messages, of the state that is copied periodically, and of the setting that controls it."""
@@ -45,11 +49,11 @@ class PieceState(ABC):
 
     @abstractmethod
     def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
-        """Compute ``layout`` for the ranks of a new generation."""
+        """Compute ``layout``, which assigns the state's shards to the ranks of a new generation."""
 
     @abstractmethod
     def restore(self, snapshot: Snapshot) -> ByPiece:
-        """Restore this rank's state, and return the pieces that it has to keep."""
+        """Restore this rank's state from a memory snapshot, and return the shards that it must hold for recovery."""
 
     def is_due(self, step: int) -> bool:
         """Return whether a memory snapshot is due after ``step``."""
@@ -57,23 +61,23 @@ class PieceState(ABC):
 
     @abstractmethod
     def update_buddies(self) -> None:
-        """Exchange the data that the holders of each piece need before ``copy`` or ``live``."""
+        """Update the redundant copies of each shard on other ranks. Call this before ``copy`` or ``live``."""
 
     @abstractmethod
     def live(self) -> tuple[StateBlob, ByPiece]:
-        """Return the common part and the pieces, with tensors that later steps may change."""
+        """Return the replicated state and this rank's shards, with tensors that later steps may change."""
 
     @abstractmethod
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
-        """Copy the common part and the pieces to host memory. See ``State.copy`` for ``reuse``."""
+        """Copy the replicated state and this rank's shards to host memory. See ``State.copy`` for ``reuse``."""
 
     @abstractmethod
     def split(self, whole: Snapshot) -> Snapshot:
-        """Split an unsharded memory snapshot into its common part and all pieces."""
+        """Split an unsharded memory snapshot into its replicated part and all of its shards."""
 
     @abstractmethod
     def merge(self, snapshot: Snapshot) -> Snapshot:
-        """Merge all pieces of a memory snapshot into whole tensors, reversing ``split``."""
+        """Merge all shards of a memory snapshot into whole tensors, reversing ``split``."""
 
 
 class ShardedOptimizers(PieceState):
@@ -177,9 +181,9 @@ class ShardedOptimizers(PieceState):
 
 
 class FeedbackPieces(PieceState):
-    """The error feedback of gradient compression, in which piece i belongs to rank i.
+    """The error feedback (residuals) of gradient compression, in which shard i belongs to rank i.
 
-    Pieces beyond the last rank have no residuals, and all ranks hold them.
+    Shards beyond the last rank have no residuals, and all ranks hold them.
     """
 
     copied = "the error feedback (compression.copy_every_n_steps)"

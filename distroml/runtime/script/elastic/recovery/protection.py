@@ -1,4 +1,4 @@
-"""Makes each committed step recoverable, with a copy or a cheaper live memory snapshot.
+"""Makes each committed step recoverable, with a copy or a live memory snapshot that only references the tensors.
 
 A live snapshot is valid until the next optimizer update starts. From then until the commit, only the last copy is
 usable: the survivors have the new weights, but not the generators and values that the failed rank would have had at the
@@ -60,12 +60,10 @@ class StepProtection:
     def commit(
         self, group: RankGroup, step: int, own: ByRank, *, copies: bool, saves: bool
     ) -> None:
-        """Copy a finished step's state, or take a live memory snapshot of it.
+        """Make a finished step recoverable. All ranks must call this together, with the same flags.
 
-        All ranks must call this together, with the same flags.
-
-        Raises:
-            CollectiveBroken: a rank is gone.
+        If ``copies`` or ``saves`` is set, the state is copied to host memory. Otherwise a live memory snapshot only
+        references it. ``own`` is the serialized per-rank state. A failed rank causes ``CollectiveBroken``.
         """
         keeping, self._live = self._store, None
         if copies or saves:

@@ -68,7 +68,7 @@ class ReplicatedState:
         return max((path for path in paths if path and path.exists()), key=step_in, default=None)
 
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
-        """Commit a step that all ranks have finished, copying the state if needed.
+        """Commit a step that all ranks have finished, copying the state and the per-rank values ``own`` if needed.
 
         Args:
             saves: whether a call to ``save`` follows.
@@ -107,7 +107,7 @@ class ReplicatedState:
             )
 
     def is_needed_on_disk(self, rank: int, nodes: Sequence[str]) -> bool:
-        """Return whether ``rank`` must call ``hand_over`` when all ranks restart.
+        """Return whether ``rank`` must write its memory snapshot to disk (``hand_over``) when all ranks restart.
 
         ``nodes`` lists the node of each rank, or is empty if that is unknown.
         """

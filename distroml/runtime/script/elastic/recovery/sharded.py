@@ -1,7 +1,8 @@
-"""Stores, saves and recovers the state of an elastic script when each rank has only some pieces.
+"""Stores, saves and recovers the state of an elastic script when each rank has only some shards (pieces).
 
-A rank overwrites its memory snapshot only after a vote (``recovery.vote``). If the vote is interrupted, it keeps both
-versions. The state file has whole tensors, so a run can resume from it with any strategy and world size.
+A rank overwrites its memory snapshot only after all ranks have confirmed that they will update theirs
+(``recovery.vote``). If that exchange is interrupted, it keeps both versions. The state file has whole tensors, so a run
+can resume from it with any strategy and world size.
 """
 
 from __future__ import annotations
@@ -66,7 +67,11 @@ class _PieceRecovery(SnapshotRecovery):
         self._send_parts(source, others, moves_to(pieces.layout, held))
 
     def _send_parts(self, source: int, behind: list[int], moves: list[Move]) -> None:
-        """Send the common part to the ranks ``behind``, and each piece to its new holders."""
+        """Exchange state with the other ranks, and update this rank's memory snapshot with what it receives.
+
+        Rank ``source`` provides the replicated state for the outdated ranks in ``behind``. Each of ``moves`` then
+        copies one shard from one rank to another. All ranks must call this together.
+        """
         local = self._snapshot
         common = self._share(local and replace(local, pieces={}), source, behind)
         pieces = local.pieces if local else {}
@@ -81,7 +86,7 @@ class ShardedState(ReplicatedState):
         super().__init__(state, saver)
         self._pieces, self._has_old_ranks = pieces, False
         self._spare: Snapshot | None = None
-        """A second version, stored while this rank does not know which of the two the other ranks have."""
+        """A second memory snapshot, stored while this rank does not know which of the two steps the others have."""
 
     @property
     def newest_step(self) -> int:
@@ -90,7 +95,7 @@ class ShardedState(ReplicatedState):
     # --- between generations -----------------------------------------------------------------------------------
 
     def resume(self, group: RankGroup, meeting: RecoveryContext) -> Resumed:
-        """Recover this rank's pieces together with the other ranks, and restore the script's objects.
+        """Recover this rank's shards of the state together with the other ranks, and restore the script's objects.
 
         Raises:
             StateLost: a piece has no holder left and there is no state file, so this process must restart.
@@ -124,14 +129,14 @@ class ShardedState(ReplicatedState):
             *max((snapshot.began for snapshot in versions.values()), default=(0, 0)),
         )
 
-    def _recover(self, group: RankGroup, meeting: RecoveryContext) -> tuple[Snapshot, Resumed]:
-        """Plan and execute the recovery, and wait until every rank has its pieces."""
+    def _recover(self, group: RankGroup, context: RecoveryContext) -> tuple[Snapshot, Resumed]:
+        """Plan and execute the recovery, and wait until every rank has its shards of the state."""
         pieces, file = self._pieces, self._newest_file()
         recovery = _PieceRecovery(
-            group, self._state, meeting, file, self._recovered_generation, pieces
+            group, self._state, context, file, self._recovered_generation, pieces
         )
         statuses = recovery.gather_statuses()
-        pieces.join(group, meeting.nodes)
+        pieces.join(group, context.nodes)
         holdings = gather_values(group, self._holding(), Holding)
         plan = plan_recovery(
             [status.memory(holding) for status, holding in zip(statuses, holdings, strict=True)],

@@ -112,7 +112,7 @@ class State:
     def copy(
         self, common: StateBlob, pieces: ByPiece, reuse: Snapshot | None
     ) -> tuple[StateBlob, ByPiece]:
-        """Copy the common part and the pieces of a live state to host memory.
+        """Copy the replicated state (``common``) and this rank's shards (``pieces``) to host memory.
 
         Args:
             reuse: this rank's only memory snapshot, which is overwritten. It becomes invalid even if this raises.

@@ -17,7 +17,7 @@ Release d87c5ace reports 0. Its ranks meet newer ones when a new version is inst
 """
 _ROW = struct.Struct(">qq32s32sqq2081s")
 _PADDING = bytes(33) + b"null"
-"""The unused end of a row, which release d87c5ace still parses."""
+"""The unused end of a serialized status, which release d87c5ace still parses."""
 _NO_STATE = -1
 
 
@@ -62,7 +62,10 @@ class ScriptStatus(NamedTuple):
         return status._replace(memory_step=step) if in_memory else status._replace(saved_step=step)
 
     def memory(self, holding: Holding | None = None) -> RankMemory:
-        """Describe the rank for ``plan_recovery``, given its ``holding`` if the state is sharded."""
+        """Describe the rank's in-memory state for ``plan_recovery``.
+
+        For a sharded state, ``holding`` lists the shards that the rank has for each step.
+        """
         has_started = self.generation > 0
         if holding is not None:
             positions = [Position(step) for step in holding.pieces]

@@ -24,7 +24,7 @@ class CopyPolicy(NamedTuple):
 def choose_copies(
     asked: int | Literal["auto"] | None, *, on_gpu: bool, may_leave_early: bool
 ) -> CopyPolicy:
-    """Decide how often the state is copied to host memory.
+    """Decide how often the state is copied to host memory. ``asked`` is the script's ``copy_every``, if set.
 
     On a GPU a copy can take longer than a step, and few failures occur during the optimizer update, where they cost
     steps. On a CPU the opposite holds. A loop that may exit early is copied every step, because it saves its last copy,

@@ -44,13 +44,13 @@ class Snapshot:
     own: ByRank
     world_size: int
     pieces: ByPiece = field(default_factory=dict)
-    """The pieces of a sharded state that this rank holds."""
+    """The shards of a sharded state that this rank holds, by index."""
     began: tuple[int, int] = (0, 0)
     """The generation that last recovered a sharded state, and the step from which it resumed."""
 
     @property
     def parts(self) -> ByPiece:
-        """The common part and the pieces."""
+        """The replicated state, under the key ``COMMON``, and this rank's shards, by index."""
         return {COMMON: self.shared, **self.pieces}
 
     def as_blob(self) -> StateBlob:

@@ -1,4 +1,4 @@
-"""The journal of collective results, against which a newcomer replays the work of the lost process."""
+"""The journal of collective results, against which a replacement process replays the work of the lost process."""
 
 from __future__ import annotations
 
@@ -92,7 +92,10 @@ class Journal:
             self._count += 1
 
     def vacate(self, addresses: Container[int], device: Callable[[], torch.device]) -> None:
-        """Replace the borrowed results at ``addresses`` with copies. ``device`` is called only if there are any."""
+        """Copy the results that still alias DDP's buckets at ``addresses``, so that the buckets can be overwritten.
+
+        ``device`` returns where to store the copies, and is called only if there are any.
+        """
         for (section, index), result in list(self._borrowed.items()):
             if result.data_ptr() in addresses:
                 entries = self.sections[section]

@@ -50,7 +50,8 @@ class Network:
     def reduce(self, operation: Operation, result: Tensor) -> None:
         """Fill ``result`` with the reduction of what all ranks send."""
         blocks, rank = self._cut(operation.sent, result), self._peers.rank
-        # All receives come first: Gloo announces each to its sender, and that notice would queue behind this rank's data.
+        # Post all receives first. Gloo notifies the sender of each, and that notification would queue behind this
+        # rank's data.
         arrivals = [self._receive(block.received, 2 * index) for index, block in enumerate(blocks)]
         pending = [self._receive(block.result, 2 * index + 1) for index, block in enumerate(blocks)]
         pending += [

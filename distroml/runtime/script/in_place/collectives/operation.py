@@ -46,7 +46,7 @@ class Kind(Enum):
 
 
 OURS = frozenset((Kind.FIRST_GRADIENT, Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
-"""The collectives that DistroML adds to those of the script. Ranks that have fallen back skip them."""
+"""The collectives that DistroML adds to the script's. Ranks skip them once recovery in place is disabled."""
 
 
 def tensor_of(data: bytes | memoryview) -> Tensor:

@@ -72,7 +72,9 @@ class Transport:
             SHARE_AFTER if may_share and self._size <= MAX_SHARING_RANKS else -1
         )
         self._slots: list[list[Tensor]] = []
-        """Double-buffered shared memory, by turn and rank. A barrier separates reading a slot from reusing it."""
+        """Double-buffered shared memory, indexed by buffer and rank. A barrier separates reading a slot from reusing
+        it.
+        """
         self._views: list[list[memoryview]] = []
         self._turn = 0
         self._shared_sum = empty_bytes(0)
@@ -147,9 +149,10 @@ class Transport:
         return [row + rest.numpy().tobytes() for row, rest in zip(rows, rests, strict=True)]
 
     def _why_apart(self, own: str, signatures: Sequence[str], reason: str) -> str:
-        """Handle ranks that are in different collectives: return a reason to fall back, or raise.
+        """Handle ranks that are in different collectives: return a reason to disable recovery in place, or raise.
 
-        Falling back is for mismatches that involve an internal collective, which are not the script's fault.
+        A reason is returned for mismatches that involve an internal collective, which are not the script's fault.
+        ``own`` is this rank's entry in ``signatures``.
         """
         if Kind.EXIT.value in signatures and not reason:
             if own != Kind.EXIT.value:  # the rank that exited reports the cause

@@ -59,9 +59,10 @@ def _place(options: dict[str, Any]) -> tuple[int, int]:
 
 
 def _is_another_world(rank: int, world_size: int) -> bool:
-    """Return whether a process group belongs to a different world than the job's, and is left to torch.
+    """Return whether a process group has a different rank or world size than the job, and so is left to torch.
 
-    An inference engine may create one within a rank after training. If it has several ranks, this also falls back.
+    An inference engine may create such a group within a rank after training. If it has several ranks, this call also
+    disables recovery in place.
     """
     assert session.member is not None
     if (rank, world_size) == (session.member.group.rank, session.member.group.world_size):
@@ -150,7 +151,7 @@ def _register(group: WaitingGroup, backend: str, store: c10d.Store, tag: str | N
 
 
 def _unregister(group: c10d.ProcessGroup) -> None:
-    """Remove a group from c10d's tables without shutting it down, as ``destroy_process_group`` would."""
+    """Remove a group from c10d's tables. Unlike ``destroy_process_group``, this does not shut it down."""
     known = torch_compat.known_groups
     torch_compat.unregister_group(known.pg_names.pop(group))
     for table in (known.pg_map, known.pg_backend_config, known.pg_to_tag):

@@ -60,11 +60,11 @@ def _make_reducer(
     if not isinstance(group, WaitingGroup) or group.channel.is_plain or static_graph:
         make(wrapper, parameters, is_sparse, names, static_graph)
         return
-    if not wrapper.find_unused_parameters:  # else the first buckets stay, and have that order
+    if not wrapper.find_unused_parameters:  # otherwise DDP never rebuilds its buckets
         names = {len(parameters) - 1 - index: name for index, name in names.items()}
         parameters, is_sparse = parameters[::-1], is_sparse[::-1]
     wrapper.process_group = gradients = GradientGroup(group, parameters)
-    session.wrappers[wrapper] = gradients  # torch keeps only the part that is in C++
+    session.wrappers[wrapper] = gradients  # torch references only the C++ part of the group
     try:
         make(wrapper, parameters, is_sparse, names, static_graph)
     finally:

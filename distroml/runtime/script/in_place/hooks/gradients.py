@@ -84,10 +84,10 @@ class GradientGroup(WaitingGroup):
         self._expects_backward = True
 
     def _before_gradient(self, parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
-        """Free the buckets for a new backward pass.
+        """Free DDP's buckets for a new backward pass, when its first gradient arrives.
 
-        Their sums are needed until a new process could show, within the present step, that it computes what the lost one did.
-        The first gradient's checksum serves for that.
+        The buckets hold the previous sums, which a replay needs until it can be verified within the current step. The
+        ranks therefore first exchange a checksum of this gradient. Sums that are still needed are then copied out.
         """
         if not self._expects_backward:
             return
@@ -133,7 +133,7 @@ class GradientGroup(WaitingGroup):
         def deliver(result: Tensor) -> Sequence[Tensor]:
             if result.data_ptr() == bucket.data_ptr():
                 return tensors
-            if bucket.is_cpu:  # the reducer takes a sum from wherever it is
+            if bucket.is_cpu:  # the reducer accepts a result outside its bucket
                 return [result.view(bucket.dtype).view(bucket.shape)]
             return fill(tensors, result)
 
@@ -180,7 +180,10 @@ def _is_repeatable(device: torch.device) -> bool:
 
 
 def first_checksum(gradient: Tensor | None, accumulated: Tensor | None) -> Tensor:
-    """Return a checksum of a gradient and its accumulated value, or no bytes if it could not verify a step."""
+    """Return a checksum of a gradient and its accumulated value, for verifying a replayed step.
+
+    The result is empty if the gradient is missing, sparse, all zero, or too small to tell batches apart.
+    """
     terms = [term for term in (gradient, accumulated) if term is not None]
     if gradient is None or any(term.layout != torch.strided for term in terms):
         return tensor_of(b"")

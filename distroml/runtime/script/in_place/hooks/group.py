@@ -1,4 +1,4 @@
-"""The script's process group. Supported collectives use a channel, and the rest use torch's own group."""
+"""The script's process group. Supported collectives are journaled for recovery, and the rest go to torch."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ Prepared = tuple[Operation, Callable[[Tensor], object]] | None
 
 
 def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., Any]:
-    """Turn ``prepare`` into a process group method. ``name`` is torch's name for it, if that differs."""
+    """Build a recoverable process group method from ``prepare``, which describes the collective.
+
+    Unsupported forms of the call go to torch's own group. ``name`` is torch's name for the method, if that differs.
+    """
     name = name or prepare.__name__
 
     def collective(self: WaitingGroup, *arguments: Any, **named: Any) -> Any:
@@ -105,7 +108,7 @@ class WaitingGroup(c10d.ProcessGroup):
             self.plain.shutdown()
 
     def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
-        """Disable recovery in place, and forward an unsupported call to torch's own group."""
+        """Disable recovery in place, and call method ``name`` of torch's own group. ``what`` describes it in the log."""
         session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
         if name not in _MESSAGES:
             self.channel.drain()
@@ -182,7 +185,10 @@ def on_host(tensors: list[Tensor]) -> Tensor:
 
 
 def fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
-    """Copy a result into ``tensors``. It writes through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
+    """Copy a collective's result into ``tensors``, split equally among them.
+
+    Like torch's backends, this writes through ``.data``, because DDP broadcasts buffers that autograd has saved.
+    """
     if len(result):
         with torch.inference_mode(tensors[0].is_inference()):
             for tensor, part in zip(

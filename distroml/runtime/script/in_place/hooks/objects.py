@@ -50,7 +50,10 @@ def _broadcast(call: Callable[..., None], /, *arguments: Any, **named: Any) -> N
 
 
 def _scatter(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    """Send all shares to all ranks, so that any of them can keep the result for any other. Each unpickles only its own."""
+    """Implement ``scatter_object_list`` as a broadcast, so that any rank can replay the result for any other.
+
+    Each rank unpickles only its own object.
+    """
     options = arguments_of(call, *arguments, **named)
     shares, output = options["scatter_object_input_list"], options["scatter_object_output_list"]
     group = _ours(options)

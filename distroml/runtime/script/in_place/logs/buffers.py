@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from distroml.runtime.script.in_place.logs.ends import Deflation
 
 MAX_QUEUE_WAIT_S, QUEUE_WAIT_SHARE = 1.0, 0.02
-"""How long training waits for writing threads: at one step, and as a share of its time."""
+"""The limits on waiting for log writer threads: in seconds per step, and as a fraction of the training time."""
 _ENCODERS = frozenset(("bz2", "gzip", "lzma", "tarfile", "zipfile"))
 
 
@@ -61,14 +61,16 @@ class Handle(NamedTuple):
 
 
 def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
-    """Flush the regular files among these, and return them by their real paths. Pipes and devices could block.
+    """Flush the regular files in ``files``, and return their handles by real path.
+
+    Pipes and devices are skipped, because flushing them could block.
 
     Args:
-        files: each with the module that opened it.
+        files: pairs of a file object and the name of the module that opened it.
     """
     handles: dict[str, Handle] = {}
     compressors: dict[int, GzipFile] = {}
-    for file, opener in reversed(list(files)):  # a layer is made after the one below it
+    for file, opener in reversed(list(files)):  # flush wrappers before the files that they wrap
         with suppress(
             Exception
         ):  # it is closed, or has an error that the script's next write gets too

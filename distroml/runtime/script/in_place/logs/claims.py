@@ -14,7 +14,10 @@ from distroml.runtime.script.inside.in_place.shared_logs import claims_of
 
 
 class FirstAppend(msgspec.Struct, frozen=True):
-    """The end of a log just before a step first appended to it, which that step's note could not include."""
+    """The end of a log file just before a step first appended to it.
+
+    It is stored on disk, because the file was still unknown at the preceding step boundary.
+    """
 
     run: bytes
     """A random id that distinguishes this claim from those made before a restart."""
@@ -24,7 +27,10 @@ class FirstAppend(msgspec.Struct, frozen=True):
 
 
 class Claims:
-    """One rank's view of the claims: a folder for each log, with a file for each rank that writes it."""
+    """One rank's access to the on-disk record of which ranks write which log files.
+
+    The record has a folder for each log, containing a file for each rank that writes it.
+    """
 
     def __init__(self, folder: str, rank: int) -> None:
         self._folder, self._rank = Path(folder), str(rank)

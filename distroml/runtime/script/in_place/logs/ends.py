@@ -1,4 +1,4 @@
-"""The end of a log file at a step boundary, and the decision of how a newcomer continues the file."""
+"""The end of a log file at a step boundary, and the decision of how a replacement process continues the file."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ class End(Struct, frozen=True, array_like=True):
     size: int
     tail: bytes = b""
     is_exclusive: bool = False
-    """Whether all that follows comes from later steps of this rank, and so will be written again."""
+    """Whether only this rank's later steps write beyond ``size``, so that a replay will rewrite those bytes."""
     is_open: bool = False
     offset: int | None = None
     """The offset of the script's next write, or None in append mode."""
     encoder: str = ""
-    """The module, such as ``lzma``, that has a part of the file in its memory."""
+    """The name of the compression or archive module, such as ``lzma``, that buffers part of the file, or ""."""
     deflation: Deflation | None = None
 
     @property
@@ -40,7 +40,7 @@ class End(Struct, frozen=True, array_like=True):
 
 
 class Repair(NamedTuple):
-    """The actions that a newcomer takes to continue a log file."""
+    """The actions that a replacement process takes to continue a log file."""
 
     continues: bool = False
     """Whether to rewrite the tail and continue at the lost process's position."""
@@ -50,7 +50,9 @@ class Repair(NamedTuple):
 
 
 def repair(lost: End, size: int, tail: bytes, *, is_open: bool, is_exclusive: bool) -> Repair:
-    """Decide how to continue a log. Only bytes that this rank will write again are removed.
+    """Decide how to continue a log whose end the lost process recorded in ``lost``.
+
+    Only bytes that this rank will write again are removed.
 
     Args:
         size: the size of the file that the newcomer finds.

@@ -1,4 +1,4 @@
-"""Recording where a rank's log files end at each step boundary, and rewinding them in a newcomer."""
+"""Recording where a rank's log files end at each step boundary, and rewinding them in a replacement process."""
 
 from __future__ import annotations
 

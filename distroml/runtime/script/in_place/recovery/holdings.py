@@ -15,7 +15,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.striped_transfer import MAX_SENDERS
 
 WORLD = "world"
-"""The name of the default group, whose collectives carry the notes."""
+"""The name of the default process group, whose collectives also carry each rank's state and checksums."""
 
 
 class Holdings:
@@ -25,9 +25,9 @@ class Holdings:
         self.journal = Journal()
         self.snapshots: dict[int, Snapshot] = {}
         self.top = OPENING
-        """The last step boundary that the script passed, or the one at which a newcomer will resume."""
+        """The last step boundary that the script passed, or the one at which a replacement process will resume."""
         self.lack = TOO_EARLY
-        """The reason to report while there is no snapshot."""
+        """The reason to report for a restart while there is no memory snapshot."""
         self.tensors: Callable[[int], Tensors | None] = lambda top: None
         """A callback that returns the tensors of a step boundary's snapshot, or None if they are unavailable."""
 
@@ -43,13 +43,13 @@ class Holdings:
         self.journal.close()
 
     def note_of(self, rank: int, top: int) -> Note | None:
-        """Return the note that ``rank`` sent with the first collective after step boundary ``top``, if any."""
+        """Return the per-rank state and checksums that ``rank`` sent for step boundary ``top``, if they are journaled."""
         entry = self.journal.find((WORLD, top), 0)
         notes = decode_notes(entry.notes[rank]) if entry else []
         return next((note for note in notes if note.top == top), None)
 
     def standing(self, *, is_new: bool, obstacle: str) -> RankSummary:
-        """Return a summary of these holdings, from which the ranks plan a recovery."""
+        """Return a summary of this rank's recovery data, from which the ranks plan a recovery."""
         sections = self.journal.sections
         trained = self.journal.last_trained
         usable = tuple(top for top in self.snapshots if self.tensors(top) is not None)
@@ -67,7 +67,8 @@ class Holdings:
         )
 
     def exchange(self, group: RankGroup, plan: Resume, on_progress: Callable[[int], None]) -> None:
-        """Transfer journal entries and the snapshot as planned, on all ranks. A newcomer applies all or nothing.
+        """Transfer journal entries and the snapshot as planned, on all ranks. A replacement process applies all or
+        nothing.
 
         Raises:
             CollectiveBroken: a rank is gone.

@@ -12,7 +12,7 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Sectio
 TOO_EARLY = "a rank was lost before the first step"
 CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
 FORMAT = 4
-"""The format version of memory snapshots and notes.
+"""The format version of memory snapshots and of the per-rank state that ranks exchange.
 
 Upgrading a running node can start newcomers among survivors of an older version.
 """
@@ -24,12 +24,12 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     is_new: bool
     """Whether the process has just started and has no resume point yet."""
     step_boundary: int = field(default=OPENING, name="top")
-    """The last step boundary that the script passed, or the one at which a newcomer will resume."""
+    """The last step boundary that the script passed, or the one at which a replacement process will resume."""
     kept_from: int = OPENING
     snapshots: tuple[int, ...] = ()
     """The step boundaries whose memory snapshots this rank can send."""
     noted: tuple[int, ...] = ()
-    """The step boundaries for which this rank has the notes of all ranks."""
+    """The step boundaries for which this rank has the per-rank state (``Note``) of all ranks."""
     trained: int | None = None
     """The last step boundary followed by a journaled gradient exchange, or None if there never was one."""
     results: tuple[tuple[Section, int], ...] = ()

@@ -18,7 +18,7 @@ from blake3 import blake3
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 MAX_SENT_BYTES, MIN_SENT_BYTES = 64 * 2**20, 8 * 2**20
-"""A rank's budget per step: the maximum for all peers together, but at least the minimum for each peer."""
+"""The bytes that a rank may send per step: the total for all peers, and the minimum granted for each peer."""
 MAX_REPLICATED_BYTES = 2**30
 """The limit on the total size of the replicas that one rank stores."""
 SPARE_BYTES = 2**20
@@ -27,7 +27,7 @@ KEPT_VERSIONS = 8
 DIGEST_BYTES = 16
 
 Need = Literal["always", "unless shared", "if there is room"]
-"""The policy for sending a log. "if there is room" is for values that a newcomer usually recreates."""
+"""The policy for sending a log. "if there is room" is for values that a replacement process usually recreates."""
 
 
 class Version(NamedTuple):
@@ -145,7 +145,10 @@ class Replicas:
         """Whether each log, by name, was identical on all ranks at the last step boundary."""
 
     def offer(self, logs: Sequence[ByteLog]) -> Update:
-        """Return the update for this rank's logs, which must be committed."""
+        """Select the parts of this rank's logs that fit this step's budget, and return them as an update.
+
+        ``ByteLog.commit`` must have been called on each log.
+        """
         update = Update()
         room, total_room = self.step_room_bytes, self.total_room_bytes
         for group, changes in self._by_priority(logs).items():

@@ -79,7 +79,7 @@ class State:
     It is pickled and sent in each step, except for the old parts of any ``ByteLog``.
     """
     shared: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
-    """State that a newcomer receives from another rank. Later steps must not mutate its ``state_dict``."""
+    """State that a replacement process receives from another rank. Later steps must not mutate its ``state_dict``."""
     wrappers: Sequence[nn.Module] = ()
     """The framework's wrappers around the models, which may hold the shards of the weights."""
 
@@ -118,7 +118,7 @@ class Snapshot(NamedTuple):
     step: int
     position: bytes
     logs: Versions
-    """The log versions that this rank's note refers to."""
+    """The versions of the ``ByteLog`` values that this rank's own state refers to."""
     replicas: Versions
     """The logs that any rank had replicated before this step boundary."""
     shared: pickling.Sealed
@@ -177,7 +177,7 @@ class Snapshots:
         return changes
 
     def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
-        """Capture the state at step boundary ``top``, and return its snapshot and this rank's note.
+        """Capture the state at step boundary ``top``, and return the common part and the rank-specific part.
 
         If something cannot be copied, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
@@ -201,7 +201,7 @@ class Snapshots:
         )
 
     def last_note(self) -> Note:
-        """Return the note for the end of training, with a checksum of all parameters."""
+        """Return the message for other ranks at the end of training, which holds a checksum of all parameters."""
         digest = blake3()
         for parameter in self._parts().parameters.values():
             digest.update(tensor_view(parameter) if parameter.numel() else b"")
@@ -223,7 +223,7 @@ class Snapshots:
         return checksum_of(self._others(self._parts().parameters).values())
 
     def restore(self, snapshot: Snapshot, tensors: Tensors, note: Note) -> None:
-        """Load a survivor's snapshot and the lost rank's note into the script's objects.
+        """Load a survivor's memory snapshot and the lost rank's own state (``note``) into the script's objects.
 
         If the state does not match them, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
@@ -309,7 +309,7 @@ class Snapshots:
 
 
 def why_lost(names: Sequence[str]) -> str:
-    """Return the message for logs that would be lost with their rank."""
+    """Return a message saying that the values in ``names`` are too large to replicate and exist on one rank only."""
     more = " and more" if len(names) > 1 else ""
     return f"a rank has values in {names[0]}{more} that no other rank has, and that are too large to be sent"
 

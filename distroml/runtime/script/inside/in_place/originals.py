@@ -1,4 +1,4 @@
-"""Backup and restoration of the files that a newcomer changes while it reruns the script's setup.
+"""Backup and restoration of the files that a replacement process changes while it reruns the script's setup.
 
 Scripts often start by emptying their log or output directory, which by now holds the job's output. Refusing that would
 fail the script, so each file is backed up before it is changed, and restored when the newcomer has caught up. The
@@ -34,7 +34,7 @@ MAX_COPIED_BYTES = 64 * 2**20
 
 
 class Originals:
-    """One node's backups of the files that newcomers have changed.
+    """One node's backups of the files that replacement processes have changed.
 
     Args:
         folder: the real path of the working directory; hard links cannot cross its mount.
@@ -52,7 +52,8 @@ class Originals:
     def note(self, path: str, before_ns: int, *, is_rewritten: bool) -> None:
         """Back up the files at or below ``path`` that were last modified before ``before_ns``.
 
-        Only the first backup of a path counts.
+        If ``is_rewritten``, the contents are about to change, so a copy is made instead of a hard link. Only the first
+        backup of a path counts.
         """
         source = os.path.join(self.folder, path)
         if not os.access(source if is_rewritten else os.path.dirname(source), os.W_OK):

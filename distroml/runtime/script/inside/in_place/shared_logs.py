@@ -1,4 +1,4 @@
-"""Diversion of a newcomer's writes from logs that it shares with other ranks, until it has caught up.
+"""Diversion of a replacement process's writes from logs that it shares with other ranks, until it has caught up.
 
 Many scripts empty their log, or write its header, on every rank. ``originals`` would restore a copy, and lose the lines
 that a survivor adds in the meantime. Instead the newcomer gets a scratch file, whose descriptors are later pointed at
@@ -21,7 +21,10 @@ _LOGS = (".log", ".out", ".err", ".txt", ".csv", ".tsv", ".jsonl", ".ndjson")
 
 
 def claims_of(claims: str, name: str) -> str:
-    """Return the folder with one claim file per rank for the log ``name``, a working-directory path."""
+    """Return the folder under ``claims`` that has one file for each rank that writes the log ``name``.
+
+    ``name`` is relative to the working directory.
+    """
     import hashlib
 
     return os.path.join(claims, hashlib.sha256(os.fsencode(name)).hexdigest())
@@ -50,7 +53,10 @@ class SharedLogs:
         os.register_at_fork(after_in_child=self.end)  # a child never catches up
 
     def divert(self, path: str, *, appends: bool) -> int | None:
-        """Return a descriptor to write to in place of ``path``, if that is another rank's log."""
+        """Return a scratch descriptor to use instead of ``path``, or None to open the file itself.
+
+        Only a replacement process that is still catching up is diverted, and only from logs that other ranks may write.
+        """
         may_train = not self._has_ended and "torch" in sys.modules
         if not (may_train and os.path.abspath(path).startswith(self._began_in)):
             return None
@@ -71,7 +77,7 @@ class SharedLogs:
         return os.path.isdir(folder) and bool(set(os.listdir(folder)) - {os.environ["RANK"]})
 
     def _may_have_unseen_writers(self, path: str) -> bool:
-        """Return whether ``path`` looks like a log in an external folder, where other nodes' claims are unknown."""
+        """Return whether ``path`` looks like a log in an external folder, which other nodes may write unnoticed."""
         if not (self._is_external and path.endswith(_LOGS)) or path in self._created:
             return False
         import multiprocessing

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 POLL_S = 0.0005
 MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
-"""How long a declaration waits for the worker, which may still be copying the save before."""
+"""How long ``distroml.saved`` waits for the worker, which may still be copying the previous save."""
 UNWATCHED_S = 2.0
-"""The timeout for a declaration while no worker watches the directory, as between two generations."""
+"""How long ``distroml.saved`` waits while no worker watches the directory, as between two generations."""
 KEEPING_S, KEEPING_POLL_S = 600.0, 0.005
 """How long training waits for a save to be committed."""
 

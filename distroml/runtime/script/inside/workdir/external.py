@@ -23,7 +23,10 @@ _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
 def settings(directory: str) -> dict[str, str]:
-    """Return the real paths ``folder`` and ``originals``, or nothing if the working directory is the run's own."""
+    """Return the real paths of an external working directory (``folder``) and of its backups (``originals``).
+
+    The result is empty if the run has its own working directory. ``directory`` is the program directory.
+    """
     try:
         with open(os.path.join(directory, line.EXTERNAL), "rb") as file:
             return dict(json.load(file))
@@ -65,7 +68,7 @@ class Journal:
         sys.addaudithook(on_event)
 
     def writes(self, given: Any, *, appends: bool = False) -> None:
-        """Record that a file is about to be written."""
+        """Record that the file at path ``given`` is about to be written, if it may be a checkpoint or TensorBoard file."""
         path = self._absolute(given)
         if ".tfevents." in os.path.basename(path):
             if path not in self._event_files:

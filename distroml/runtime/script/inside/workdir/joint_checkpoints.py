@@ -53,7 +53,7 @@ class JointCheckpoints:
         sys.addaudithook(on_event)
 
     def relative(self, given: Any) -> str | None:
-        """Return a path relative to the working directory, or None if it is outside."""
+        """Return the path ``given`` relative to the working directory, or None if it is outside or not a local path."""
         try:
             path = os.path.realpath(os.fsdecode(given))
         except (TypeError, ValueError):

@@ -55,7 +55,11 @@ class RunningSaves:
             return any(folder in checkpoint.running for checkpoint in self._unfinished)
 
     def begin(self, folder: str, path: str | None, step: int) -> None:
-        """Record the start of a save into ``folder``. ``path`` is its working-directory path, or None."""
+        """Record the start of a save into ``folder``.
+
+        ``path`` is that folder relative to the working directory, or None if it is outside or the directory is
+        external.
+        """
         with self._lock:
             checkpoint = self._newest
             if checkpoint is None or checkpoint.step != step or not step:

@@ -78,7 +78,10 @@ class ScriptObjects:
         self._watched.load_state_dict(saved["variables"])
 
     def _iterators(self) -> dict[str, list[tuple[str, str]]]:
-        """Return the variables that hold the iterator of each loader with a ``state_dict``. Report any other open iterator."""
+        """Return the script variables that hold each stateful loader's iterator, by loader name.
+
+        Any other iterator in the middle of an epoch is reported as a risk, because its position cannot be restored.
+        """
         loaders = {
             id(iterator): name
             for name, loader in self._stateful.items()

@@ -39,7 +39,7 @@ class Captured(NamedTuple):
     """A rank's state as blobs. They alias the script's tensors, so copy them before it continues."""
 
     blobs: dict[Digest, Tensor]
-    """The blobs by digest, starting with the outline."""
+    """The blobs by digest, starting with the manifest that describes the others."""
     frozen: set[Digest]
 
 
@@ -59,7 +59,10 @@ class _Outline(NamedTuple):
 
 
 def position_in(outline: Digest, find: _Find) -> Any:
-    """Return the ``position`` passed to ``capture``, which a loop may need before it can restore state."""
+    """Return the ``position`` passed to ``capture``, which a loop may need before it can restore state.
+
+    ``outline`` is the digest of the state's manifest, and ``find`` returns a blob by its digest.
+    """
     return pickling.loads(_outline(outline, find).position)
 
 
@@ -133,7 +136,7 @@ class State:
         return Captured({digests_of([data])[0]: data, **blobs}, frozen)
 
     def restore(self, digest: Digest, find: _Find) -> None:
-        """Load the state whose outline is ``digest`` into the script's objects.
+        """Load the state whose manifest has ``digest`` into the script's objects. ``find`` returns blobs by digest.
 
         It raises like ``capture``, and may then leave the objects partly restored.
         """
@@ -212,7 +215,10 @@ class State:
                     )
 
     def _check_restored(self, expected: set[Digest]) -> None:
-        """Catch a ``load_state_dict`` that ignores or changes what it is given."""
+        """Raise ``DistroMLError`` unless the restored model and optimizer tensors have the ``expected`` digests.
+
+        This catches a ``load_state_dict`` that ignores or changes its input.
+        """
         apart, *_ = self._take_apart(*self._read())
         if set(digests_of(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")

@@ -46,7 +46,7 @@ class Contents:
             self._stop_waiting(client, key)
 
     def _validate(self, client: Client, magic: bytes) -> None:
-        """Do nothing, since the reader has checked the greeting."""
+        """Do nothing, since ``RequestReader`` has already checked the magic number."""
 
     def _ping(self, client: Client, nonce: bytes) -> bytes:
         return nonce

@@ -53,7 +53,7 @@ class EventReader:
         """The directory in which each tag was first seen."""
 
     def read(self, *, final: bool = False) -> list[Reading]:
-        """Return the new scalars in the order in which each file has them; ``final`` once the script has ended."""
+        """Return new scalars in file order. Pass ``final`` after the script exits, to rescan with higher limits."""
         factor = FINAL_FACTOR if final else 1
         if final:
             self._search = _entries(self._folder)

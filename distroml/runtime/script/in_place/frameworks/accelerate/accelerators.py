@@ -62,6 +62,10 @@ class _Support:
         self._accelerators.add(accelerator)
 
     def follow(self, numbers: range, frame: Any) -> Any:
+        """Return a recoverable loop over the epochs ``numbers``, for the script code running in ``frame``.
+
+        If the script or its Accelerate release is unsupported, disable recovery in place and return ``numbers``.
+        """
         if self.unfit:
             steps.fall_back(self.unfit)
             return numbers
@@ -90,7 +94,10 @@ class _Support:
         call()
 
     def log(self, call: Call) -> None:
-        """Skip tracker calls that the lost process already made, except for trackers with rewound files."""
+        """Wrap ``Accelerator.log`` so that replayed steps are not logged twice.
+
+        Trackers that may write local files still log if the log files were rewound.
+        """
         if not (self._has_loop and (steps.is_replaying() or steps.resume_point())):
             call()
         elif steps.has_rewound_logs():

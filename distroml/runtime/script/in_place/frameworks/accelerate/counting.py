@@ -13,7 +13,7 @@ MAX_NESTING = 8
 
 
 class Skipped:
-    """The process-wide count of skipped batches."""
+    """The process-wide count of batches that were skipped to resume in the middle of an epoch."""
 
     count = 0
 

@@ -7,7 +7,11 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 
 follow: Callable[[range, FrameType], Iterable[int]] | None = None
-"""The callback that wraps the range, set once a script that recovers in place imports Accelerate."""
+"""The hook through which ``distroml.epochs`` makes an Accelerate loop recoverable in place.
+
+It receives the epoch range and the caller's frame, and returns the iterable for the script to loop over. It is None
+until a script with recovery in place imports Accelerate.
+"""
 
 
 def epochs(start: int, stop: int | None = None, /) -> Iterable[int]:

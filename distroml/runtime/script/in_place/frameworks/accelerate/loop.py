@@ -121,7 +121,7 @@ class Loop:
             self._own.frames, self._pass = [self._frame], None
 
     def _follow(self, loader: Any, batches: Any) -> Any:
-        """Wrap ``batches`` to mark step boundaries, or fall back if the loop or loader is unsupported."""
+        """Wrap ``batches`` to mark step boundaries. Disable recovery in place if the loop or loader is unsupported."""
         if reason := self._why_not_followed(loader):
             steps.fall_back(reason)
             return batches

@@ -60,7 +60,7 @@ class LoopState:
         ):
             optimizer._is_overflow = overflow
         with Randomness({}).preserved():
-            # Fetching reads variables, and changes some.
+            # Advancing the loaders both reads and changes variables, so restore those before and after.
             self._variables.load_what_fits(state["variables"])
             self._place.load_state_dict(state["place"])
             try:

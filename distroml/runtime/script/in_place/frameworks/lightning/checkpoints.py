@@ -1,4 +1,4 @@
-"""Lightning hooks for checkpoint and config files that a newcomer finds but the lost process did not."""
+"""Lightning hooks for checkpoint and config files that a replacement process finds but the lost process did not."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _set_up(call: Call) -> None:
 
 
 def _resume_start(call: Call) -> None:
-    """Keep a newcomer from loading a checkpoint, because its state comes from memory.
+    """Keep a replacement process from loading a checkpoint, because its state comes from memory.
 
     The checkpoint is older, and would activate Lightning's own resume logic.
     """

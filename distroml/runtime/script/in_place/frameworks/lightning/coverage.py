@@ -11,7 +11,10 @@ _TUNERS = frozenset(("BatchSizeFinder", "LearningRateFinder"))
 
 
 def why_not_trainer(trainer: Any) -> str | None:
-    """Return why the trainer's configuration is unsupported, or None. This works before the rendezvous."""
+    """Return why recovery in place does not support the trainer's configuration, or None.
+
+    This can be called before the process group exists.
+    """
     strategy = trainer.strategy
     if not (is_a(strategy, "DDPStrategy") or sharding_of(trainer)):
         return f"its strategy is {type(strategy).__name__}; use ddp, fsdp or deepspeed"
@@ -31,7 +34,7 @@ def sharding_of(trainer: Any) -> str | None:
 
 
 def why_not_data(fetcher: Any) -> str | None:
-    """Return why the training loaders are unsupported, or None. The loaders must already exist."""
+    """Return why recovery in place does not support the training loaders, or None. They must already exist."""
     combined = fetcher.combined_loader
     if is_a(fetcher, "_DataLoaderIterDataFetcher"):
         return "its training_step fetches batches itself (dataloader_iter)"

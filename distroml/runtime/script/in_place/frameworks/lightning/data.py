@@ -46,7 +46,7 @@ class Data:
         return [] if combined is None else list(combined.flattened)
 
     def set_up(self, setup_data: Callable[[], object], loop: Any) -> None:
-        """Run a loop's ``setup_data``, and record the starting conditions if it creates new loaders."""
+        """Run a loop's ``setup_data``. If it creates loaders, record the epoch, RNG and loader states it started from."""
         name = "training" if loop is self._trainer.fit_loop else "validation"
         before = loop._combined_loader
         generators = values.encode(self._randomness, "generators")
@@ -87,7 +87,7 @@ class Data:
             "batches": [batches.state_dict() for batches in self._batches],
             "others": self._persistent.state_dict(but=self._batches),
             "held": len(fetcher.batches),
-            # The two differ in an epoch that was resumed from a checkpoint.
+            # The counts "taken" and "fetched" differ in an epoch that was resumed from a checkpoint.
             "taken": fetcher.combined_loader._iterator._idx,
             "fetched": (fetcher.fetched, fetcher.done),
         }

@@ -1,4 +1,4 @@
-"""Hooks that mark step boundaries in Lightning's loop and bring a newcomer to its resume point.
+"""Hooks that mark step boundaries in Lightning's loop and bring a replacement process to its resume point.
 
 A newcomer runs the normal setup, skips the sanity check, and starts the epoch of its resume point with that epoch's
 hooks. To Lightning this looks like a first start, because its own resume logic repeats or drops batches and

@@ -24,7 +24,7 @@ _SUMS = (
 
 
 def needs(package: str) -> list[Need]:
-    """Return the Lightning internals that a newcomer needs to rebuild the accumulators."""
+    """Return the Lightning internals that a replacement process needs to rebuild the accumulators."""
     return [
         Need(f"{package}.{_RESULT}:_Sync", ("fn", "_should", "rank_zero_only", "_op")),
         Need(f"{package}.{_RESULT}:_ResultMetric.__init__", ("metadata", "is_tensor")),

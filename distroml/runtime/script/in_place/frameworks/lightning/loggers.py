@@ -36,7 +36,10 @@ def hooks(fabric: str) -> dict[Need, Hook]:
 
 
 def agree_on_versions(trainer: Any) -> None:
-    """Give all loggers rank 0's original version, which each process would derive from existing folders."""
+    """Give the CSV and TensorBoard loggers of all ranks the version that rank 0 first chose.
+
+    Otherwise each process would derive a version from the folders that exist when it starts.
+    """
     numbered = [
         logger
         for logger in trainer.loggers

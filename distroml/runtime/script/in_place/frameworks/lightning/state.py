@@ -33,7 +33,7 @@ _LEFT_OUT_OF = {
     "_combined_loader_states_to_load": "_Loop",
     "_results": "_Loop",
 }
-"""The attributes that are not transferred to a newcomer, each with the Lightning class that has it."""
+"""The attributes that are not transferred to a replacement process, each with the Lightning class that has it."""
 
 
 class FitState:
@@ -73,7 +73,7 @@ class FitState:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         with Randomness({}).preserved():
-            # Making loaders and fetching both read variables, and change some.
+            # Creating and advancing the loaders both read and change variables, so restore those around each.
             self._variables.load_what_fits(state["variables"])
             self.data.make_loaders(state["data"])
             self._variables.load_what_fits(state["variables"])
@@ -125,7 +125,10 @@ class FitState:
 
 
 def _has_state(callback: object) -> bool:
-    """Return whether a callback's attributes are transferred. Those of progress bars and timers are not."""
+    """Return whether a callback's attributes are restored after a failure.
+
+    Those of progress bars, timers and throughput monitors are not.
+    """
     return not any(is_a(callback, name) for name in ("ProgressBar", "Timer", "ThroughputMonitor"))
 
 

@@ -69,9 +69,9 @@ def install_hooks(hooks: Mapping[Need, Hook]) -> None:
 
 
 def fall_back_in(target: str, reason: str) -> None:
-    """Disable recovery in place when the function ``target`` is called, if it exists.
+    """Make any call of the function ``target`` disable recovery in place. Do nothing if it does not exist.
 
-    An import alone is not enough, because the script may train with another framework.
+    Importing a framework must not disable it, because the script may train with another one.
     """
 
     def fall_back(call: Call) -> None:
@@ -84,7 +84,7 @@ def fall_back_in(target: str, reason: str) -> None:
 
 @contextmanager
 def guarded(target: str) -> Iterator[None]:
-    """Suppress errors caused by a change in ``target``, and disable recovery in place instead.
+    """Disable recovery in place, instead of raising, on errors that suggest that the API ``target`` has changed.
 
     The block must not run the script's own code.
     """

@@ -1,4 +1,4 @@
-"""Suppression of saves while a newcomer, still with its initial weights, runs up to its resume point."""
+"""Suppression of saves while a replacement process, still with its initial weights, runs up to its resume point."""
 
 from __future__ import annotations
 

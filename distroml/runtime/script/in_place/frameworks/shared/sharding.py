@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 SHARDING: Final = {"fsdp": "FSDP", "deepspeed": "DeepSpeed"}
-"""The sharding libraries, which restart from memory, by their key in options and environment variables."""
+"""The names of the sharding libraries, by their key in options and environment variables.
+
+With these, a failure restarts all ranks from a memory snapshot.
+"""
 
 
 def is_chosen(key: str, options: Mapping[str, Any]) -> bool:
@@ -17,5 +20,5 @@ def is_chosen(key: str, options: Mapping[str, Any]) -> bool:
 
 
 def library_in(options: Mapping[str, Any]) -> str | None:
-    """Return the name of the chosen library that shards, if there is one."""
+    """Return "FSDP" or "DeepSpeed" if ``options`` or ``accelerate launch`` enable it, or else None."""
     return next((name for key, name in SHARDING.items() if is_chosen(key, options)), None)

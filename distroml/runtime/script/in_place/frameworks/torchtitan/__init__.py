@@ -1,4 +1,4 @@
-"""Supports torchtitan's ``Trainer``, whose ranks restart from memory."""
+"""Recovery for torchtitan's ``Trainer``, in which all ranks restart from a memory snapshot."""
 
 from __future__ import annotations
 

@@ -39,7 +39,10 @@ _ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
 
 
 def why_not_arguments(args: Any) -> str | None:
-    """Return why the training arguments are unsupported, or None. This works before the rendezvous."""
+    """Return why recovery in place does not support the training arguments, or None.
+
+    This can be called before the process group exists.
+    """
     reasons = {
         "auto_find_batch_size": "auto_find_batch_size is not covered",
         "precompute_ref_log_probs": "precompute_ref_log_probs is not covered: its cache changes what the ranks exchange",
@@ -48,10 +51,11 @@ def why_not_arguments(args: Any) -> str | None:
 
 
 def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> str | None:
-    """Return why the trainer is unsupported, or None. This is checked when ``train`` is called.
+    """Return why recovery in place does not support the trainer, or None. This runs when ``train`` is called.
 
     Args:
-        loop: by name, the methods that the loop must consist of.
+        loop: the Trainer's own loop methods by name, which a subclass must not override.
+        trial: the hyperparameter search trial passed to ``train``, if any.
     """
     if reason := _why_not_generating(trainer):
         return reason
@@ -97,7 +101,7 @@ def why_not_wrapped(model: nn.Module) -> str | None:
 
 
 def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
-    """Return why the prepared optimizer or loader is unsupported, or None."""
+    """Return why recovery in place does not support the prepared optimizer or loader, or None."""
     if reason := why_not_resumable(loader):
         return reason
     if not hasattr(loader, "base_dataloader"):
@@ -118,7 +122,7 @@ def sharding_of(trainer: Any) -> str | None:
     """
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         return "FSDP" if trainer.is_fsdp_enabled else "DeepSpeed"
-    # Each of these came with the release that could split a model in that way.
+    # A release that is missing one of these attributes cannot split a model in that way.
     sizes = [getattr(trainer, f"get_{way}_size", lambda: 1)() for way in ("tp", "cp", "sp")]
     flags = ("is_model_parallel", "is_tp_enabled", "is_distributed_loading_by_transformers")
     if max(sizes) > 1 or any(getattr(trainer, flag, False) for flag in flags):

@@ -37,14 +37,17 @@ class History:
         self._note(self._trainer.state.log_history)
 
     def restore(self) -> None:
-        """Rebuild ``log_history`` in a newcomer, once both parts are loaded."""
+        """Rebuild ``log_history`` in a replacement process, once both parts are loaded."""
         continues, entries = self._loaded
         earlier = [entry for part in self._shared for entry in part]
         self._note(earlier)
         self._trainer.state.log_history[:] = (earlier if continues else []) + entries
 
     def _recent(self) -> tuple[bool, Entries]:
-        """Return whether the shared prefix is intact (a script may clear the history), and the other entries."""
+        """Return whether the already broadcast entries are still in the history, and the entries after them.
+
+        A script may clear the history. All current entries are then returned.
+        """
         history, count = self._trainer.state.log_history, self._count
         continues = not count or (len(history) >= count and history[count - 1] is self._last)
         return continues, history[count if continues else 0 :]

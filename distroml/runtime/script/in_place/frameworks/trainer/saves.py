@@ -1,4 +1,4 @@
-"""Replay of a Trainer checkpoint, in which a newcomer writes only what the lost rank did not finish.
+"""Replay of a Trainer checkpoint, in which a replacement process writes only what the lost rank did not finish.
 
 Rewriting the other files would cost time, expose a finished checkpoint to another failure, and bring back one that was
 rotated out.
@@ -72,7 +72,8 @@ def repeating(trainer: Any) -> Iterator[None]:
 
     def rotate(*arguments: Any, **named: Any) -> None:
         if not (is_superseded and steps.is_replaying()):
-            # A deletion that was interrupted has made the oldest checkpoint look new, so go by their numbers if these are ours.
+            # An interrupted deletion gives the oldest checkpoint a new mtime. So order by step number, unless a higher
+            # number suggests another run's checkpoints.
             is_highest = Path(get_last_checkpoint(args.output_dir) or folder) == folder
             rotate_checkpoints(*arguments, **named | {"use_mtime": not is_highest})
 

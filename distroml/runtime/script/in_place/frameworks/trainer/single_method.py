@@ -25,11 +25,11 @@ from distroml.runtime.script.in_place.frameworks.trainer.training import (
 
 _CALLBACKS = "transformers.trainer_callback:CallbackHandler"
 _CARRIED = ("step", "tr_loss", "grad_norm", "learning_rate")
-"""The local variables that one step leaves to the next."""
+"""The local variables of the Trainer's loop that carry over from one step to the next."""
 
 
 class SingleMethodTraining(Training):
-    """A ``Training`` that reads the loop's local variables during callbacks. Only a newcomer writes them."""
+    """A ``Training`` that reads the loop's local variables during callbacks. Only a replacement process writes them."""
 
     LOOP = Need(f"{TRAINER}._inner_training_loop", names=("model", *OF_AN_EPOCH, *_CARRIED))
     HOOKS = Training.HOOKS | {

@@ -17,7 +17,7 @@ from distroml.runtime.script.in_place.frameworks.trainer.training import (
 
 
 class SplitMethodsTraining(Training):
-    """A ``Training`` that positions a newcomer by changing the arguments and results of the loop's methods."""
+    """A ``Training`` that positions a replacement process by changing the arguments and results of the loop's methods."""
 
     LOOP = Need(f"{TRAINER}._inner_training_loop")
     HOOKS = Training.HOOKS | {
@@ -28,7 +28,7 @@ class SplitMethodsTraining(Training):
     }
 
     def init_training_state(self, call: Call) -> None:
-        """Override the first epoch and the number of batches to skip for a newcomer."""
+        """Override the first epoch and the number of batches to skip for a replacement process."""
         _epoch, _skipped = call()  # detect a changed return type now, not in a recovery
         if self._goal is not None:
             self._steer()

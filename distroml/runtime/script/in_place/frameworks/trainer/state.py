@@ -82,7 +82,7 @@ class TrainerRankState:
                 setattr(trainer.model_wrapped, name, getattr(trainer.model, name))
         if saved["has_evaluated"]:
             trainer.gather_function = trainer.accelerator.gather_for_metrics
-        # Fetching reads variables, and changes some.
+        # Advancing the loaders both reads and changes variables, so restore those before and after.
         self._variables.load_what_fits(saved["variables"])
         self._place.load_state_dict(saved["place"])
         try:

@@ -1,4 +1,4 @@
-"""Tracking of one ``Trainer.train`` call: each step's data position, and how a newcomer reaches it.
+"""Tracking of one ``Trainer.train`` call: each step's data position, and how a replacement process reaches it.
 
 The Trainer's loop has had two forms. This module has the common code; ``single_method`` and ``split_methods`` have the
 rest.
@@ -37,7 +37,7 @@ OF_AN_EPOCH = (
 NO_CHECKPOINT = "(memory)"
 """A dummy checkpoint name. The Trainer skips batches only if it is given one."""
 REPEATED_STEPS = 2
-"""The maximum number of steps that a newcomer replays."""
+"""The maximum number of steps that a replacement process replays."""
 
 
 class Position(NamedTuple):
@@ -81,14 +81,14 @@ class Training:
         self._state: steps.State | None = None
         self._epoch: PreparedEpoch | None = None
         self._until_top = contextlib.ExitStack()
-        """The stack that restores the arguments overridden while a newcomer skips to its resume point."""
+        """The stack that restores the arguments overridden while a replacement process skips to its resume point."""
 
     def owns(self, instance: object) -> bool:
-        """Return whether ``instance`` is this trainer or its callback handler. A callback may run another."""
+        """Return whether ``instance`` is this trainer or its callback handler. A callback may run another Trainer."""
         return instance is self.trainer or instance is self.trainer.callback_handler
 
     def skip(self, call: Call) -> object:
-        """Wrap ``skip_first_batches`` so that a newcomer gets the same loader as the lost rank.
+        """Wrap ``skip_first_batches`` so that a replacement process gets the same loader as the lost rank.
 
         The loader is advanced to its batch later, at the step boundary.
         """
@@ -138,7 +138,7 @@ class Training:
         call()
 
     def _check(self, model: torch.nn.Module, loader: object) -> None:
-        """Fall back unless the prepared model, optimizer and loader are supported."""
+        """Disable recovery in place unless the prepared model, optimizer and loader are supported."""
         optimizer = self.trainer.optimizer
         alone = None if steps.restarts_from_memory() else coverage.why_not_wrapped(model)
         if reason := alone or coverage.why_not_prepared(optimizer, loader):

@@ -17,7 +17,7 @@ _watching: dict[int, UpdateHooks] = {}
 
 
 def why_not_skippable(optimizers: Sequence[Optimizer]) -> str:
-    """Return why a newcomer could not adopt a survivor's update instead of computing it; empty if it could.
+    """Return why a replacement process could not adopt a survivor's update instead of computing it; empty if it could.
 
     Torch's optimizers change only parameters and ``state``, and do nothing without gradients. Other optimizers may do
     more.

@@ -33,17 +33,25 @@ class Checks(NamedTuple):
 
 
 class Keeper:
-    """The store of one ``Trained`` per retained step boundary. A recovery calls ``get`` from another thread."""
+    """The store of trained weights and optimizer state for each retained step boundary.
+
+    A recovery calls ``get`` from another thread.
+    """
 
     def __init__(self, optimizers: Sequence[Optimizer], recovery: Recovery) -> None:
         self._optimizers, self._recovery = optimizers, recovery
         self.why_copied: str | None = None
-        """The reason why a large state must be copied; empty if snapshots are live, None until a trial decides."""
+        """The reason why a large state must be copied in each step.
+
+        It is empty if snapshots may reference the script's tensors, and None until a first step has been observed.
+        """
         self._memories = [Memory(), Memory()]
         self._kept: dict[int, Trained] = {}
         self._live: LiveSnapshots | None = None
         self._received: tuple[Trained, int] | None = None
-        """The update that a newcomer will adopt and the lost rank's sample checksum, until the first ``take``."""
+        """The update that a replacement process will adopt and the lost rank's sample checksum, until the first
+        ``take``.
+        """
 
     def take(
         self, top: int, weights: dict[str, Tensor], *, thorough: bool, variable_bytes: int
@@ -73,14 +81,14 @@ class Keeper:
         return self._kept[top]._replace(why_copied=self.why_copied)
 
     def restore(self, trained: Trained, lost_sample: int) -> None:
-        """Load the received state into a newcomer's optimizers, which take ownership of its memory."""
+        """Load the received state into a replacement process's optimizers, which take ownership of its memory."""
         slots = pickling.Apart(trained.slots, copies=False)
         restore_optimizers(self._optimizers, lambda: slots.loads(trained.optimizers))
         self.why_copied = trained.why_copied
         self._received = None if trained.updated is None else (trained, lost_sample)
 
     def conclude(self, reason: str) -> None:
-        """Record why the state must be copied from now on. An empty reason means that the trial has passed."""
+        """Record why the state must be copied from now on. An empty reason allows snapshots without copies."""
         self.why_copied = self.why_copied or reason
 
     def drop_before(self, top: int) -> None:

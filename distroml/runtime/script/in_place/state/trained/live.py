@@ -114,7 +114,7 @@ class LiveSnapshots:
         return top not in self._live or self._is_intact()
 
     def fingerprints(self, weights: dict[str, Tensor], *, is_trial: bool) -> Fingerprints:
-        """Return the fingerprints of the current state, which are usually cached after ``end_step``."""
+        """Return the fingerprints of the current weights and optimizer state, reusing cached ones if possible."""
         known, slots = self._expected, slots_of(self._optimizer)
         if known and known.weights.covers(weights.values()) and known.slots.covers(slots):
             return known
@@ -127,9 +127,10 @@ class LiveSnapshots:
         old_weights: OldWeights | None = None,
         adopted: Trained | None = None,
     ) -> None:
-        """Store a live snapshot for step boundary ``top``, and start watching the step.
+        """Store an uncopied (live) memory snapshot for step boundary ``top``, and start watching the step.
 
-        Without ``old_weights`` or an ``adopted`` update, only watch the step as a trial.
+        ``old_weights`` copies the weights before the update, and ``adopted`` is a survivor's result of that update.
+        With neither, nothing is stored, and the step is only watched to test whether live snapshots would be safe.
         """
         is_trial = old_weights is None and adopted is None
         self._expected = self.fingerprints(weights, is_trial=is_trial)
@@ -229,7 +230,7 @@ class LiveSnapshots:
                 self.detach(CHANGES_GRADIENTS)
 
     def _why_irregular(self, step: _Step | None) -> str:
-        """Return why a live snapshot would not outlast the update that is about to begin."""
+        """Return why the upcoming optimizer update would invalidate a live snapshot, or "" if it would not."""
         if step is None or step.is_updated:
             return "it makes several updates in a step"
         if step.top - 1 in self._kept:

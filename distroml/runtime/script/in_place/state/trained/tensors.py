@@ -16,12 +16,12 @@ class Trained(NamedTuple):
 
     weights: dict[str, Tensor]
     optimizers: bytes
-    """A pickle that refers to ``slots`` by their index."""
+    """The pickled optimizer state dicts, in which each tensor is an index into ``slots``."""
     slots: list[Tensor]
     updated: dict[str, Tensor] | None = None
     """The weights after the step's update. If they are set, ``slots`` are from after the update too."""
     why_copied: str | None = None
-    """The sender's ``Keeper.why_copied``, which saves a new process the trial."""
+    """The sender's ``Keeper.why_copied``, so that a new process need not test again whether copies are needed."""
 
     @classmethod
     def of(cls, weights: dict[str, Tensor], states: list[dict[str, Any]]) -> Trained:

@@ -1,4 +1,4 @@
-"""The base class for tracking a loader: its passes are recorded, and replayed in a newcomer."""
+"""The base class for tracking a loader: its passes are recorded, and replayed in a replacement process."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from distroml.runtime.script.in_place.frameworks.shared.loaders.values import (
 from distroml.runtime.training.state.values.variables.search import spelled
 
 MAX_REPLAY_S = 1800.0
-"""The longest acceptable time for replaying a loader, well within a newcomer's time to catch up."""
+"""The longest acceptable time for replaying a loader, well within a replacement process's time to catch up."""
 MEASURE_EVERY_S = 10.0
 
 Risk = tuple[str, str]
-"""A pair (reason, advice) that explains why a newcomer could not reach a loader's position."""
+"""A pair (reason, advice) that explains why a replacement process could not reach a loader's position."""
 
 _TOO_MANY_DRAWS = (
     "draws from a random generator that the training also uses, too often to keep all of its states",
@@ -69,7 +69,7 @@ class Progress:
     loading_s: float = 0.0
     """The time spent on loading the batches that a replay would have to load again."""
     gap: Risk | None = None
-    """The reason why the record is incomplete, or None."""
+    """The reason why the loader's recorded inputs are too incomplete for a replay, or None."""
 
 
 class Batches(ABC):
@@ -81,7 +81,7 @@ class Batches(ABC):
     """
 
     _has_own_variables = False
-    """Whether the loader's own attributes are inputs, beside those of its parts."""
+    """Whether to track the loader's own attributes, in addition to those of its dataset, sampler and collator."""
 
     def __init__(self, loader: Any, name: str, iterate: Callable[[Any], Iterator[Any]]) -> None:
         self.loader: Callable[[], Any] = weakref.ref(loader)
@@ -94,9 +94,9 @@ class Batches(ABC):
         self._total = 0
         self.progress, self._record = Progress(), Record()
         self._replayed: Values = {}
-        """The inputs as a replay of the record would leave them."""
+        """The RNG states and variables that the loader would have after replaying everything recorded so far."""
         self._instead: Callable[[], Iterator[Any]] | None = None
-        """A replacement for a newcomer's next ``iter(loader)``."""
+        """A replacement for a replacement process's next ``iter(loader)``."""
         self._pids: set[int] = set()
         self._measured_at_s, self._workers_s = time.monotonic(), 0.0
         weakref.finalize(loader, log.at_risk, f"loader {id(self)}", "").atexit = False
@@ -151,7 +151,7 @@ class Batches(ABC):
         return batch
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position at a step boundary, and report a risk if a newcomer could not reach it."""
+        """Return the position at a step boundary, and report a risk if a replacement process could not reach it."""
         inputs = self._read(with_global=False)
         reason, advice = self._risk() or ("", "")
         log.at_risk(f"loader {id(self)}", reason and f"its {self.name} loader {reason}", advice)
@@ -194,15 +194,16 @@ class Batches(ABC):
         values: Values = {}
         with self._observing():
             values = self._inputs.read(**which)
-        # What changes for the first time has had its earlier value since the record's beginning.
+        # A variable that changes for the first time has had its previous value since recording started.
         self._add(self.progress.first, ITER, self._inputs.take_earlier_values())
         return values
 
     @contextmanager
     def _recording(self, moment: int, only: Callable[[Values], Values] = dict) -> Iterator[Values]:
-        """Record the inputs that other code has changed since the last block; RNGs only if this block uses them.
+        """Record the RNG states and variables that a replay needs to repeat this block for batch number ``moment``.
 
-        The yielded dict contains all inputs once the block has finished.
+        Only values that other code has changed since the previous block are recorded, and RNGs only if the block uses
+        them. ``only`` filters the values first. The yielded dict contains all values once the block has finished.
         """
         before = only(self._read())
         after: Values = {}
@@ -306,14 +307,14 @@ class Batches(ABC):
                         "it; change it between epochs, and without persistent_workers"
                     )
 
-    # --- by kind -----------------------------------------------------------------------------------------------
+    # --- for subclasses ---
 
     def _outlives_pass(self) -> bool:
-        """Return whether the next pass depends on the last one in ways that the record does not capture."""
+        """Return whether the loader carries unrecorded state into its next pass, so that a replay needs both passes."""
         return self._is_persistent
 
     def _make_room(self) -> bool:
-        """Shorten a full record, and return whether that was possible."""
+        """Drop old entries from the full replay record, and return whether it has room again."""
         return False
 
     def _open(self) -> Iterator[Any]:

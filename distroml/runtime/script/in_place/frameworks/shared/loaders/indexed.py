@@ -1,7 +1,8 @@
-"""Torch's ``DataLoader`` over a map-style dataset: a new process repeats the sampler, and loads only the last batches.
+"""Position tracking for torch's ``DataLoader`` over a map-style dataset.
 
-That needs the generators as they were before those batches, in this process or in each worker. If loading changes other variables
-of a worker, such as a counter, all batches that the workers have loaded are loaded again.
+A replacement process reruns the sampler but loads only the last batches. For that it needs the RNG states from before
+those batches, of the main process or of each loader worker. If loading changes other variables in a worker, such as a
+counter, it loads all batches since the workers started.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class _Loading:
     workers: list[WorkerState]
     """The state of each loader worker before the ``recent`` batches."""
     recent: list[Any] = dataclasses.field(default_factory=list)
-    """One item per batch that the framework may hold: the inputs before loading, or the worker's RNGs after."""
+    """One item per batch that the framework may have prefetched.
+
+    Each is the loader worker's RNG states after the batch or, without workers, the RNG states and variables before it.
+    """
     changed: str = ""
     """The name of a variable that loading changes in the workers, or an empty string."""
     count: int = 0
@@ -89,7 +93,7 @@ class IndexedBatches(Batches):
             setattr(started, INDEX_SAMPLER, Sampler(self, getattr(loader, INDEX_SAMPLER)))
 
     def tasks(self, indices: Iterator[Any]) -> Iterator[Any]:
-        """Yield the indices of each batch of a pass, recording or replaying the sampler's inputs."""
+        """Yield the indices of each batch of a pass, recording or restoring the sampler's RNG states and variables."""
         self.progress.checksum = 0
         self._sent.clear()
         if self._replaying is not None:
@@ -160,7 +164,7 @@ class IndexedBatches(Batches):
                 unread = (*worker.unread, indices)[: MAX_UNREAD + 1]
                 loading.workers[number % self._workers] = worker._replace(unread=unread)
         if not loading.needs_all_batches:
-            # Of the earlier passes only the start of the workers still matters.
+            # From earlier passes, a replay needs only the state in which the workers started.
             start = (progress.first, ITER), (progress.first, FORKED)
             self._record = self._record.only(lambda *entry: entry in start)
             self._add(progress.number + 1, FACTS, {"workers": list(loading.workers)})
@@ -208,7 +212,7 @@ class IndexedBatches(Batches):
     ) -> Iterator[Any]:
         """Repeat a pass without loading its first ``skip`` batches."""
         facts = moments[FACTS]
-        # Empty tasks take the turns of the workers before the one that had the first batch.
+        # Pad with empty tasks, so that round-robin assigns the first loaded batch to its original worker.
         states = [*workers, *[WorkerState()] * (skip % max(1, self._workers))]
         self._replaying = _Replay(moments, skip, [Task(state=state) for state in states])
         self._inputs.assign(moments[ITER])

@@ -44,7 +44,7 @@ Torch does so for persistent workers, and TorchData if ``state_dict`` is called 
 
 _PARTS, _LOADER, _GLOBAL = "#parts", "loader", "#global"
 _LOADED_STATE = _LOADER, "next_iter_state"
-"""The path of the state that TorchData's loader got from a checkpoint, which differs in a newcomer."""
+"""The path of the state that TorchData's loader got from a checkpoint, which differs in a replacement process."""
 _DEVICE = _GLOBAL, "device"
 _NO_PART_OF_LOADING = frozenset(
     (
@@ -55,7 +55,11 @@ _NO_PART_OF_LOADING = frozenset(
 
 
 class Generators:
-    """The global random generators, and all that can be reached from a loader's parts, also through the script's globals."""
+    """The random generators that a loader may use.
+
+    These are the global ones, and those found from its dataset, sampler and collator, including through the script's
+    globals.
+    """
 
     def __init__(self, roots: dict[str, object]) -> None:
         self._roots = roots
@@ -102,16 +106,16 @@ class Generators:
 
 
 class Inputs:
-    """The generators of a loader in the script's process, and those of its variables that have ever changed.
+    """The random generators of a loader in the script's process, and those of its variables that have changed.
 
-    Variables that never change are left alone, since some are rightly different in a new process.
+    Variables that never change are not restored, because some legitimately differ in a new process.
     """
 
     def __init__(self, roots: dict[str, object]) -> None:
         self._roots, self.generators = roots, Generators(roots)
         self._owners: dict[Path, Any] = {}
         self._members: dict[Path, dict[Any, Any]] = {}
-        """The members of each owner at the last comparison."""
+        """The attributes or items of each tracked object at the last comparison."""
         self._copies: dict[Path, tuple[Any, Any]] = {}
         """Containers and arrays, each with a copy of what it first held."""
         self._changing: set[Path] = {_LOADED_STATE}
@@ -148,7 +152,7 @@ class Inputs:
                 self._copies[variable.path] = variable.value, copy
 
     def restart(self) -> None:
-        """Search again, and use the current values as the baseline."""
+        """Rediscover the loader's generators and variables, and use their current values as the baseline."""
         self._members, self._copies, self._earlier = {}, {}, {}
         self.generators.search()
         self.search()
@@ -259,7 +263,10 @@ class WorkerVariables:
 
 
 def roots_of(loader: Any, *, with_attributes: bool = False) -> dict[str, object]:
-    """Return the root objects for searching a loader or a worker's fetcher."""
+    """Return the dataset, collator, samplers and generator of a loader or fetcher, as roots for a variable search.
+
+    With ``with_attributes``, the loader's own attributes are a root too.
+    """
     attributes = vars(loader)
     collator = attributes.get("collate_fn")
     if "transformers.RemoveColumnsCollator" in info_of(type(collator)).ancestors:

@@ -41,7 +41,7 @@ def install() -> None:
             _made[next(numbers)] = loader
         check(loader)
 
-    # Each constructor ends with this call, also TorchData's, which leaves out that of its base class.
+    # Every loader's constructor ends with this call, including TorchData's, which skips ``DataLoader.__init__``.
     wrap(DataLoader, "check_worker_number_rationality", note)
 
 
@@ -56,7 +56,10 @@ class PersistentLoaders:
             self.add(loader, f"made {number}")
 
     def add(self, loader: Any, key: str) -> None:
-        """Track a loader from its next pass on, if it keeps state. Raises what ``Batches.restore`` does."""
+        """Track a loader from its next pass on, if it carries state between passes.
+
+        If a position was loaded for ``key``, it is restored now, which may raise ``NotRepeatable``.
+        """
         inner = unwrapped(loader)
         is_known = any(batches.loader() is inner for batches in self._batches.values())
         if not is_known and _keeps_state(inner) and not why_not_trackable(inner):

@@ -30,7 +30,7 @@ _OF_DISPATCHERS = (
 
 
 def why_not_resumable(loader: object) -> str | None:
-    """Return why a newcomer could not resume an epoch of this loader, or None if it can."""
+    """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
     return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if _dispatches(loader) else ())
 
 

@@ -1,4 +1,4 @@
-"""Loaders that a new process must read again: those of iterable datasets, stateful loaders, and all with their own ``__iter__``.
+"""Position tracking for loaders that must be reread: iterable datasets, stateful loaders and custom iterators.
 
 Reading again is exact, where a ``state_dict`` often is not: most leave out shuffle buffers and the generators of loading processes.
 So a ``state_dict`` only shortens a long replay, and the batches that follow it must have the checksum that they had before.
@@ -63,7 +63,7 @@ class StreamBatches(Batches):
         """The last two checkpoints of this pass. A replay uses the older, so that it has batches to verify."""
         self._takes_checkpoints = _holder_of_state(loader) is not None
         self._shortened_at = -1
-        """The last pass in which the record has dropped what came before a checkpoint."""
+        """The last pass in which the record's entries before a loader checkpoint were dropped, or -1."""
 
     @property
     def _checkpoint(self) -> Checkpoint | None:

@@ -28,7 +28,7 @@ _tracked: weakref.WeakValueDictionary[int, Batches] = weakref.WeakValueDictionar
 
 
 def why_not_trackable(loader: object) -> str | None:
-    """Return why a newcomer could not resume an epoch of this loader, or None if it can."""
+    """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
     inner = unwrapped(loader)
     loader_type = type(inner)
     has_attributes = loader_type.__dictoffset__ and loader_type.__weakrefoffset__
@@ -42,7 +42,11 @@ def why_not_trackable(loader: object) -> str | None:
 
 
 def track(loader: Any, name: str, ahead: int = 0) -> Batches:
-    """Track a loader, or the one within Accelerate's wrapper, for as long as the result is kept."""
+    """Return the position tracker of a loader, or of the one inside Accelerate's wrapper, creating it if needed.
+
+    Tracking lasts as long as the caller references the tracker. ``name`` labels the loader in messages, and ``ahead``
+    is the most batches that the framework prefetches.
+    """
     inner = unwrapped(loader)
     if (batches := _batches_of(inner)) is None:
         is_stream = iterates_in_its_own_way(inner) or isinstance(inner.dataset, IterableDataset)
@@ -76,7 +80,7 @@ def _batches_of(loader: object) -> Batches | None:
 
 @functools.cache
 def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
-    """Intercept ``iter`` of this class's tracked objects, and return its own ``__iter__``."""
+    """Patch ``__iter__`` of the loader class ``kind`` to go through trackers, and return the original method."""
     own = kind.__iter__
 
     def iterate(plain: Callable[[Any], Iterator[Any]], loader: object) -> Iterator[Any]:

@@ -18,7 +18,10 @@ from distroml.runtime.training.state.values.variables.kinds import SCALARS, info
 from distroml.runtime.training.state.values.variables.search import Path
 
 MAX_ITEMS, MAX_BYTES = 2**18, 2 * 2**20
-"""The size limits for a recorded container or array. A larger one has its value at the step boundary."""
+"""The size limits for recording a container or array.
+
+A replay sees a larger one only with the value that it had at the step boundary.
+"""
 
 
 class Special(Enum):
@@ -44,7 +47,7 @@ class Contents(NamedTuple):
     data: bytes
     buffers: list[bytes]
     is_in_place: bool
-    """Whether the variable has kept its object, to which others may refer."""
+    """Whether the object was modified in place, and so must be restored in place for other references to see it."""
 
 
 def is_scalar(value: object) -> bool:
@@ -52,7 +55,7 @@ def is_scalar(value: object) -> bool:
 
 
 def portable(key: members.Key, scalar: object) -> object:
-    """Return ``scalar``, or a placeholder if it is this process's pid, which differs in a newcomer."""
+    """Return ``scalar``, or a placeholder if ``key`` names a pid and the value is this process's."""
     return Special.OWN_PID if "pid" in str(key).lower() and scalar == os.getpid() else scalar
 
 

@@ -1,4 +1,4 @@
-"""The part that runs in the workers of a map-style loader: with each batch, a worker reports the generators that it has used."""
+"""Tracking inside the workers of a map-style loader, which return their RNG states with each batch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from distroml.runtime.training.state.values.variables.search import spelled
 from distroml.runtime.training.torch_compat import MapFetcher
 
 SEARCH_AFTER = (1, 16, 256)
-"""The batches after which a worker looks for generators that loading has made."""
+"""The batch counts after which a loader worker searches for newly created random generators."""
 
 
 class WorkerState(NamedTuple):

@@ -1,4 +1,4 @@
-"""A script's variables as part of its rank's state. Each is restored in a newcomer, or reported by name."""
+"""A script's variables as part of its rank's state. Each is restored in a replacement process, or reported by name."""
 
 from __future__ import annotations
 
@@ -78,11 +78,14 @@ class Variables:
         self._scan(lambda path: "top")
 
     def begin_with(self, root: str) -> None:
-        """Rescan, treating the new objects under ``root`` as setup that a newcomer repeats by itself."""
+        """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
         self._scan(lambda path: "setup" if path[0] == root else self._origin(path))
 
     def scan(self, *, is_thorough: bool) -> Changes:
-        """Read the variables for the next ``state_dict``, and return which have changed."""
+        """Scan the variables for the next ``state_dict``, and return the changes that were detected late.
+
+        With ``is_thorough``, the per-step time budget is ignored, and all changes of contents are returned too.
+        """
         before, self._last_epoch = self._last_epoch, self._epoch()
         begins_epoch = self._is_training and before != self._last_epoch
         self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
@@ -111,10 +114,10 @@ class Variables:
         self._restore(state, entries_in(state["table"]))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore all variables.
+        """Restore the script's variables from the lost process's state.
 
         Raises:
-            NotCarried: that is not possible; it names the variable.
+            NotCarried: a required variable cannot be restored, or the scan failed. The message says which.
         """
         entries = entries_in(state["table"])
         restoration = self._restore(state, entries)
@@ -200,7 +203,7 @@ class Variables:
     def _continue(
         self, restoration: Restoration, entries: dict[Path, Entry], logs: dict[Path, Any]
     ) -> None:
-        """Describe the variables as the lost process did, so that this one can be replaced in turn."""
+        """Continue the lost process's variable table and change logs, so that this process can be replaced too."""
         watch = self._watch
         for path, lost in entries.items():
             own = watch.table.entries.get(path)

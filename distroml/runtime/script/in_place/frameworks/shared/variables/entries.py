@@ -16,8 +16,8 @@ Form = Literal[
     "shell",  # an object whose members have entries of their own
     "alias",  # the same object as another variable
     "value",
-    "contents",  # of an array that the variable has always had, and of which there may be views
-    "items",  # of a container, as a log of changes
+    "contents",  # an array that was modified in place, and may have views
+    "items",  # a container, stored as a log of changes to its items
     "state",  # what a library's ``state_dict`` returns
     "deleted",
 ]
@@ -30,7 +30,7 @@ the first two.
 
 
 class Entry(NamedTuple):
-    """The description of one script variable, from which a newcomer restores it."""
+    """The description of one script variable, from which a replacement process restores it."""
 
     form: Form
     origin: Origin
@@ -58,7 +58,7 @@ class Table:
             self._changed[path] = None
 
     def flush(self) -> ByteLog:
-        """Return the log, with all changes so far."""
+        """Append pending changes to the replication log, compacting it if it has grown too large, and return it."""
         log = self._log
         if log is None or log.size_bytes > 2 * len(log.parts[0]) + MAX_OUTDATED_BYTES:
             log = self._log = ByteLog("the script's small variables")
@@ -72,7 +72,7 @@ class Table:
 
 
 def entries_in(log: ByteLog) -> dict[Path, Entry]:
-    """Read the log of a ``Table``."""
+    """Replay the replication log of a ``Table``, and return the resulting entries by path."""
     rows = {}
     for part in log.parts:
         rows.update(marshal.loads(part))

@@ -121,7 +121,8 @@ def dead_names(code: CodeType, offset: int) -> frozenset[str]:
 def _successors(code: CodeType, instructions: list[dis.Instruction]) -> dict[int, set[int]]:
     handlers = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
     following: dict[int, set[int]] = {}
-    # Hardly any other context manager swallows an exception, and ``with no_grad():`` would keep each output alive.
+    # Assume that only ``suppress`` swallows exceptions. Otherwise every variable assigned under ``with no_grad():``
+    # would count as live.
     ends = _ENDS if "suppress" in code.co_names else _ENDS | {"WITH_EXCEPT_START"}
     for instruction, after in zip(instructions, [*instructions[1:], None], strict=True):
         targets = {

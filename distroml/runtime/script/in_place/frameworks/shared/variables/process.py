@@ -32,7 +32,11 @@ class Processes(NamedTuple):
 
 
 def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
-    """Choose between a newcomer's own value and the lost process's. A dict of settings is merged by key."""
+    """Return the value that variable ``name`` should get: this process's (``own``) or the lost one's (``lost``).
+
+    Process-specific values stay, and dicts are merged by key. A missing directory inside the working directory is
+    created.
+    """
     if is_of_process(name, own, lost, processes):
         return own
     if issubclass(type(own), dict) and type(lost) is type(own):
@@ -40,7 +44,8 @@ def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
             if type(key) is str and dict.__contains__(own, key):
                 dict.__setitem__(lost, key, chosen(key, dict.get(own, key), value, processes))
     elif _is_path(own) and _is_path(lost) and os.path.exists(own) and not os.path.exists(lost):
-        # The lost process had it on another node. An empty folder of the working directory is not replicated.
+        # The lost path existed on another node. Empty folders in the working directory are not replicated, so recreate
+        # those.
         if not (os.path.isdir(own) and PurePath(os.path.abspath(lost)).is_relative_to(os.getcwd())):
             return own
         os.makedirs(lost, exist_ok=True)
@@ -48,7 +53,10 @@ def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
 
 
 def is_of_process(name: object, own: Any, lost: Any, processes: Processes) -> bool:
-    """Return whether a value rightly differs in a new process, like its pid, its device, or the checkpoint that it has found."""
+    """Guess whether a variable is process-specific, like a pid, a device or a discovered checkpoint path.
+
+    ``own`` is its value in this process, and ``lost`` its value in the process being replaced.
+    """
     words, cls = set(str(name).lower().split("_")), type(own)
     if cls is float:
         clocks = (own, processes.own_clock_s), (lost, processes.lost_clock_s)

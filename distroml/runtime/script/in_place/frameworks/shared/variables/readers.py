@@ -1,7 +1,8 @@
 """Change detection and copying for single values, without holding the script's tensors or containers.
 
-Values are compared in full in each step, as far as a fixed budget goes. A larger one is compared when its share of the budget
-has added up, as an epoch begins, and after a recovery. In between, cheap signs such as its length bring the comparison forward.
+Values are compared in full in each step, within a fixed time budget. A more expensive value is compared once it has
+accumulated enough budget, at the start of an epoch, and after a recovery. Cheap indicators, such as a change of length,
+trigger the comparison earlier.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ BUDGET_US = 2000
 """The time budget per step for comparing the values that cost more than ``CHEAP_US`` each."""
 CHEAP_US = 60
 MAX_STEP_US = 100_000
-"""The cost per step above which a value is no longer tracked. Tensors are exempt: snapshots cost as much."""
+"""The cost per step above which a value is no longer tracked.
+
+Tensors are exempt, because a memory snapshot of them would cost as much.
+"""
 MAX_READ_US = 5_000_000
 """The cost of a single read above which a container is not tracked."""
 BLOCK_US, MAX_BLOCK_ITEMS = 100, 256
@@ -60,7 +64,10 @@ class Scan:
 
 
 def allowance(costs_us: Sequence[float]) -> tuple[float, float]:
-    """Divide the budget: return the cost from which comparisons are deferred, and each one's share per step."""
+    """Divide the per-step time budget among comparisons with the given costs.
+
+    Return the cost at or above which a comparison is deferred, and the credit that each deferred one earns per step.
+    """
     left = float(BUDGET_US)
     for cost in (ordered := sorted(costs_us)):
         if cost > left:
@@ -353,7 +360,10 @@ class ItemsReader(Reader):
         )
 
     def _signs_at(self, value: Any, length: int) -> object:
-        """Return the identities of the container and of its last items before ``length``, which a shift or a shuffle changes."""
+        """Return a cheap fingerprint that detects shifts and shuffles of a container's first ``length`` items.
+
+        It consists of the ids of the container and of the last few of those items.
+        """
         start = max(0, length - SAMPLED_ELEMENTS)
         items = self._items(value, start)[: length - start]
         if info_of(type(value)).base in members.MAPPINGS:

@@ -1,4 +1,4 @@
-"""Restoring the lost process's variables in a newcomer."""
+"""Restoring the lost process's variables in a replacement process."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ class Restoration:
         return log.parts
 
     def _is_same(self, path: Path, entry: Entry, live: object) -> bool:
-        """Return whether this process's scan has described the live value as the lost process did."""
+        """Return whether ``live`` already has the digest and references that the lost process recorded in ``entry``."""
         homes = self._found.homes
         owner = self.values[path[:-1]]
         owners_home = homes.get(
@@ -236,7 +236,7 @@ def _is_immutable(owner: object) -> bool:
 
 
 def _resize(live: Any, shell: Any) -> None:
-    """Give a container the keys or the length of ``shell``, and keep the items that it has under these."""
+    """Resize the container ``live`` to the keys or length of ``shell``, keeping its existing items where they fit."""
     items, wanted = members.items_of(live), members.items_of(shell)
     if info_of(type(live)).base in members.MAPPINGS:
         members.set_items(live, [(key, dict.get(live, key)) for key, _ in wanted])

@@ -71,7 +71,7 @@ class Watch:
         self.logs: dict[Path, ByteLog] = {}
         """The values that are too large for the table."""
         self.risks: dict[Path, str] = {}
-        """The changed variables that could not be restored in a newcomer, each with the reason."""
+        """The changed variables that could not be restored in a replacement process, each with the reason."""
         self.late: list[Path] = []
         """The variables in which the last scan found a change that may date from an earlier step."""
         self.changed: list[Path] = []
@@ -100,7 +100,10 @@ class Watch:
         is_thorough: bool = False,
         begins_epoch: bool = False,
     ) -> Found:
-        """Search once, and record each change under the origin that ``origin_of`` gives."""
+        """Scan the variables reachable from ``roots``, update the table, and return the search result.
+
+        ``origin_of`` returns the phase, such as setup or training, to which a variable's change is attributed.
+        """
         old_homes = self.search.homes
         found = self.search.run(roots)
         scan = self.scan_of(found)
@@ -120,7 +123,7 @@ class Watch:
                 continue
             origin = origin_of(path)
             if origin == "training" and path[:1] not in self._keys:
-                origin = "top"  # it is in a module or a class that was out of reach so far
+                origin = "top"  # its module or class was unreachable in earlier scans
             entry = self._describe(variable, watched, origin, found, scan)
             last = self.table.entries.get(path)
             if entry and not (last and last.digest == entry.digest and last.form == entry.form):
@@ -129,7 +132,7 @@ class Watch:
         return found
 
     def scan_of(self, found: Found) -> Scan:
-        """Return a ``Scan`` in which values refer to the objects of ``found`` instead of copying them."""
+        """Return a ``Scan`` that encodes the objects in the search result ``found`` as references, not copies."""
         homes, apart = found.homes, self.apart
         return Scan(lambda value: apart.key_of(value) or homes.get(id(value)), homes)
 
@@ -142,7 +145,7 @@ class Watch:
         return watched.reader if watched else None
 
     def follow(self, path: Path, value: object, lost: Entry) -> None:
-        """Make the next scan describe a variable again, in the form that the lost process chose."""
+        """Make the next scan record a restored variable in the same form as the lost process's entry ``lost``."""
         self._drop(path)
         # The variable exists before this process's first step, but not with a value that it made itself.
         watched = self._watched[path] = _Watched(initial=lost._replace(digest=None, parts=None))
