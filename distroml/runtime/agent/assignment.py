@@ -154,7 +154,7 @@ def ranks_here(state: ClusterState, node: str, incarnation: int) -> int:
 
 
 def saves_here(state: ClusterState, node: str, incarnation: int) -> bool:
-    """Return whether this node still has state to save for a vacating job, or job files to store."""
+    """Return whether this node has ranks that must save and leave their generation, or job files to store."""
     notes = (note for job in state.jobs.values() if job.ending for note in job.unstored)
     is_storing = any(note.node == node and note.is_queued for note in notes)
     return is_storing or any(
@@ -272,7 +272,7 @@ def _keeping_order(job: Job) -> tuple[int, int, str]:
 def _share(
     job: Job, own: Node, processes: Sequence[Process], free_slots: int, access: GpuAccess
 ) -> Duties:
-    """Return the desired roles of one job's processes on this node."""
+    """Return the desired roles of one job's processes on the local node ``own``."""
     assert job.generation is not None  # only such jobs are considered
     if job.status is JobStatus.RECOVERING:
         return _between_generations(job, own, processes, free_slots, access)
@@ -337,10 +337,9 @@ def _take(processes: list[Process], gpu: str) -> int | None:
 
 
 def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int, int]:
-    """Match unclaimed ranks to the processes that ended without identifying themselves.
+    """Match the ``missing`` ranks to adopted workers that exited before reporting their rank.
 
-    With several the match is arbitrary, but any of these exits ends the generation and is reported
-    as such.
+    With several such workers the match is arbitrary. That is harmless, since any of these exits fails the generation.
     """
     silent = sorted(
         process.worker for process in processes if process.silent and not process.usable
@@ -423,7 +422,7 @@ def _ranks(
 def _filled(
     ranks: Mapping[int, int | None], able: Sequence[Process], gpus: Mapping[int, str]
 ) -> dict[int, int | None]:
-    """Give each unclaimed rank to the best eligible process."""
+    """Return ``ranks`` with each unclaimed rank assigned to the best fitting process in ``able``, if any."""
     filled = dict(ranks)
     left = {process.worker: process for process in able if process.worker not in ranks.values()}
     for process in sorted(left.values(), key=lambda process: (-process.told, process.worker)):
@@ -438,7 +437,7 @@ def _filled(
 
 
 def _worth(process: Process) -> tuple[bool, bool, int, int]:
-    """Return a sort key that puts survivors first, by former rank, then prepared spares, then others."""
+    """Return a sort key that puts survivors first, by former rank, then prepared spares, then other spares."""
     spare = process.told == 0
     unprepared = spare and process.phase is not WorkerPhase.SPARE
     return (spare, unprepared, process.rank, process.worker)

@@ -14,9 +14,9 @@ from distroml.spec.gpus import VISIBLE_GPUS
 
 
 class GpuAccess:
-    """The GPU visibility and permissions of jobs on one node, for one cluster state.
+    """The GPU visibility and permissions of jobs on the node ``own``, for one cluster state.
 
-    ``unrequested`` is the node's ``unrequested_gpus`` setting.
+    ``unrequested`` selects the GPUs that are visible to a job that requested none: ``free``, ``all`` or ``none``.
     """
 
     def __init__(self, state: ClusterState, own: Node, unrequested: str = "free") -> None:
@@ -67,7 +67,9 @@ class GpuAccess:
         if own:
             return frozenset(uuid for uuid in own if not self.is_anothers(uuid, job))
         if str(job.spec.env.get(VISIBLE_GPUS)) in ("", "-1"):
-            return frozenset()  # as under a quota of GPUs
+            return (
+                frozenset()
+            )  # the job's environment hides all GPUs, for example because of a GPU quota
         if job.spec.backend == "nccl" or job.spec.names_gpus:
             is_free = not self._given or self._unrequested == "all"
             return None if is_free else frozenset(self._unassigned(job))

@@ -27,7 +27,7 @@ _LOCK_ATTEMPTS = 10
 _LOCK_RETRY_S = 0.02
 """Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
 _STORE_NOTE = "store-dir"
-"""The file in the data directory that holds the path of the most recently marked store."""
+"""The file in the data directory that holds the path of the checkpoint store that the node last used."""
 STORE_MARK = ".distroml-local-store"
 
 
@@ -55,7 +55,7 @@ def read_record(directory: Path) -> Record | None:
     """Read the node identity from a data directory; return None if it has none yet.
 
     Raises:
-        ConfigError: it is damaged, or cannot be read.
+        ConfigError: ``node.json`` is corrupt or cannot be read.
     """
     path = directory / _FILE
     try:
@@ -111,7 +111,8 @@ class DataDirectory:
         """Create and lock the directory, and verify that it belongs to this node.
 
         Raises:
-            ConfigError: it cannot be made, another process holds it, or it belongs to another node.
+            ConfigError: the directory cannot be created, is locked by another process, or belongs to another node or
+                cluster.
         """
         self.path = path
         self._identity = {"name": name, "cluster_id": cluster_id}
@@ -140,7 +141,7 @@ class DataDirectory:
         """Durably record and return an incarnation number higher than any previous one.
 
         Raises:
-            ConfigError: it cannot be written.
+            ConfigError: ``node.json`` cannot be written.
         """
         incarnation = max(self._last + 1, at_least)
         try:
@@ -176,7 +177,7 @@ class DataDirectory:
                         f"not mounted. Mount it; or, if it was replaced by an empty one, delete {note} first.",
                         field="store_dir",
                     )
-                # Make it durable, with its parent directories, before the note refers to it.
+                # The marker and its parent directories must be durable before the store's path is recorded.
                 owner = f"checkpoint store of node {self._identity['name']}\n"
                 store.put_if_absent(STORE_MARK, [owner.encode()])
             _write(note, encoded)

@@ -1,10 +1,9 @@
-"""Follows the files that workers' stdout and stderr go to, and removes old ones.
+"""Incremental reading and cleanup of the files that receive workers' stdout and stderr.
 
-It yields lines as a person would see them: only the newest state of a progress bar that overwrites
-itself, and only the beginning of a very long line, with how much was cut.
+A progress bar that overwrites its line is reduced to its newest state, and very long lines are truncated.
 
-A file, not a pipe: a worker never waits for its agent, and what it wrote last is there after both died. The lines
-go into history; the files only bridge the time until they are read, so their size and number are bounded here.
+Workers write to a file instead of a pipe, so they never block on the agent and their last output survives a crash of
+both. The files only buffer lines until they are stored in history, so their size and number are limited here.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ class LogTail:
 
     @property
     def last_lines(self) -> tuple[str, ...]:
-        """The newest lines, cut short, to explain a failure."""
+        """The most recent lines, truncated to ``LAST_LINE_CHARS``, for use in failure reports."""
         limit = LAST_LINE_CHARS
         return tuple(line if len(line) <= limit else f"{line[: limit - 1]}…" for line in self._last)
 
@@ -152,7 +151,10 @@ class LogTail:
         return [text]
 
     def _read(self, limit: int, behind: int) -> tuple[int, bytes]:
-        """Return the number of bytes skipped to catch up, and up to ``limit`` new bytes."""
+        """Return the number of bytes skipped, and up to ``limit`` new bytes.
+
+        If more than ``behind`` bytes are unread, all but the last ``limit`` are skipped.
+        """
         try:
             if self.path.stat().st_size == self._offset:
                 return 0, b""  # the common case: one system call instead of six
@@ -207,11 +209,11 @@ def stale_logs(root: Path, runs: Collection[str], busy: Collection[tuple[str, in
 
 
 def remove_logs(files: Iterable[Path]) -> None:
-    """Remove files, and the directories of runs that are empty then. Blocks on the disk."""
+    """Delete log files, and any run directories that become empty. Blocks on disk I/O."""
     for file in files:
         with contextlib.suppress(OSError):
             file.unlink()
-        with contextlib.suppress(OSError):  # others are left, or a new one was made just now
+        with contextlib.suppress(OSError):  # the directory is not empty
             file.parent.rmdir()
 
 

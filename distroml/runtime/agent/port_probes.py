@@ -1,10 +1,10 @@
-"""Probes, before any rank starts, whether ranks on this node could connect with those on others.
+"""Connectivity probes that test, before any rank starts, whether ranks on different nodes can connect.
 
-Ranks listen on ephemeral ports, at an address of their node that others can reach. The settings do
-not say which: a host's name may resolve to loopback, a service's name to another machine, and there
-may be several networks. So each node opens a probe listener (``doors`` in a report) on every address that peers
-are connected to, and lists it in its reports. Other nodes connect and present a token from that
-report, which shows that they reached the right node. ``reach`` evaluates the results.
+Ranks listen on ephemeral ports, at an address of their node that other nodes can reach. The settings do not identify
+that address: a host name may resolve to loopback, a service name to another machine, and there may be several networks.
+So each node opens probe listeners on the addresses that peers are connected to, and lists them in its reports
+(``Reach.doors``). Other nodes connect and present a token from the report, which shows that they reached the right
+node. ``reachability`` evaluates the results.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class PortProbes:
     """A background service that tests connectivity to other nodes and picks the address for ranks.
 
     Args:
-        nodes: all nodes of the cluster.
-        changed: called when others should be notified.
+        nodes: returns all nodes of the cluster.
+        changed: called when the listeners or probe results have changed and should be reported.
     """
 
     def __init__(
@@ -200,7 +200,7 @@ class PortProbes:
         self._due.set()
 
     async def _probe(self, listener: str, word: str) -> str:
-        """Probe one listener. Returns why it failed, or empty on success."""
+        """Send the token ``word`` to a listener; return the failure reason, or an empty string on success."""
         writer: asyncio.StreamWriter | None = None
         try:
             address = Address.parse(listener)

@@ -20,9 +20,10 @@ from distroml.runtime.agent.processes.local_worker import LocalWorker
 MAX_KINDS = 16
 """The number of distinct messages per job that bypass the rate limit, ignoring numbers and ranks."""
 MAX_REPEATS, REPEAT_WINDOW_S = 3, 600.0
-"""The rate limit for lines about newer saves and, separately, for returns to an earlier message.
+"""The rate limit for repeated log lines: at most this many per window.
 
-The newest suppressed line is written once the limit allows it.
+It applies separately to lines that only announce a newer save and to lines that repeat an earlier message. The newest
+suppressed line is written once the limit allows it.
 """
 _ENDED = (WorkerPhase.FINISHING, WorkerPhase.FINISHED)
 
@@ -43,8 +44,8 @@ class Announcer:
         """Return the lines to write to the job's log now, and remember them as written.
 
         Args:
-            ranks: as for ``protection_of``.
-            is_over: the job has just ended, so reports that are still missing cannot be awaited.
+            ranks: the reported state of the training generation's workers, in rank order.
+            is_over: whether the job has just finished, so that missing reports will no longer arrive.
         """
         protection, risk = protection_of(job, ranks), first_risk(ranks)
         has_ended = any(fact.phase in _ENDED for fact in ranks)
@@ -74,11 +75,11 @@ class Announcer:
 
 
 class ProtectionLog:
-    """The writer of failure-cost log lines for the jobs whose rank 0 is on this node.
+    """The writer of log lines on how much work a failure would lose, for jobs whose rank 0 is local.
 
     Args:
-        report_of: gives the newest report of another node.
-        write: adds lines to a worker's log.
+        report_of: returns the newest report of another node.
+        write: appends lines to a worker's log.
     """
 
     def __init__(
@@ -157,7 +158,7 @@ def _kind_of(line: str) -> str:
 
 
 def _add_kind(kinds: set[str], line: str) -> bool:
-    """Add the line's pattern to ``kinds`` if it is new and fits, and return whether it was added."""
+    """Add the line, without its numbers, to ``kinds``; return False if it is known or the set is full."""
     if is_new := len(kinds) < MAX_KINDS and _kind_of(line) not in kinds:
         kinds.add(_kind_of(line))
     return is_new

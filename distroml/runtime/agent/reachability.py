@@ -42,8 +42,7 @@ class PeerProbeState(Struct, kw_only=True):
     trying: bool = False
     """Whether a probe is in progress."""
     again: bool = False
-    """Whether to probe again despite success: its listeners have changed, or it does not know of our
-    probe."""
+    """Whether to repeat a successful probe: the peer's listeners changed, or it reports us unreachable."""
 
     @property
     def is_reached(self) -> bool:
@@ -72,7 +71,7 @@ class ReachTable:
         """Incoming probes by node name: the newest incarnation, and the local addresses that it reached."""
 
     def take(self, report: NodeReport, now_s: float) -> bool:
-        """Record another node's listeners, and return whether they are new."""
+        """Record another node's probe listeners and results, and return whether they have changed."""
         if report.reach.doors or report.reach.settled:  # else it is about to open some
             self._heard.add(report.node)
         known = self._others.get(report.node)

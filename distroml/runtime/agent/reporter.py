@@ -1,4 +1,4 @@
-"""Sends this node's complete facts to its peers, regularly and right after a change."""
+"""Periodic and change-triggered reports of this node's complete state to its peers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 GATHER_S = 0.001
 """The delay that batches related changes, such as workers killed together, into one report."""
 PAUSE_PER_REPORT = 4.0
-"""Pause after a report, as a multiple of its duration; changes meanwhile go out as one."""
+"""The minimum pause after a report, as a multiple of the time that it took to build and send."""
 MAX_REPORT_BYTES = 3 * 1024 * 1024
 """The size limit of a report, below the peer links' frame limit; see ``_encoded``."""
 _log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     must_reserve: Callable[[], bool] = lambda: False
     """Callback for whether to hide this node's free slots from leaders of the first version."""
     level: Callable[[], int] = lambda: levels.FIRST
-    """Callback for the cluster's level."""
+    """Callback for the cluster's feature level."""
     unfit: Callable[[], str] = lambda: ""
     unfit_for_adapters: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""

@@ -166,10 +166,10 @@ class Supervisor:
     # --- life ---
 
     async def start(self, *, warm: bool) -> None:
-        """Open the control socket; with ``warm`` start the forkserver too (a node with slots).
+        """Open the control socket and, if ``warm`` is set, start the forkserver.
 
-        Workers that an earlier agent left are taken over first, if they introduce themselves in
-        time.
+        Nodes with slots set ``warm``. They first adopt the workers of a previous agent that reconnect within
+        ``ADOPT_TIMEOUT_S``.
 
         Raises:
             OSError: the data directory or the socket cannot be used.
@@ -247,7 +247,7 @@ class Supervisor:
     # --- level-triggered convergence ---
 
     def converge(self, state: ClusterState) -> None:
-        """Bring the local workers in line with ``state``."""
+        """Spawn, instruct and kill local workers so that they match the assignments in ``state``."""
         if state is not self._state:
             self._state = state
             jobs = {key: job for key, job in state.jobs.items() if not job.terminal}
@@ -303,7 +303,7 @@ class Supervisor:
         return self._roster.facts(self._monotonic())
 
     def take_peer_report(self, report: NodeReport) -> None:
-        """Pass on rendezvous keys that other nodes' ranks published."""
+        """Forward the rendezvous keys in another node's report to the local ranks that need them."""
         for fact in report.workers:
             if fact.rendezvous:
                 self.share_keys(fact.run_id, fact.generation, fact.rendezvous)
@@ -426,7 +426,7 @@ class Supervisor:
         """Validate and dispatch a message from a worker.
 
         Raises:
-            ProtocolViolation: the connection is to be closed.
+            ProtocolViolation: the message is invalid or exceeds a limit; the server then disconnects.
         """
         local = self._workers.get(worker)
         if local is None or not local.alive:
@@ -474,7 +474,7 @@ class Supervisor:
             raise ProtocolViolation(f"it waits at more than {MAX_OPEN} barriers") from None
 
     def share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:
-        """Hand rendezvous keys to the ranks of their generation."""
+        """Send newly learned rendezvous keys to the local workers assigned to their generation."""
         if new := self._keys.learn(run_id, generation, keys):
             for (run, _), local in self._workers.items():
                 if (run, local.told) == (run_id, generation):

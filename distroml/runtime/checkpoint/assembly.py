@@ -1,8 +1,8 @@
-"""Assembles a shard from the host buffer for a store: references, compression, hashes and header.
+"""Assembly of a shard file from host memory: references, compression, hashes and header.
 
-All work is done piece by piece in the writer's threads. If a store accepts out-of-order writes,
-hashing and writing are one pass: the header has the hashes, its length is known in advance, and it
-is written last.
+Tensors are split into *pieces*, fixed-size chunks that the writer's threads process independently. If a store accepts
+out-of-order writes, hashing and writing take one pass: the header contains the hashes, but its length is known in
+advance, so it is written last.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from distroml.runtime.checkpoint.format.shard_file import (
 from distroml.runtime.storage.stores.interface import Buffer
 
 BATCH_BYTES = 2 * 1024 * 1024
-"""Size up to which adjacent small pieces are combined into one write."""
+"""The size up to which adjacent small tensor chunks are combined into one write."""
 _UNKNOWN = "0" * 64
 
 _T = TypeVar("_T")
@@ -44,7 +44,7 @@ Base = Mapping[str, TensorRecord]
 
 @dataclass
 class Draft:
-    """A tensor being prepared for writing: its pieces, their hashes and their compression."""
+    """A tensor being prepared for writing: its chunks (``pieces``), their hashes and their codec."""
 
     tensor: TensorBytes
     pieces: list[memoryview]
@@ -124,11 +124,11 @@ class Assembly:
         return hashlib.sha256(self.header()).hexdigest()
 
     def hash(self) -> None:
-        """Hash all pieces that have no hash yet."""
+        """Hash all tensor chunks that have no hash yet."""
         self._each(_hash, self._places())
 
     def write(self, write: Callable[[int, Buffer], None]) -> None:
-        """Hash and write all pieces, then write the header.
+        """Hash and write all tensor chunks, then write the header.
 
         Args:
             write: puts bytes at an offset of the file; called in any order from several threads.
@@ -163,7 +163,10 @@ class Assembly:
         self._drafts = changed
 
     def _compress(self, draft: Draft, *, keep_digests: bool) -> None:
-        """Compress one tensor where that makes it smaller; the frames take the place of its bytes in memory."""
+        """Compress a tensor if that makes it smaller, overwriting its buffer with the compressed frames.
+
+        With ``keep_digests``, the hashes of the uncompressed content are recorded too.
+        """
         item_bytes = ITEM_BYTES[draft.tensor.dtype]
         frames = list(self._threads.map(lambda piece: compress(piece, item_bytes), draft.pieces))
         if sum(map(len, frames)) >= draft.tensor.size_bytes:
@@ -199,7 +202,7 @@ class Assembly:
 
 @dataclass(frozen=True)
 class _PieceLocation:
-    """One piece of a tensor and its offset in the shard file."""
+    """One chunk of a tensor and its offset in the shard file."""
 
     draft: Draft
     number: int
@@ -215,27 +218,27 @@ def _draft(tensor: TensorBytes) -> Draft:
     return Draft(tensor, pieces, [_UNKNOWN] * len(pieces))
 
 
-def _hash(place: _PieceLocation) -> None:
-    if place.draft.blake3[place.number] == _UNKNOWN:
-        place.draft.blake3[place.number] = blake3(place.data).hexdigest()
+def _hash(location: _PieceLocation) -> None:
+    if location.draft.blake3[location.number] == _UNKNOWN:
+        location.draft.blake3[location.number] = blake3(location.data).hexdigest()
 
 
 def _hash_and_write(write: Callable[[int, Buffer], None], batch: Sequence[_PieceLocation]) -> None:
-    for place in batch:
-        _hash(place)
-    data = batch[0].data if len(batch) == 1 else b"".join(place.data for place in batch)
+    for location in batch:
+        _hash(location)
+    data = batch[0].data if len(batch) == 1 else b"".join(location.data for location in batch)
     write(batch[0].offset, data)
 
 
 def _batches(places: Iterable[_PieceLocation]) -> Iterator[list[_PieceLocation]]:
-    """Group adjacent pieces into batches of up to ``BATCH_BYTES``."""
+    """Group adjacent tensor chunks into batches of up to ``BATCH_BYTES``; a larger chunk stays alone."""
     batch: list[_PieceLocation] = []
     size = 0
-    for place in places:
-        if batch and size + len(place.data) > BATCH_BYTES:
+    for location in places:
+        if batch and size + len(location.data) > BATCH_BYTES:
             yield batch
             batch, size = [], 0
-        batch.append(place)
-        size += len(place.data)
+        batch.append(location)
+        size += len(location.data)
     if batch:
         yield batch

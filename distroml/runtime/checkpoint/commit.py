@@ -58,17 +58,17 @@ def write_manifest(
     scattered: bool = False,
     project: str = "",
 ) -> Checkpoint:
-    """Make the manifest of ``shards`` durable and return what the log should commit.
+    """Durably write the manifest of ``shards``, and return the checkpoint record for the log to commit.
 
-    Safe to repeat, also by another leader: the same shards give the same bytes. Where a dead generation left
-    another manifest of this step, the new one is named after its generation.
+    The call is idempotent, even across leaders, because the same shards produce the same bytes. If a failed generation
+    left a different manifest for this step, the new file's name includes its generation.
 
     Args:
         shards: the durable shards of one step, one per rank of the generation.
-        committed_at: Unix seconds; only passed on.
+        committed_at: the commit time to put in the record, in Unix seconds.
         best_metric: the metric whose value at this step is recorded, if the state has it.
         store_name: the store's name or URL, as written in specs.
-        scattered: see ``file_names``.
+        scattered: whether the store is a separate directory on each node; see ``file_names``.
         project: the job's project, or "" to omit it from the manifest.
 
     Raises:
@@ -115,7 +115,7 @@ def write_manifest(
 def recover(
     store: CheckpointStore, directory: str, manifest_file: str = MANIFEST_FILE
 ) -> Checkpoint:
-    """Rebuild the record of a checkpoint that is in no log from its directory.
+    """Rebuild a checkpoint's record from its directory, without the replicated log.
 
     There is no committed hash of the manifest, so the manifest is checked against the shard
     headers, whose hashes it holds. Only its generation and project cannot be checked, since headers omit them.
@@ -196,7 +196,7 @@ def read_header(store: CheckpointStore, path: str) -> ShardHeader:
     """Read and validate the header of the shard at ``path``.
 
     Raises:
-        StoreError: the store failed, or it is not a shard.
+        StoreError: the store failed, or the file is not a valid shard.
     """
     try:
         return header_of(store, path)

@@ -82,10 +82,12 @@ def write_plain(
 
 
 def plain_names(manifest: Manifest, *, everything: bool, values: bool = False) -> dict[str, str]:
-    """Map the names of the tensors to be written to their names in the file.
+    """Select the tensors to export, and map their checkpoint names to their names in the exported file.
+
+    ``everything`` and ``values`` are as for ``write_plain``.
 
     Raises:
-        Conflict: two would be the same.
+        Conflict: two tensors would have the same exported name.
     """
     optional: tuple[str, ...] = (OPTIMIZER_PREFIX,) if values else (OPTIMIZER_PREFIX, VALUES_PREFIX)
     if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's

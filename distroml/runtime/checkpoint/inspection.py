@@ -35,7 +35,7 @@ from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile
 
 MAX_FOUND = 10_000
-"""Limit on the checkpoints in one survey; exceeding it is an error."""
+"""The most checkpoints that ``survey`` lists in one store; exceeding it is an error."""
 MAX_NAME_CHARACTERS = 63
 DEFAULT_METRIC = "loss"
 """The metric recorded for a discovered checkpoint, since the spec that chose one is lost."""
@@ -72,7 +72,7 @@ class Found(Struct, frozen=True, kw_only=True):
 
 
 class Unusable(Struct, frozen=True, kw_only=True):
-    """A directory that looks like a checkpoint but is not one."""
+    """A checkpoint directory that cannot be restored from, and the reason."""
 
     directory: str
     reason: str
@@ -197,8 +197,10 @@ def _consistent(
     thorough: bool,
     stopped: Stopped,
 ) -> Survey:
-    """Filter out checkpoints that refer to a missing file or, if ``thorough``, to an
-    altered one."""
+    """Move checkpoints from ``found`` to ``unusable`` if they refer to an unusable checkpoint.
+
+    With ``thorough``, checkpoints whose files fail verification are moved too.
+    """
     good = {entry.checkpoint.directory: entry for entry in found}
     for entry in found:  # sorted by run and step, so referenced checkpoints come first
         checkpoint = entry.checkpoint

@@ -1,8 +1,7 @@
-"""Read a committed checkpoint back and verify every byte against the log and the manifest.
+"""Reading of committed checkpoints, with every byte verified against the log and the manifest.
 
-The manifest's tensors become a list of ranges of files, which threads read in parallel, large ones
-straight into their destination; each piece is hashed by the thread that read it. Nothing is handed
-out before it was verified.
+Threads read ranges of the shard files in parallel, large ranges directly into their destination. Each tensor chunk is
+hashed by the thread that read it, and no data is returned before it is verified.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from distroml.runtime.storage.concurrently import for_each
 from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile
 
 JOINED_BYTES = 2 * 1024 * 1024
-"""Small adjacent pieces are read together, up to this size."""
+"""The size up to which adjacent small tensor chunks are combined into one read."""
 WINDOW_BYTES = 256 * 1024 * 1024
 """Approximate number of bytes that ``read_tensors`` reads ahead of its caller."""
 
@@ -47,7 +46,7 @@ Targets = Mapping[str, memoryview]
 
 
 class Span(Struct, frozen=True):
-    """A range of a file that is read at once, and the pieces of tensors in it, in order and without gaps."""
+    """A contiguous byte range of a shard file that is read in one call, and the tensor chunks in it."""
 
     file: str
     offset: int
@@ -59,8 +58,8 @@ def read_manifest(store: CheckpointStore, checkpoint: Checkpoint) -> Manifest:
     """Read a checkpoint's manifest and verify it against the committed hash.
 
     Raises:
-        CorruptCheckpoint: missing, or other bytes than those committed; names file and hashes.
-        StoreError: the store cannot be read, or another version wrote it.
+        CorruptCheckpoint: the manifest is missing or invalid, or does not have the committed hash.
+        StoreError: the store cannot be read, or the manifest has an unsupported format version.
     """
     path = f"{checkpoint.directory}/{checkpoint.manifest}"
     try:
@@ -72,11 +71,11 @@ def read_manifest(store: CheckpointStore, checkpoint: Checkpoint) -> Manifest:
 
 
 def decode_committed(checkpoint: Checkpoint, path: str, data: bytes) -> Manifest:
-    """Decode a manifest from bytes that match the committed hash.
+    """Decode a manifest from bytes that the caller has verified against the committed hash.
 
     Raises:
-        CorruptCheckpoint: the bytes are not a manifest of this checkpoint.
-        StoreError: another version wrote it.
+        CorruptCheckpoint: the bytes are not a valid manifest of this checkpoint's step.
+        StoreError: the manifest has an unsupported format version.
     """
     try:
         manifest = decode_manifest(data)
@@ -95,11 +94,10 @@ def read_into(
     """Read the stored tensors named in ``targets`` into those buffers, verifying every byte.
 
     Args:
-        targets: writable memory of exactly each tensor's size. Its content is valid only if nothing
-            was raised.
+        targets: a writable buffer of exactly each tensor's size. The contents are undefined if the call raises.
 
     Raises:
-        CorruptCheckpoint: a file is missing, short, long or altered; names file, place and hashes.
+        CorruptCheckpoint: a file is missing, or has the wrong size or hash.
         StoreError: the store cannot be read.
     """
     _check_files(store, checkpoint, manifest)
@@ -112,10 +110,10 @@ def read_tensors(
 ) -> Iterator[TensorBytes]:
     """Yield all stored tensors in file order, verifying each one first.
 
-    Each has its own memory, which the caller may keep; about ``WINDOW_BYTES`` are read ahead.
+    Each tensor has its own buffer, which the caller may retain. About ``WINDOW_BYTES`` are read ahead.
 
     Raises:
-        CorruptCheckpoint: a file is missing, short, long or altered; names file, place and hashes.
+        CorruptCheckpoint: a file is missing, or has the wrong size or hash.
         StoreError: the store cannot be read.
     """
     _check_files(store, checkpoint, manifest)
@@ -138,7 +136,7 @@ def read_tensor(
 
 
 def spans(tensors: Iterable[TensorRecord]) -> list[Span]:
-    """Return the file ranges to read for ``tensors`` in file order, merging small adjacent pieces."""
+    """Return the file ranges to read for ``tensors`` in file order, merging small adjacent chunks."""
     ranges: list[Span] = []
     pending: list[tuple[TensorRecord, Piece]] = []
 
@@ -226,8 +224,7 @@ def _read_verified(store: CheckpointStore, checkpoint: Checkpoint, span: Span) -
 
 
 def _fill(store: CheckpointStore, checkpoint: Checkpoint, span: Span, target: memoryview) -> None:
-    """Read a span and verify its pieces. Retry once before reporting damage, which may have
-    happened in transit."""
+    """Read a file range into ``target`` and verify it, retrying once in case it was corrupted in transit."""
     try:
         _fill_once(store, checkpoint, span, target)
     except CorruptCheckpoint:

@@ -55,15 +55,15 @@ class ShardIdentity(Struct, frozen=True, kw_only=True):
 
 
 class ShardWriter:
-    """Writes the shards of one process, one after the other, in the background.
+    """A background writer of one process's checkpoint shards, one at a time.
 
     Args:
         on_durable: called in the writing thread when a shard is fsynced under its final name.
-        on_abandoned: called in the writing thread with (identity, step, reason) when it was given
-            up.
-        base: called in the writing thread with (identity, step): tensors of an earlier checkpoint
-            that the shard may refer to. If None, every shard is self-contained.
-        scattered: see ``file_names``.
+        on_abandoned: called in the writing thread with (identity, step, reason) when a shard could not be written.
+        wait_s: sleeps for the given seconds between attempts.
+        base: called in the writing thread with (identity, step); returns the tensors of an earlier checkpoint that the
+            shard may refer to. If None, every shard is self-contained.
+        scattered: whether the store is a separate directory on each node; see ``file_names``.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class ShardWriter:
         self._thread: threading.Thread | None = None
         self._toucher: threading.Thread | None = None
         self._enough = threading.Event()
-        """Notifies the pre-faulting thread that the buffer is needed now."""
+        """An event that stops the pre-faulting thread when the buffer is needed."""
         self.durable: tuple[int, int] | None = None
         """Generation and step of the newest shard that is durable."""
         self.store_problem = ""
@@ -95,7 +95,7 @@ class ShardWriter:
 
     @property
     def busy(self) -> bool:
-        """True while a shard is being written: the buffer must not be touched."""
+        """Whether a shard is being written, during which the buffer must not be modified."""
         return self._thread is not None and self._thread.is_alive()
 
     def buffer(self, size_bytes: int) -> memoryview:
@@ -216,12 +216,12 @@ class ShardWriter:
         self._on_durable(identity, fact)
 
     def _store_shard(self, identity: ShardIdentity, step: int, shard: Assembly) -> str:
-        own = _unique_shard_name(
+        unique_name = _unique_shard_name(
             identity.rank
         )  # shared by all attempts: an earlier one may have made the file
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
-                return self._put(identity, step, shard, own)
+                return self._put(identity, step, shard, unique_name)
             except StoreError as error:
                 if attempt == MAX_ATTEMPTS:
                     raise StoreError(

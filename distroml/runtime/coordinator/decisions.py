@@ -20,7 +20,7 @@ from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 
 
 class WriteManifest(Struct, frozen=True, kw_only=True):
-    """Effect: write the manifest of a complete checkpoint, then propose ``CommitCheckpoint``.
+    """An action that writes the manifest of a complete checkpoint, then proposes ``CommitCheckpoint``.
 
     It is decided again in each turn until its key (job, generation, step) is among ``Facts.writing`` or the commit
     is in the state. A writer that gives up puts the key into ``Facts.write_failures``.
@@ -50,7 +50,7 @@ class Decision(Struct, frozen=True, kw_only=True):
 
 
 class Turn(Struct, frozen=True, kw_only=True):
-    """The read-only inputs to all decisions of one reconciler turn."""
+    """The read-only inputs to all decisions of one reconciler pass, called a turn."""
 
     active: tuple[Job, ...]
     """The unfinished jobs, in submission order."""
@@ -60,7 +60,7 @@ class Turn(Struct, frozen=True, kw_only=True):
     survey: Survey
     schedule: Schedule
     level: int
-    """The cluster's level."""
+    """The cluster's feature level, which determines the commands that may be proposed."""
     nodes: dict[str, Node] = {}
     """The nodes as recorded in the replicated state."""
     changes: dict[str, Placement] = {}

@@ -1,8 +1,8 @@
-"""Decides the next generation together with a failure, so that both are proposed at once.
+"""Formation of the next generation together with a failure, so that both are proposed at once.
 
-Pure. A recovery would otherwise wait for two commits one after the other, and training stands still meanwhile. So the
-decision to fail a generation is carried out on a copy of the state, and if the next generation can be formed there,
-that is decided too. Both entries reach the log in order; the state machine refuses the second without the first.
+Pure. A recovery would otherwise wait for two consecutive commits while training is stopped. So the failure is applied
+to a copy of the state, and the next generation is formed there if possible. Both entries reach the log in order, and
+the state machine rejects the second without the first.
 """
 
 from __future__ import annotations

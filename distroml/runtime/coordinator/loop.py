@@ -1,12 +1,11 @@
 """The leader's control loop, which gathers facts, runs the reconciler and proposes its decisions.
 
-Runs on every node and does nothing unless that node leads. It keeps nothing that a successor would
-miss: what it remembers between turns (when it first saw things, which manifests it is writing) is
-rebuilt from reports and state.
+The loop runs on every node but acts only on the leader. One pass is called a *turn*. A new leader needs no handover:
+the state carried between turns, such as first-seen times and manifests being written, is rebuilt from reports and the
+replicated state.
 
-A turn never waits. The decisions on one job or node are proposed in order, those on different ones side by side, so
-that one slow proposal holds up nobody else. While they are under way that job or node gets no further decisions;
-afterwards the next turn checks its outcome.
+A turn never blocks. Decisions about one job or node are proposed in order, and those about different ones concurrently,
+so a slow proposal delays no others. A job or node with pending proposals gets no new decisions until they finish.
 """
 
 from __future__ import annotations
@@ -65,14 +64,16 @@ from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.storage.stores.opening import Stores
 
 TURN_S = 0.1
-"""Longest pause between two turns. Reports and applied entries start a turn at once."""
+"""The normal interval between reconciler passes. Reports and applied entries trigger one earlier."""
 STEADY_TURNS = 4
 """The multiplier of ``TURN_S`` in a steady cluster and on nodes that are not the leader."""
 PAUSE_PER_TURN = 3.0
-"""Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter
-of the loop at most."""
+"""The pause after a reconciler pass, as a multiple of its duration.
+
+With thousands of jobs, this limits reconciling to about a quarter of the event loop's time.
+"""
 FREE_TURN_S = 0.01
-"""The turn duration below which no pause follows, since a recovery may be waiting for the next."""
+"""The duration below which a reconciler pass needs no pause, since a recovery may await the next one."""
 MAX_PAUSE_S = 0.5
 SHORT_QUEUE = 32
 """The queue length above which a submission waits for the next regular turn.
@@ -138,12 +139,12 @@ class _Waiting(Mapping[str, str]):
 
 
 class Coordinator:
-    """Leader-only duties: declare nodes lost, form generations, commit checkpoints, finish runs.
+    """The leader's control loop: it declares nodes lost, forms generations, commits checkpoints and finishes runs.
 
     Args:
-        may_decide: False while this node, although it leads, can propose nothing yet.
-        is_deleting: see ``Committer``.
-        clock: timestamps this node's proposals.
+        may_decide: returns False while this node, even as leader, is not ready to propose commands.
+        is_deleting: returns whether this node's garbage collector is deleting a directory.
+        clock: the source of timestamps for this node's proposals.
     """
 
     def __init__(
@@ -184,7 +185,7 @@ class Coordinator:
         self._present = RelevantStateCache()
         self._rotation = Rotation()
         self._is_steady = False
-        """Whether the last turn found nothing that needs frequent turns."""
+        """Whether the last reconciler pass found nothing that requires frequent passes."""
         self._queue_grew = False
         """Whether jobs were queued since the last turn."""
         self._facts: Facts | None = None
@@ -215,12 +216,12 @@ class Coordinator:
         await self._committer.stop()
 
     def kick(self) -> None:
-        """Trigger a turn soon, if this node is the leader or was in its last turn."""
+        """Trigger a reconciler pass soon, if this node is the leader or was during its last pass."""
         if self._facts is not None or self._raft.is_leader:
             self._kicked.set()
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Handle an applied log entry: update the caches and, if necessary, trigger a turn."""
+        """Handle an applied log entry: update the caches and, if necessary, trigger a reconciler pass."""
         self._present.applied(self._replica.state, entry, events)
         if not only_queues(entry, events):
             self.on_events(events)

@@ -127,7 +127,7 @@ __all__ = [
 ]
 
 STARTS_TIMES_HOSTS: Final = 16_000
-"""The limit on the product of the jobs started in one turn and the number of hosts.
+"""The limit on the product of the jobs started in one reconciler pass and the number of hosts.
 
 Each placement scans all hosts, and a long turn would let the followers elect another leader.
 """
@@ -142,12 +142,12 @@ def reconcile(
     settings: ReconcilerSettings = _DEFAULTS,
     seen: Survey | None = None,
 ) -> list[Decision]:
-    """Return all decisions of one turn: for nodes by name, then for jobs in submission order.
+    """Return all decisions of one reconciler pass: for nodes by name, then for jobs in submission order.
 
-    At most one of them changes the status or generation of a job, checkpoint marks aside.
+    At most one decision per job changes its status or generation, apart from those that begin or end a checkpoint.
 
     Args:
-        seen: the ``survey`` of the other arguments, if the caller has it.
+        seen: the result of ``survey`` for the same arguments, if the caller has already computed it.
     """
     turn = _turn(state, facts, now, settings, seen)
     decisions = [
@@ -181,7 +181,7 @@ def _on_job(state: ClusterState, turn: Turn, job: Job, preempts: list[Decision])
         or release_at_once(turn, job)
         or _HANDLERS[job.status](turn, job)
     )
-    # Nothing comes between the end of a generation and the next one.
+    # Add no other decisions between the end of a generation and the start of the next.
     if any(isinstance(decision.action, FailGeneration | FormGeneration) for decision in decisions):
         return decisions
     if any(isinstance(decision.action, FinishRun | ReleaseSlots) for decision in decisions):
@@ -210,7 +210,7 @@ def schedule_of(
     settings: ReconcilerSettings = _DEFAULTS,
     seen: Survey | None = None,
 ) -> Schedule:
-    """Return which QUEUED and RECOVERING jobs start in this turn, and why the others wait."""
+    """Return which QUEUED and RECOVERING jobs can start now, and why the others wait."""
     return _turn(state, facts, now, settings, seen).schedule
 
 
@@ -396,7 +396,7 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _take_over(turn: Turn, run: RunView, work: RunView) -> list[Decision]:
-    """Mark the newest generation as running once the outgoing one's checkpoints are settled."""
+    """Mark the newest generation as running once all ranks train and earlier checkpoints are settled."""
     marking = _mark_running(run)
     if not marking or run.job.outgoing is None:
         return marking

@@ -16,7 +16,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.steady import has_settled
 
 PER_TURN: Final = 32
-"""The number of unchanged jobs examined per turn."""
+"""The number of unchanged jobs examined per reconciler pass."""
 
 
 class Rotation:
@@ -24,7 +24,7 @@ class Rotation:
 
     def __init__(self) -> None:
         self._state = ClusterState()
-        """The cluster state of the last turn."""
+        """The cluster state of the last reconciler pass."""
         self._unchanged: dict[str, None] = {}
         """The ids of unchanged jobs, least recently examined first."""
 
@@ -35,9 +35,9 @@ class Rotation:
         nodes: Mapping[str, NodeFacts],
         previous: Facts | None,
     ) -> frozenset[str]:
-        """Return the ids of the jobs to skip in this turn, and advance the rotation.
+        """Return the ids of the jobs to skip in this reconciler pass, and advance the rotation.
 
-        Call this once per turn, with the last turn's facts as ``previous``.
+        Call this once per pass, with the last pass's facts as ``previous``.
         """
         before, self._state = self._state, state
         if previous is None or len(active) <= PER_TURN:

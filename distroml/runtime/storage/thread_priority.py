@@ -8,8 +8,7 @@ import sys
 import threading
 
 NICENESS = 10
-"""Added to the process's niceness: training gets about nine times as much of a core that
-both want."""
+"""The niceness added to background threads; training then gets about nine times their share of a core."""
 
 
 def give_way() -> None:

@@ -76,7 +76,7 @@ class Confinement:
         """Validate a worker's message, and annotate errors caused by its memory limit or sandbox.
 
         Raises:
-            ProtocolViolation: an isolated worker reaches beyond its job.
+            ProtocolViolation: a sandboxed worker sent a message that ``violation`` rejects.
         """
         if self._sandboxes is not None and (problem := violation(message, fact.job_id, self._node)):
             raise ProtocolViolation(problem)
@@ -126,7 +126,7 @@ def violation(message: FromWorker, job_id: str, node: str) -> str:
         case control.Progress():
             reported = replace(message, metrics=())
         case control.Finished(outcome=outcome):
-            reported = replace(outcome, metrics={}, ended_early="")  # these are cut later
+            reported = replace(outcome, metrics={}, ended_early="")  # truncated later
         case control.Failed() | control.Parked():
             reported = message
     if len(msgspec.msgpack.encode(reported)) > MAX_REPORTED_BYTES:

@@ -35,7 +35,7 @@ LATE_HELLO_S = 0.3
 LINK_LOST_S = 2.0
 """How long a worker may live on without its control connection; it would train, but unobserved."""
 HANDOVER_S = 60.0
-"""How long a worker may take to connect once its starter has disconnected."""
+"""How long a worker may take to connect after the process that launched it has disconnected."""
 SPAWN_TIMEOUT_S = 120.0
 """How long the forkserver may ignore a spawn request before it is replaced, with all its workers."""
 
@@ -83,7 +83,7 @@ class Exits:
         self.kill(local)
 
     def kill(self, local: LocalWorker) -> None:
-        """Send SIGKILL to a worker's process group, at most once every ``KILL_AGAIN_S``."""
+        """Send SIGKILL to a live worker's process group, at most once every ``KILL_AGAIN_S``."""
         now_s = self._monotonic()
         if not local.killable:
             return
@@ -164,7 +164,7 @@ class Exits:
         for worker, local in list(self._workers.items()):
             try:
                 self._check(local, now_s)
-            except Exception:  # one worker's trouble must not keep the others unwatched
+            except Exception:  # an error for one worker must not skip the checks of the others
                 _log.exception("worker %s could not be checked", worker)
 
     def needs_frequent_checks(self) -> bool:

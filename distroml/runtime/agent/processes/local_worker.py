@@ -61,7 +61,7 @@ class LocalWorker:
         """The process group id: the pid of the forked process, which is the worker or its starter."""
         self.said_hello = False
         self.is_starting = False
-        """Whether only the worker's starter process has connected so far."""
+        """Whether only the starter, the process that launches the actual worker, has connected so far."""
         self.adopted = False
         """Whether a previous agent spawned the worker."""
         self.uid: int | None = None
@@ -176,7 +176,7 @@ class LocalWorker:
         )
 
     def observed(self, now_s: float) -> WorkerFact:
-        """Return the worker's reported state, with its silent and suspended times as of ``now_s``."""
+        """Return the worker's state, with how long it has been silent and suspended as of ``now_s``."""
         if not self.alive:
             return self.fact
         stopped = 0.0 if self.stopped_since_s is None else now_s - self.stopped_since_s
@@ -341,7 +341,7 @@ class LocalWorker:
         return True
 
     def answer(self, done: control.FilesDone) -> None:
-        """Forward the result of a request, if the worker is still connected."""
+        """Send the worker the result of its file request, if it is still connected."""
         if self.link is not None:
             self.link.send(done)
 

@@ -25,7 +25,7 @@ class Roster:
     """The agent's worker processes, indexed by worker id and by pid.
 
     Args:
-        control_path: the agent's socket, at which they connect.
+        control_path: the agent's socket, to which workers connect.
     """
 
     def __init__(self, settings: SupervisorSettings, control_path: Path) -> None:
@@ -68,7 +68,7 @@ class Roster:
         return plan, local
 
     def adopt(self, told: Running, now_s: float) -> LocalWorker:
-        """Add a worker that an earlier agent spawned and that has yet to introduce itself."""
+        """Register a previous agent's worker from the forkserver's message ``told``; its rank is still unknown."""
         fact = WorkerFact(
             job_id=told.job_id,
             run_id=told.run_id,

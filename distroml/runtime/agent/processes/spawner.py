@@ -1,11 +1,12 @@
-"""The agent's end of the warm forkserver: start it, request workers, receive their exits.
+"""The agent's client of the forkserver, which starts it, requests workers and receives their exits.
 
-The forkserver (``runtime.worker.forkserver``) has torch imported, so a worker is one ``fork`` away and the agent
-never imports torch. If the forkserver dies, all its workers die with it (the kernel sees to that); the agent is
-notified and a new one is started after a pause. If the agent dies, forkserver and workers live on for a while: the next
-agent finds them at the forkserver's socket and adopts them.
+The forkserver (``runtime.worker.forkserver``) has already imported torch, so starting a worker costs one ``fork`` and
+the agent never imports torch. If the forkserver dies, the kernel kills its workers, and the agent starts a new
+forkserver after a pause. If the agent dies, the forkserver and workers keep running for a grace period, so that the
+next agent can adopt them through the forkserver's socket.
 
-If torch is missing or broken, a forkserver without it takes over. That one serves scripts, and jobs that bring their own stack.
+If torch is missing or broken, the forkserver is started without it. It can then run only scripts and jobs that bring
+their own torch.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ ADOPT_TIMEOUT_S = AGENT_GRACE_S
 ADOPT_PAUSE_S = 0.05
 """The pause before reconnecting to a forkserver that hung up without listing its workers."""
 WORKER_LEVEL = 17
-"""The newest level with job spec fields that workers use; later fields only concern nodes."""
+"""The newest feature level that added job spec fields for workers; later fields only concern nodes."""
 
 _log = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ WorkerId = tuple[str, int]
 
 _DEFAULTS = {
     "OMP_NUM_THREADS": "1",
-    "PYTHONHASHSEED": "0",  # or a set of labels iterates differently on each node
+    "PYTHONHASHSEED": "0",  # otherwise set iteration order would differ between nodes
     "GLIBC_TUNABLES": huge_pages.MALLOC_TUNABLES,
 }
 
@@ -144,7 +145,7 @@ class Spawner:
         self._process: asyncio.subprocess.Process | None = None
         self._pid: int | None = None
         self._level = FIRST
-        """The newest level whose specs the forkserver can read."""
+        """The newest feature level whose job specs the forkserver can parse."""
         self._import_error = ""
         """The import error that the forkserver reported, if any."""
         self._exit_code: int | None = None
@@ -169,8 +170,7 @@ class Spawner:
         self.task = asyncio.create_task(self._keep_running(), name="forkserver")
 
     async def adopted(self) -> None:
-        """Wait until all workers of an earlier agent were announced, or it is known that there are
-        none."""
+        """Wait until a previous agent's workers have all been listed, or none can be adopted."""
         await self._looked.wait()
 
     def replace(self, why: str) -> None:
@@ -291,9 +291,9 @@ class Spawner:
         """Launch one forkserver, use it until it exits, and return whether it ever became ready.
 
         Raises:
-            OSError: it could not be started.
-            BadFrame: it sent something else than messages.
-            TimeoutError: it did not become ready in time.
+            OSError: the forkserver could not be started.
+            BadFrame: the forkserver sent a malformed message.
+            TimeoutError: the forkserver was not ready within ``READY_TIMEOUT_S``.
         """
         self._import_error, self._exit_code = "", None
         agent_end, forkserver_end = socket.socketpair()
@@ -376,7 +376,10 @@ class Spawner:
                 self._events.exited(pid, status)
 
     def _note_torch(self, problem: str) -> None:
-        """Record whether a ready forkserver has torch, and keep retrying the import if it does not."""
+        """Record why a ready forkserver has no torch; ``problem`` is empty if it has.
+
+        A failed import is retried in the background, unless the node is configured to run only scripts.
+        """
         self._has_torch = not problem
         if self._scripts_only:
             return

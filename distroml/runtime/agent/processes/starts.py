@@ -18,11 +18,11 @@ from distroml.runtime.control.messages import Join
 
 
 class Starts:
-    """Prepares workers, requests them, and handles the forkserver's replies.
+    """The part of the supervisor that requests workers from the forkserver and handles its responses.
 
     Args:
-        started: called once a worker has a process.
-        changed: called after every other change of a worker's fact.
+        started: called once a worker's pid is known.
+        changed: called after every other change to a worker's reported state.
         monotonic: returns monotonic time in seconds.
     """
 

@@ -1,4 +1,4 @@
-"""Finds out when a node whose torch was missing or broken can run adapters after all."""
+"""Periodic import attempts that detect when a missing or broken torch installation becomes usable."""
 
 from __future__ import annotations
 

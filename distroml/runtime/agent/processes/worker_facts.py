@@ -54,7 +54,10 @@ class ProtocolViolation(Exception):
 
 
 def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
-    """Return the worker's state reset for a new generation, retaining the shards saved in ``leaving``."""
+    """Return the worker's state reset for a new generation.
+
+    ``leaving`` is the outgoing generation of a planned change, if any. Shards saved in it are retained.
+    """
     if fact.generation and join.drops_state_of(fact.generation):
         fact = msgspec.structs.replace(fact, has_state=False, step=join.steps_done, epoch=0)
     return msgspec.structs.replace(
@@ -78,7 +81,7 @@ def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
         waiting_s=0.0,
         data_waiting_s=0.0,
         data_problem="",
-        not_finite_step=None,  # a recovery may go back to before it
+        not_finite_step=None,  # recovery may roll back to an earlier step
     )
 
 
@@ -107,7 +110,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         script=_with_bounded_risk(message.script),
         state_risk=_bounded(message.state_risk) if message.state_risk else fact.state_risk,
         not_finite_step=message.not_finite_step or fact.not_finite_step,
-        gpu=fact.gpu or message.gpu[:MAX_GPU_CHARS],  # once: each value is a series in /metrics
+        gpu=fact.gpu or message.gpu[:MAX_GPU_CHARS],  # set once: each value is a series in /metrics
         step_at=host_time() if stepped else fact.step_at,
     )
 
@@ -228,7 +231,7 @@ def failure_of(error: str) -> WorkerFailure:
 
 
 def bounded(outcome: WorkerOutcome) -> WorkerOutcome:
-    """Bound the outcome's size: it enters the log, and its metrics come from the user's code."""
+    """Return the outcome truncated to fit in the replicated log, since its metrics come from user code."""
     metrics = {
         name[:MAX_METRIC_NAME_CHARS]: outcome.metrics[name]
         for name in sorted(outcome.metrics)[:MAX_METRIC_NAMES]

@@ -61,7 +61,7 @@ class WorkerLimits:
         return tuple(map(str, self._groups.directories(worker)))
 
     def enforce(self, worker: int, pid: int) -> None:
-        """Attach a worker's process to its control groups.
+        """Attach a worker's process to its control groups, if it has any.
 
         Workers normally attach themselves, but those of an older forkserver do not.
         """

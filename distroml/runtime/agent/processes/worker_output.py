@@ -33,10 +33,10 @@ class HistorySink(Struct, frozen=True, kw_only=True):
 
 
 class WorkerOutput:
-    """Hands the output of local workers to ``sink``.
+    """A forwarder of local workers' metrics and log lines to ``sink``, which also prunes old log files.
 
     Args:
-        log_dir: where the log files of all runs are.
+        log_dir: the directory that holds the log files of all runs.
         monotonic: returns monotonic time in seconds.
     """
 
@@ -70,7 +70,7 @@ class WorkerOutput:
                 self._sink.logs(local.fact, lines)
 
     def add_to_log(self, local: LocalWorker, lines: list[str]) -> None:
-        """Put lines of the agent's own into a rank's log, after what the rank has written so far."""
+        """Append the agent's own lines to a rank's log, after forwarding the rank's pending output."""
         self.ship_log(local)
         with _telemetry_may_fail():
             self._sink.logs(local.fact, lines)

@@ -35,7 +35,7 @@ class WorkerLink:
         self._transport = transport
 
     def send(self, message: ToWorker) -> None:
-        """Queue a message; a worker that has stopped reading is cut off."""
+        """Queue a message, and disconnect the worker if its backlog exceeds ``MAX_WRITE_BACKLOG_BYTES``."""
         if self._transport.is_closing():
             return
         self._transport.write(encode_frame(message))

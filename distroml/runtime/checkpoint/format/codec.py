@@ -1,4 +1,4 @@
-"""Compression of tensor pieces: a byte shuffle followed by Zstandard.
+"""Compression of tensor chunks: a byte shuffle followed by Zstandard.
 
 Neighbouring floats have similar signs, exponents and leading digits, while their last digits are noise. Grouping bytes
 by their position in the element puts similar bytes together, as Blosc's shuffle does. numpy and zstandard are imported
@@ -27,9 +27,10 @@ def compress(data: memoryview, item_bytes: int) -> bytes:
 def decompress_into(target: memoryview, frame: memoryview, item_bytes: int) -> None:
     """Decompress a frame into ``target``, which must have exactly the uncompressed size.
 
+    The frame's declared size is checked first, so a corrupt frame cannot cause a larger allocation.
+
     Raises:
-        ValueError: the frame is invalid or has different content; memory use never exceeds the size
-            of ``target``.
+        ValueError: the frame is corrupt, or its uncompressed size is not that of ``target``.
         StoreError: numpy is missing, as with ``distroml-client``.
     """
     import zstandard
@@ -47,6 +48,7 @@ def decompress_into(target: memoryview, frame: memoryview, item_bytes: int) -> N
 
 
 def _sorted_by_place(data: memoryview, item_bytes: int) -> memoryview:
+    """Shuffle the bytes so that all elements' first bytes come first, then their second bytes, and so on."""
     if item_bytes == 1:
         return data
     np = _numpy()

@@ -54,7 +54,7 @@ class DataPosition(Struct, frozen=True, kw_only=True):
 
 
 def position_in(values: Mapping[str, Any]) -> DataPosition | None:
-    """Return the data position in a manifest's values, or None if the run read no registered dataset."""
+    """Return the data position in a manifest's values, or None if it is missing or malformed."""
     try:
         return msgspec.convert(values.get(POSITION_VALUE), DataPosition)
     except msgspec.ValidationError:

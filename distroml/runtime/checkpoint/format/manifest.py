@@ -134,9 +134,9 @@ def file_names(plain: str, generation: int, *, scattered: bool) -> tuple[str, ..
     The caller uses the first name that is free or already has identical contents.
 
     Args:
-        plain: the usual name, such as ``manifest.json``.
-        scattered: the store has a directory on each node, so that nobody can see whether a name is
-            taken: only the first generation then uses the usual name.
+        plain: the default name, such as ``manifest.json``.
+        scattered: whether the store is a separate directory on each node. A writer then cannot check whether a name is
+            taken, so only the first generation uses the default name.
     """
     stem, _, suffix = plain.partition(".")
     with_generation = f"{stem}.g{generation}.{suffix}"
@@ -161,8 +161,7 @@ def partition(sizes: Mapping[str, int], world_size: int) -> list[list[str]]:
 
 
 def path_of(directory: str, file: str) -> str:
-    """Resolve a file of the checkpoint in ``directory``; a reference resolves into an earlier
-    checkpoint."""
+    """Return the store path of a file of the checkpoint in ``directory``, or of an earlier one it refers to."""
     if "/" in file:
         return f"{directory.rpartition('/')[0]}/{file}"
     return f"{directory}/{file}"
@@ -197,15 +196,15 @@ def compose(
     referred: Mapping[str, ShardHeader] | None = None,
     project: str | UnsetType = UNSET,
 ) -> Manifest:
-    """Join the reported shards of one step into a manifest.
+    """Validate the reported shards of one step and combine them into a manifest.
 
     Args:
-        facts: one per rank, in any order.
-        headers: the header of each fact's file.
+        facts: the shard that each rank reported, in any order.
+        headers: the header of each reported shard, by file name.
         referred: the header of each file of earlier checkpoints that the shards refer to.
 
     Raises:
-        ValueError: the shards are not exactly those of one step of one run, or refer to what is not there; the message gives the reason.
+        ValueError: the shards are not the complete set of one step of one run, or refer to missing tensors.
     """
     shards = sorted(facts, key=lambda fact: fact.rank)
     if not shards:
@@ -353,13 +352,12 @@ _decoder = msgspec.json.Decoder(Manifest)
 def decode_manifest(data: bytes) -> Manifest:
     """Parse a manifest and check that it is internally consistent.
 
-    Nothing in it is trusted until then. Afterwards a reader may safely allocate memory for its
-    tensors: they do not overlap, fit the stated file sizes, lie in files inside the run, and add
-    up to whole ones.
+    Afterwards a reader may safely allocate memory for the tensors: they do not overlap, fit the stated file sizes, and
+    lie in files of the same run, and the regions of each sharded tensor cover it exactly.
 
     Raises:
-        UnknownFormat: another version wrote it.
-        ValueError: it is not a manifest, or contradicts itself; the message gives the reason.
+        UnknownFormat: the manifest has a format version that this release cannot read.
+        ValueError: the manifest is too large, malformed or inconsistent.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"it has {len(data)} bytes, the limit is {MAX_MANIFEST_BYTES}")

@@ -1,7 +1,7 @@
-"""Verify that a file is a given shard and intact, using only that shard's header or its hash.
+"""Integrity checks of a shard file that need only the expected header or its hash.
 
-For callers that have a shard without its checkpoint's manifest: a writer that finds one under its
-name, a node that keeps a copy.
+They serve callers that have no manifest, such as a writer whose file name already exists, or a node that stores a
+replica.
 """
 
 from __future__ import annotations

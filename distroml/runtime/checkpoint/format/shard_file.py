@@ -1,15 +1,15 @@
-"""The bytes of a shard: a safetensors file whose metadata records what it belongs to.
+"""The shard file format: a safetensors file whose metadata identifies its run, step and rank.
 
-Layout (https://github.com/huggingface/safetensors): 8 bytes little-endian length N, N bytes of JSON naming dtype,
-shape and offsets of each tensor, then the data without gaps. Our metadata is one JSON string under the key
-``distroml``. It leaves out the generation on purpose: a step that is trained again by a later generation gives
-the same bytes, and then its shard is already there.
+The layout (https://github.com/huggingface/safetensors) is an 8-byte little-endian length N, N bytes of JSON with each
+tensor's dtype, shape and offsets, and then the data without gaps. DistroML's metadata is one JSON string under the key
+``distroml``. It omits the generation on purpose: a later generation that repeats a step produces the same bytes and can
+reuse the existing shard.
 
-A tensor is cut into pieces of ``PIECE_BYTES``; each has a BLAKE3 hash in the header, and the
-header's own SHA-256 goes into the manifest. So every byte is hashed exactly once, in parallel, and
-any tool can check any piece by itself. The data uses BLAKE3 (O'Connor et al., 2020), which is
-several times as fast per core; the small header uses SHA-256, which every tool has. A compressed
-tensor is one Zstandard frame per piece; other tools see it as a tensor of bytes.
+A tensor is split into *pieces*, chunks of at most ``PIECE_BYTES``. The header has the BLAKE3 hash of each piece, and
+the manifest has the header's SHA-256. So every byte is hashed exactly once, in parallel, and each piece can be verified
+on its own. The data uses BLAKE3 (O'Connor et al., 2020), which is several times as fast per core; the small header uses
+SHA-256, which every tool supports. A compressed tensor is one Zstandard frame per piece; other tools see it as a tensor
+of bytes.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LENGTH = struct.Struct("<Q")
 ALIGNMENT = 64
 MAX_HEADER_BYTES = 64 * 1024 * 1024
 PIECE_BYTES = 16 * 1024 * 1024
-"""The unit of hashing, reading, compression and writing; a multiple of every element's size."""
+"""The chunk size for hashing, reading, compressing and writing tensors; a multiple of every element size."""
 MAX_EXPANSION = 1 << 16
 """Highest accepted compression ratio of a Zstandard frame; a piece of zeros reaches about
 30,000."""
@@ -73,18 +73,18 @@ def size_of(dtype: str, shape: tuple[int, ...]) -> int:
 
 
 def cuts(length: int) -> Iterator[tuple[int, int]]:
-    """Yield the start and end offset of each piece of a tensor of ``length`` bytes."""
+    """Yield the start and end offsets that split ``length`` bytes into chunks of up to ``PIECE_BYTES``."""
     for begin in range(0, length, PIECE_BYTES):
         yield begin, min(begin + PIECE_BYTES, length)
 
 
 def piece_count(length: int) -> int:
-    """Return the number of pieces in a tensor of ``length`` bytes."""
+    """Return how many chunks of up to ``PIECE_BYTES`` a tensor of ``length`` bytes has."""
     return -(-length // PIECE_BYTES)
 
 
 class TensorBytes(Struct, frozen=True):
-    """One tensor as bytes, little-endian, row by row."""
+    """A named tensor as raw bytes, in little-endian, row-major order."""
 
     name: str
     dtype: str
@@ -135,10 +135,10 @@ class TensorPlace(Struct, frozen=True, kw_only=True):
     length: Size
     """Stored size in bytes."""
     blake3: tuple[Blake3, ...]
-    """BLAKE3 of each piece, as it is in the file."""
+    """The BLAKE3 hash of each of the tensor's chunks, as stored in the file."""
     codec: Codec = "none"
     frames: tuple[Size, ...] = ()
-    """Stored size of each piece in bytes; empty unless the tensor is compressed."""
+    """The stored size of each chunk in bytes; empty unless the tensor is compressed."""
     content_blake3: tuple[Blake3, ...] = ()
     """BLAKE3 of each piece before compression. Set only for compressed tensors in deltas and ``SHARDED_FORMAT``."""
 
@@ -149,7 +149,7 @@ class TensorPlace(Struct, frozen=True, kw_only=True):
         return self.name, self.dtype, self.shape, digests
 
     def pieces(self) -> Iterator[Piece]:
-        """Yield the tensor's pieces in order. The record must have passed ``check_place``."""
+        """Yield the location and hash of each chunk in order. The record must have passed ``check_place``."""
         at = self.offset
         size = size_of(self.dtype, self.shape)
         for number, (begin, end) in enumerate(cuts(size)):
@@ -217,7 +217,7 @@ class ShardNote(Struct, frozen=True, kw_only=True):
     strategy: str
     backend: str
     digests: dict[str, tuple[Blake3, ...]]
-    """BLAKE3 of each tensor's pieces."""
+    """The BLAKE3 hashes of each tensor's stored chunks, by tensor name."""
     packed: dict[str, Packed] = {}
     """Descriptions of the shard's compressed tensors, by name."""
     references: tuple[TensorRecord, ...] = ()
@@ -274,7 +274,7 @@ def header_length(prefix: bytes) -> int:
     """Return the header's total size, given at least the first ``LENGTH.size`` bytes of the file.
 
     Raises:
-        ValueError: too short, or a length no shard has.
+        ValueError: ``prefix`` is too short, or the declared length is out of range.
     """
     if len(prefix) < LENGTH.size:
         raise ValueError(f"the file has only {len(prefix)} bytes")
@@ -288,7 +288,7 @@ def parse_safetensors_header(data: bytes) -> ShardHeader:
     """Parse and validate a shard header from the first ``header_length`` bytes of the file.
 
     Raises:
-        ValueError: it is not a header that ``encode_header`` could have written; the message gives the reason.
+        ValueError: the header is truncated, malformed or inconsistent.
     """
     size = header_length(data)
     if len(data) < size:
@@ -356,12 +356,12 @@ _format_decoder = msgspec.json.Decoder(_Format)
 
 
 def check_format(data: bytes, known: set[int], what: str) -> None:
-    """Check a JSON object's ``format`` field before trusting anything else in it.
+    """Check that a JSON object's ``format`` field is in ``known``; ``what`` labels it in the error.
 
     Raises:
-        UnknownFormat: the format is not ours.
+        UnknownFormat: the format is not in ``known``.
         ValueError: the JSON is invalid; msgspec's errors are ValueErrors too.
-        RecursionError: it is nested too deeply.
+        RecursionError: the JSON is nested too deeply.
     """
     declared = _format_decoder.decode(data).format
     if declared not in known:

@@ -21,7 +21,7 @@ from distroml.runtime.checkpoint.replicas.wire import File
 
 
 class ContentMismatch(Exception):
-    """The bytes differ from those committed; the message says which, and gives the hashes."""
+    """Downloaded bytes do not match the file's expected hashes, size or format."""
 
 
 class IncomingFile:
@@ -40,7 +40,7 @@ class IncomingFile:
         self._header: bytearray | None = bytearray() if file.is_shard else None
         """The part of a shard's header that has arrived; None once the header is verified."""
         self._pieces: deque[tuple[int, str]] = deque()
-        """End and hash of each piece that is not verified yet, in order."""
+        """The end offset and expected hash of each chunk that is not verified yet, in order."""
         if not file.is_shard:
             self._pieces.append((size_bytes, file.sha256))
         self._digest = self._new_digest()
@@ -51,7 +51,7 @@ class IncomingFile:
         return self._safe == self.size_bytes and not self._pieces and self._header is None
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Consume the next bytes of the file, verifying each piece that they complete.
+        """Consume the next bytes of the file, verifying each hashed chunk that they complete.
 
         Raises:
             ContentMismatch: the bytes are wrong; call ``rewind`` before feeding more.
@@ -129,5 +129,5 @@ class IncomingFile:
         return taken
 
     def _new_digest(self) -> blake3 | hashlib._Hash:
-        """Create the hasher for the next piece of a shard, or for a whole manifest."""
+        """Create the hasher for the next tensor chunk of a shard, or for a whole manifest."""
         return blake3() if self.file.is_shard else hashlib.sha256()

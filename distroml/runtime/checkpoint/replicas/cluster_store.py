@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 
 class ClusterStore:
-    """``CheckpointStore`` over the copies of all nodes that can be reached. ``start`` it in the event loop."""
+    """A ``CheckpointStore`` over the files of all reachable nodes. Call ``start`` in the event loop first."""
 
     def __init__(self, own: LocalReplicas, exchange: Exchange, keeper: Replicator) -> None:
         self._own, self._exchange, self._keeper = own, exchange, keeper

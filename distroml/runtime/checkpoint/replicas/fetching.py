@@ -39,9 +39,9 @@ FETCHES = 4
 Together with ``WINDOW``, this limits how much data can be queued ahead of a report on a link to a peer.
 """
 ROUNDS = 2
-"""Rounds through all holders without any progress before a file is given up."""
+"""The number of passes over all peers without progress after which a download fails."""
 ENOUGH_S = 2.0
-"""How long to wait for more peers once some have the file; the others' disks may be hung."""
+"""The time after which a search for a file stops waiting for slow peers, if another peer has the file."""
 RETRY_S = 1.0
 MAX_FETCHING = 4096
 """Maximum number of running and queued downloads."""
@@ -134,15 +134,14 @@ class Fetcher:
     async def fetch(
         self, file: File, sources: Collection[str] = (), *, replace: bool = False
     ) -> None:
-        """Ensure that ``file`` is on this node.
+        """Download ``file`` unless this node already has it.
 
         Args:
             sources: the peers that have the file. If empty, all peers are queried.
-            replace: see ``LocalReplicas.publish``; also skips checking the local copy, which is known
-                to be broken.
+            replace: download without checking the local copy, which is known to be corrupt, and overwrite it.
 
         Raises:
-            NoGoodCopy: no node delivered an intact copy; names each and why.
+            NoGoodCopy: no peer delivered an intact copy, or too many downloads are pending.
             StoreError: the file cannot be written locally.
         """
         key = (file, replace)

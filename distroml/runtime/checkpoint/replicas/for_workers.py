@@ -49,7 +49,7 @@ It is slightly more than the number of shards that one rank reports to a restart
 """
 FINAL_RETRY_S = 5.0
 SHARE_TIMEOUT_S = 2.0
-"""How long a shard waits for the history to be replicated; the shard matters more."""
+"""How long a shard waits for its job's metrics and logs to be replicated before proceeding without them."""
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class _Shard(NamedTuple):
     step: int
     file: File
     then: Callable[[str], None]
-    """Called with "" once it counts as durable, or with the reason it was abandoned."""
+    """The callback that receives "" once the shard is replicated, or the reason why it was abandoned."""
 
 
 class _ShardQueue:
@@ -138,7 +138,8 @@ class WorkerReplication:
         """Handle a worker's message if it concerns checkpoint replicas; return whether it was handled.
 
         Args:
-            changed: called when the worker's fact has changed.
+            local: the worker that sent the message.
+            changed: called when the worker's reported state has changed.
         """
         match message:
             case ShardDurable() if self.must_replicate(local.fact.job_id):
@@ -150,7 +151,7 @@ class WorkerReplication:
         return True
 
     def _take_shard(self, local: Saver, message: ShardDurable, changed: Callable[[], None]) -> None:
-        """Hold back the report of a shard until other nodes have it too."""
+        """Queue a shard for replication, and report it as durable or abandoned only once that has finished."""
         step = message.shard.step
 
         def settled(problem: str) -> None:
@@ -199,31 +200,31 @@ class WorkerReplication:
         directory = checkpoint_directory(job_id, run_id, shard.step)
         file = File(f"{directory}/{shard.file}", shard.sha256, shard.size_bytes)
         owner = (run_id, shard.rank)
-        line = self._lines.setdefault(owner, _ShardQueue())
-        line.waiting.append(_Shard(job_id, shard.step, file, then))
-        self._start_ready(owner, line)
+        queue = self._lines.setdefault(owner, _ShardQueue())
+        queue.waiting.append(_Shard(job_id, shard.step, file, then))
+        self._start_ready(owner, queue)
 
     def on_applied(self) -> None:
         """Resume work that was waiting for the node to catch up. Called after log entries are applied."""
         if self._current():
             self._caught_up.set()
-            for owner, line in list(self._lines.items()):
-                self._start_ready(owner, line)
+            for owner, queue in list(self._lines.items()):
+                self._start_ready(owner, queue)
 
-    def _start_ready(self, owner: tuple[str, int], line: _ShardQueue) -> None:
+    def _start_ready(self, owner: tuple[str, int], queue: _ShardQueue) -> None:
         """Start replicating queued shards up to the concurrency limit, and abandon any excess backlog."""
         if self._stopped:
             return
         if self._current():
-            self._settle_needless(line)
-            while line.waiting and line.under_way < MAX_UNDER_WAY:
-                line.under_way += 1
-                self._start(self._secure(owner, line, line.waiting.popleft()))
-        while line.waiting and len(line.waiting) > self._queue_limit(line.waiting[0].job_id):
-            line.waiting.popleft().then(
+            self._settle_needless(queue)
+            while queue.waiting and queue.under_way < MAX_UNDER_WAY:
+                queue.under_way += 1
+                self._start(self._secure(owner, queue, queue.waiting.popleft()))
+        while queue.waiting and len(queue.waiting) > self._queue_limit(queue.waiting[0].job_id):
+            queue.waiting.popleft().then(
                 f"rank {owner[1]}: too many newer shards are still to be copied to other nodes"
             )
-        if not line.waiting and not line.under_way:
+        if not queue.waiting and not queue.under_way:
             self._lines.pop(owner, None)
 
     def _queue_limit(self, job_id: str) -> int:
@@ -234,13 +235,13 @@ class WorkerReplication:
         job = self._state().jobs.get(job_id)
         return job is not None and job.spec.checkpointing.store == LOCAL
 
-    def _settle_needless(self, line: _ShardQueue) -> None:
+    def _settle_needless(self, queue: _ShardQueue) -> None:
         """Complete queued shards that need no replication, such as those up to the newest committed step.
 
         Their files may already be deleted. This applies to most shards reported again after an agent restart.
         """
-        settled = [shard for shard in line.waiting if self._is_needless(shard)]
-        line.waiting = deque(shard for shard in line.waiting if shard not in settled)
+        settled = [shard for shard in queue.waiting if self._is_needless(shard)]
+        queue.waiting = deque(shard for shard in queue.waiting if shard not in settled)
         for shard in settled:
             shard.then("")
 
@@ -253,13 +254,13 @@ class WorkerReplication:
     def supply(
         self, need: NeedCheckpoint, reply: Callable[[CheckpointHere], None], job_id: str = ""
     ) -> None:
-        """Fetch the files that a worker of a job asks for, then reply."""
+        """Fetch the checkpoint files that a worker requested in ``need``, then pass the result to ``reply``."""
         if self._gatherer is None:
             reply(CheckpointHere(number=need.number))
         else:
             self._start(self._supply(job_id, need, reply))
 
-    async def _secure(self, owner: tuple[str, int], line: _ShardQueue, shard: _Shard) -> None:
+    async def _secure(self, owner: tuple[str, int], queue: _ShardQueue, shard: _Shard) -> None:
         problem = ""
         try:
             await self._copy(shard)
@@ -269,8 +270,8 @@ class WorkerReplication:
             problem = f"rank {owner[1]}: {type(error).__name__}: {error}"
             raise
         finally:
-            line.under_way -= 1
-            self._start_ready(owner, line)
+            queue.under_way -= 1
+            self._start_ready(owner, queue)
             if not self._stopped:
                 shard.then(problem)
 

@@ -57,17 +57,17 @@ class CheckpointGatherer:
         self._node, self._own, self._fetcher = node, own, fetcher
         self._neighbours = neighbours
         self.counts = {"mended": 0}
-        """Number of broken copies here that were replaced."""
+        """The number of corrupt local copies that were replaced."""
 
     async def manifest(
         self, checkpoint: Checkpoint, *, patience_s: float = UNAVAILABLE_TIMEOUT_S
     ) -> Manifest:
-        """Fetch the manifest to this node and return it.
+        """Fetch a checkpoint's manifest to this node, retrying for up to ``patience_s``, and return it.
 
         Raises:
             CorruptCheckpoint: no node has an intact copy.
             CheckpointAway: no reachable node has an intact copy.
-            StoreError: the disk failed, or another version wrote it.
+            StoreError: the disk failed, or the manifest has an unsupported format version.
         """
         file = manifest_file(checkpoint)
         await self._have(checkpoint, file, mend=True, patience_s=patience_s)
@@ -81,8 +81,8 @@ class CheckpointGatherer:
             mend: also verify existing local copies in full, and replace damaged ones.
 
         Raises:
-            CorruptCheckpoint: no node has an intact copy of one of them; names it.
-            CheckpointAway: no reachable node has an intact copy of one of them; names it, and who may have it.
+            CorruptCheckpoint: a file has no intact copy on any node.
+            CheckpointAway: a file has no intact copy on a reachable node, but other nodes may have one.
             StoreError: the disk failed.
         """
         manifest = await self.manifest(checkpoint)

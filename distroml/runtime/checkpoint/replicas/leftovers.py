@@ -32,10 +32,13 @@ async def locate(
     nodes: Mapping[str, Node],
     reachable: Container[str],
 ) -> Located:
-    """Read the manifests in the job's directory on all reachable nodes.
+    """Find a removed job's checkpoints by reading the manifests in its directory on all reachable nodes.
+
+    Args:
+        left: the record of the files that the job left behind.
 
     Raises:
-        StoreError: a node did not answer.
+        StoreError: a node did not respond.
     """
     listing = await asyncio.to_thread(
         survey, store, LOCAL, thorough=False, stopped=lambda: False, below=job_id

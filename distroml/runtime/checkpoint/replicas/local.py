@@ -126,11 +126,11 @@ class LocalReplicas:
         """Make a fully received file durable under its name.
 
         Args:
-            replace: the log or its manifest vouches for the file, so it replaces any file of that
-                name. Otherwise an existing file is replaced only if it is broken.
+            replace: overwrite any different file of that name; set this if the new file's hash is committed. Otherwise
+                an existing file is replaced only if it is corrupt.
 
         Raises:
-            StoreError: the disk failed, or the name is taken by other bytes.
+            StoreError: the disk failed, or a file with different contents has that name.
         """
         file = arriving.file
         staged.sync()

@@ -61,10 +61,11 @@ _Item = _Kept | _Unlisted
 
 
 class CheckpointRepair(RepairLoop[_Item]):
-    """Checks and repairs the copies of checkpoints.
+    """The leader's loop that counts the replicas of checkpoint files and re-creates missing ones.
 
     Args:
-        voters: nodes that all others have links with.
+        voters: the Raft voters, to which every node has a link.
+        leads: returns whether this node is the leader.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class CheckpointRepair(RepairLoop[_Item]):
         self._places = asyncio.Semaphore(COPIES_AT_ONCE)
         self._leftovers: Mapping[str, Leftover] = {}
         self._of_leftovers: dict[str, _Item] = {}
-        """The items of ``_leftovers``, which are many and rarely change."""
+        """The cached repair items of removed jobs, which are numerous and rarely change."""
 
     def _items(self, state: ClusterState) -> dict[str, _Item]:
         if state.leftovers is not self._leftovers:
@@ -189,7 +190,7 @@ class CheckpointRepair(RepairLoop[_Item]):
 
 
 def _listed(jobs: Iterable[Job]) -> dict[str, _Item]:
-    """List the checkpoints that the nodes keep for these jobs, by directory."""
+    """Return these jobs' checkpoints that are stored on the nodes' disks, keyed by directory."""
     return {
         checkpoint.directory: _Kept(job.job_id, checkpoint, job.spec.checkpointing.replicas)
         for job in jobs

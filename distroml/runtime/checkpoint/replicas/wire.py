@@ -129,7 +129,7 @@ def decode(body: bytes) -> Message:
     """Parse and validate the message in a frame.
 
     Raises:
-        ValueError: it is not a valid message, or names a file that no checkpoint has.
+        ValueError: the message is malformed, or describes a file that ``check_file`` rejects.
     """
     try:
         message = _decoder.decode(body)

@@ -32,7 +32,9 @@ def call_of(
 ) -> Call | None:
     """Build the provider call for an action, or return None if no host needs that action.
 
-    Each ``turn`` starts with different hosts, so that hosts which always fail do not block the others.
+    Args:
+        join: the voters' addresses, through which new hosts join the cluster.
+        turn: the retry number. It rotates the batch of hosts, so that hosts which always fail do not block the others.
     """
     status = {"create": _S.REQUESTED, "terminate": _S.TERMINATING}.get(action)
     names = [name for name in pool.having(status) if name not in voters] if status else []
@@ -70,7 +72,7 @@ def outcome_of(pool: Pool, call: Call, answer: Answer) -> tuple[list[MoveHosts |
     """Return the commands that record a provider's response, and the reason to retry, if any.
 
     Args:
-        pool: as it was before the call.
+        pool: the pool's state before the call.
     """
     if call.action == "list":
         return _listed(pool, {host.name for host in answer.hosts if host.state == "exists"}), ""
@@ -101,9 +103,9 @@ def outcome_of(pool: Pool, call: Call, answer: Answer) -> tuple[list[MoveHosts |
 
 
 def adoption_of(pool: Pool, answer: Answer) -> AdoptHosts:
-    """Build the command by which a restored pool adopts the hosts that its provider lists.
+    """Build the command by which a pool restored from a backup adopts the hosts that its provider lists.
 
-    Hosts whose names do not follow the pool's pattern remain strays.
+    Hosts whose names do not follow the pool's pattern are not adopted.
     """
     hosts = [
         host
@@ -115,7 +117,7 @@ def adoption_of(pool: Pool, answer: Answer) -> AdoptHosts:
 
 
 def _listed(pool: Pool, existing: set[str]) -> list[MoveHosts | NotePool]:
-    """Return commands that terminate again any former hosts that still exist, and record strays."""
+    """Return commands that terminate again any former hosts in ``existing``, and record unknown hosts."""
     commands: list[MoveHosts | NotePool] = []
     unknown = existing - pool.hosts.keys()
     reason = "the provider still lists it"

@@ -70,7 +70,7 @@ class Leader(Protocol):
         ...
 
     def only_there(self, nodes: Set[str], /) -> Callable[[str], str]:
-        """Return a function, valid for one turn, that names data which exists only on ``nodes``.
+        """Return a function, valid for one autoscaling pass, that names data which exists only on ``nodes``.
 
         See ``Situation.only_there``.
         """
@@ -109,7 +109,7 @@ class Autoscaler:
         self._calls: dict[str, _Calls] = {}
 
     async def run(self) -> None:
-        """Run a turn every ``TURN_S`` until cancelled."""
+        """Run an autoscaling pass every ``TURN_S`` until cancelled."""
         try:
             while True:
                 await asyncio.sleep(TURN_S)
@@ -117,7 +117,7 @@ class Autoscaler:
                     await self.turn()
                 except DistroMLError as error:
                     _log.warning("pools: a decision could not be proposed: %s", error)
-                except Exception:  # a defect in one turn must not end the node
+                except Exception:  # a bug in one pass must not crash the node
                     _log.exception("a turn of the autoscaler failed")
         finally:
             await cancel_all(self.under_way)
@@ -130,7 +130,7 @@ class Autoscaler:
         ]
 
     async def turn(self) -> None:
-        """Propose one round of scaling decisions, and start the provider calls that are due."""
+        """Propose scaling decisions and start the provider calls that are due, if this node is the leader."""
         term = self._node.term() if self._node.state().pools else None
         if term != self._term:
             await cancel_all(self.under_way)

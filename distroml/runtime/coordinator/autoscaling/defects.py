@@ -23,7 +23,7 @@ def defect_of(pool: Pool, node: Node, *, is_closed: bool = False) -> str:
     """Return why a running host should be replaced, or an empty string if it is healthy.
 
     Args:
-        is_closed: it reports that it is shutting down, or cannot start workers.
+        is_closed: whether the host reports that it is shutting down or cannot start workers.
     """
     if is_drained_by_request(pool, node):
         return "it was drained"
@@ -52,5 +52,5 @@ def is_out_of_use(gpu: Gpu) -> bool:
 
 
 def healthy_gpu_count(node: Node) -> int:
-    """Count the GPUs of a node that are not out of use."""
+    """Count a node's GPUs that are not quarantined, drained or missing."""
     return sum(not is_out_of_use(gpu) for gpu in node.gpus or ())

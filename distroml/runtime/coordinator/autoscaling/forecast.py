@@ -131,7 +131,10 @@ def forecast(
     The order is the scheduler's: jobs first recover, leave drained nodes and start; then they grow and get spares.
 
     Args:
-        paced: iterates over jobs; a thread may pause in between.
+        heard: the summary of each node's latest report.
+        external: nodes that another system scales, to be treated as one more pool.
+        gangs: a cache of the jobs' placement requirements, reused between forecasts.
+        paced: wraps the loops over jobs, so that a background thread can pause between them.
     """
     admitted = [job for job in state.jobs.values() if job.status in ADMITTED]
     queued = [job for job in state.jobs.values() if job.status is JobStatus.QUEUED]
@@ -159,7 +162,8 @@ def _full(state: ClusterState) -> frozenset[str]:
 def _to_move(state: ClusterState, job: Job, gang: Gang) -> int:
     """Count a job's ranks that should leave drained, faulty or slow hosts, or broken GPUs.
 
-    Slow hosts are ignored for a confined job: it would need all new hosts, which the speedup does not justify.
+    Slow hosts are ignored for a job that requires one node or a topology: it would need all new hosts, which the
+    speedup does not justify.
     """
     slow = () if gang.is_confined else job.health.moving
 
@@ -213,7 +217,7 @@ class _Tally:
         self._may_grow(job, gang, slots)
 
     def _note_stranded(self, job: Job, gang: Gang) -> None:
-        """Note the drained hosts of a job that can neither move nor shrink."""
+        """Record whether replacing its drained hosts would help a job that can neither move nor shrink."""
         assert job.generation is not None
         nodes = (self._state.nodes.get(member.node) for member in job.generation.members)
         ranks = Counter(node.name for node in nodes if node and node.drained)

@@ -92,7 +92,10 @@ class _Option(NamedTuple):
         return _with_gains(gang, most, [gain for gain in self.gains(gang) if gain.host.group])
 
     def free_later(self, gang: Gang, *, replacing: bool) -> int:
-        """Count the workers that fit beside the running jobs once the providers have delivered."""
+        """Count the workers that fit beside the running jobs once the pools have added all hosts they can.
+
+        With ``replacing``, idle defective hosts count as if they had been replaced.
+        """
         if capped := self.capped(gang):
             loose = gang._replace(wish=None)
             return sum(
@@ -114,7 +117,7 @@ class _Option(NamedTuple):
         return gains
 
     def idle_gains(self, gang: Gang) -> list[_Gain]:
-        """List the ``gains`` whose hosts no other job uses or needs."""
+        """List the defective hosts whose replacement would help the gang and that no other job uses or needs."""
         return [
             gain for gain in self.gains(gang) if not (gain.host.is_busy or gain.host.room.needed)
         ]
@@ -211,7 +214,7 @@ class Packing:
         return Shortfall(outlook, gang.workers - self._credit(gang))
 
     def extend(self, gang: Gang, more: int) -> list[Shortfall]:
-        """Place up to ``more`` additional workers, and return the slots that are coming and waiting."""
+        """Place up to ``more`` additional workers; return the slots on hosts not yet running, and those unplaced."""
         late = 0
         for option in self._open_to(gang, self._options_of(gang._replace(workers=1)))[:1]:
             workers = min(more, _free(option, gang.gpus) + _addable(option, gang.gpus))

@@ -68,7 +68,7 @@ class ConditionTimers:
         self._since_s: dict[Hashable, float] = {}
 
     def turn(self, now_s: float) -> None:
-        """Start a new turn, resetting the timers of conditions that the last turn did not record."""
+        """Start a new autoscaling pass, resetting the timers of conditions that the last pass did not record."""
         self._now_s, self._before, self._since_s = now_s, self._since_s, {}
 
     def lasted(self, seconds: float, *condition: Hashable) -> bool:
@@ -78,7 +78,7 @@ class ConditionTimers:
 
 
 class Situation(Struct, frozen=True, kw_only=True):
-    """The inputs of one autoscaling turn."""
+    """The inputs of one autoscaling pass."""
 
     state: ClusterState
     forecast: Forecast
@@ -113,7 +113,7 @@ class _Move(NamedTuple):
 
 
 def leaving_nodes(state: ClusterState) -> set[str]:
-    """Find the nodes of pools that are down or on their way out, and whose files therefore matter to a plan."""
+    """Return the pool nodes that are down or being removed, whose data must be checked for other copies."""
     leaving = set()
     for pool in state.pools.values():
         staying = set(pool.having(*COMING, _S.RUNNING))
@@ -192,7 +192,7 @@ def _to_add(pool: Pool, now: Situation, patience: ConditionTimers) -> int:
 
 
 def _sample(pool: Pool, now: Situation) -> Sample | None:
-    """Return the resources of a healthy host of the pool's current shape, as a model for new hosts.
+    """Return the resources of a healthy host created with the pool's current settings, as a model for new hosts.
 
     The recorded sample is retained while any host matches it.
     """
@@ -232,7 +232,7 @@ def _defect(pool: Pool, name: str, now: Situation) -> str:
 
 
 class _Hosts:
-    """The status transitions of one pool's hosts in one turn."""
+    """The status transitions of one pool's hosts in one autoscaling pass."""
 
     def __init__(self, pool: Pool, now: Situation, patience: ConditionTimers) -> None:
         self._pool, self._now, self._patience = pool, now, patience
@@ -246,7 +246,7 @@ class _Hosts:
 
     def moves(self) -> Mapping[str, _Move]:
         pool, nodes = self._pool, self._now.state.nodes
-        # The newest go first: the older ones have more in their caches.
+        # Release the newest hosts first: older ones have warmer caches.
         moves = {name: self._next(name, host) for name, host in reversed(pool.hosts.items())}
         for name in pool.former:
             if name in nodes and name not in pool.hosts:
@@ -295,7 +295,7 @@ class _Hosts:
             self._beyond_most -= 1
             return leave._replace(reason="the pool is above its limit")
         if host.status is _S.REQUESTED and not self._pool.trouble:
-            return None  # its turn to be created has not come
+            return None  # still waiting for the provider's create call
         if not self._patience.lasted(self._timeout_s, name, host.status):
             return None
         problem = f"cannot start workers: {unfit[:300]}" if unfit else "was not ready"
@@ -348,7 +348,7 @@ class _Hosts:
         discard = _Move(_S.DRAINING, defect)
         if defect and is_new and not now.state.nodes[name].drained and self._has_broken(name):
             discard = _Move(_S.DRAINING, f"{BROKE_EARLY}: {defect}", failed=True)
-        # This drain ends the survivors of a recovering job, which would otherwise wait there forever.
+        # Draining kills a recovering job's surviving workers, which would otherwise wait there forever.
         if defect and self._is_in_the_way(name):
             return discard
         if self._has_workers(name):

@@ -1,6 +1,6 @@
-"""Adds what pools are doing to the reasons why jobs wait for slots. Pure.
+"""Pool status remarks for the messages that explain why jobs wait for slots. Pure.
 
-Members of any project read these texts, so they quote nothing that a provider has said.
+Members of any project can read these messages, so they never quote a provider's output.
 """
 
 from __future__ import annotations

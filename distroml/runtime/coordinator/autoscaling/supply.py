@@ -178,7 +178,7 @@ class Group:
 
 @dataclass(slots=True, eq=False)
 class Defective:
-    """A host that is worse than a new one of its pool."""
+    """A pool host that should be replaced, for example because it is drained or has broken GPUs."""
 
     room: HostCapacity
     group: Group | None
@@ -195,11 +195,11 @@ class Source:
     """The hosts that the forecast has added."""
     priority: int
     most: int
-    """The hosts that the pool could add once unusable ones are replaced and its provider delivers."""
+    """The number of hosts that the pool could add if all its unusable hosts were gone."""
     left: int
     """The number of hosts that the pool can still add now."""
     pending: int = 0
-    """The hosts that the pool can add once its backoff ends and lost or terminating hosts are gone."""
+    """The number of hosts that the pool can add once its backoff ends and lost or terminating hosts are gone."""
     defective: list[Defective] = field(default_factory=list)
     has_failed: bool = False
     """Whether the pool's recent requests for hosts failed."""
@@ -236,7 +236,10 @@ def supply_of(
     needs: Collection[Needs],
     external: ExternalPool | None,
 ) -> Supply:
-    """Return the capacity left by the ``active`` jobs, grouping hosts that are equal for ``needs``."""
+    """Return the capacity left by the ``active`` jobs, grouping hosts that are equivalent for ``needs``.
+
+    ``heard`` holds the summary of each node's latest report.
+    """
     grouping = _Grouping(state.nodes, active, needs)
     owners = {name: pool for pool in state.pools.values() for name in pool.hosts}
     templates = {name: template_of(pool) for name, pool in state.pools.items()}
@@ -298,7 +301,7 @@ class _Grouping:
                 for place in job.generation.places:
                     self.slots_used[place.node] += 1
                     if job.spec.is_given_gpus:
-                        # A rank on a GPU that is out of use takes none of those that count.
+                        # Unusable GPUs are not part of the capacity, so ranks on them are not subtracted.
                         gpu = find_gpu(nodes, place.node, job.generation.gpu_of(place))
                         self._gpus_used[place.node] += gpu is None or gpu.is_usable
         selectors = {job_needs.selector for job_needs in needs}
@@ -349,7 +352,7 @@ def _kind_of(node: Node, summary: ReportSummary) -> Kind:
 
 
 def template_of(pool: Pool) -> Kind:
-    """Describe a new host of a pool."""
+    """Return the expected capacity of a pool's new hosts, from a sampled host or else the pool's settings."""
     settings = pool.settings
     sample = pool.sample or Sample(
         slots=settings.slots,

@@ -67,7 +67,7 @@ CALL_LIMIT_S = 300.0
 """How long a store may take to list or to delete a directory."""
 PROPOSE_TIMEOUT_S = 5.0
 ORPHANS_S = 60.0
-"""How long until a run with orphans is scanned again."""
+"""The most time until a finished run with never-committed checkpoint directories is scanned again."""
 THREADS = 1
 """Threads per store. Deletions run serially so that they do not compete with training."""
 
@@ -76,7 +76,7 @@ _T = TypeVar("_T")
 
 
 class _Scan(Struct, frozen=True):
-    """The last scan of a run."""
+    """The record of a run's last garbage scan, which determines when the next one is due."""
 
     change_index: int | None
     """The job's change index at that time; None if the store failed, in which case changes do not
@@ -99,14 +99,13 @@ class _Trouble(Struct, frozen=True):
 
 
 class Collector:
-    """Collects garbage in the stores for as long as the node runs.
+    """A background task that deletes unneeded checkpoint files from the stores.
 
     Args:
-        state: the current replicated state.
-        leads: whether this node leads; only then does it clean stores that all nodes share.
-        confirm: returns once ``state`` has all that was acknowledged before the call; raises if
-            that cannot be confirmed.
-        grace_s: see ``garbage``.
+        state: returns the current replicated state.
+        leads: returns whether this node is the leader; only the leader cleans shared stores.
+        confirm: waits until ``state`` includes everything acknowledged before the call, or raises.
+        grace_s: how long a finished run's never-committed checkpoints are retained for inspection.
         node: this node's name.
     """
 
@@ -140,7 +139,7 @@ class Collector:
         self._noted: dict[str, tuple[Cutoff, ...]] = {}
         """The rollbacks that this node has written to the store, by job."""
         self._refused_s: dict[str, float] = {}
-        """The last failed deletion of each deleted job's files. These go last so as not to block others."""
+        """When deleting each removed job's files last failed. Such jobs go last so as not to block others."""
         self._landed: set[str] = set()
         """Jobs that received files from other nodes since their last scan."""
         self.task: asyncio.Task[None] | None = None
@@ -214,7 +213,7 @@ class Collector:
         return tasks
 
     def _forget_others(self, state: ClusterState) -> None:
-        """Drop jobs and stores that the state does not know any more."""
+        """Drop the bookkeeping for jobs and stores that are no longer in ``state``."""
         for known in (self._scans, self._seen_since_s, self._noted):
             for job_id in known.keys() - state.jobs.keys():
                 del known[job_id]
@@ -229,7 +228,7 @@ class Collector:
                 del self._troubles[name]
 
     async def _collect_in(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
-        """Run one round in one store, logging errors instead of raising them."""
+        """Clean ``jobs`` and the removed jobs ``forgotten`` in the store ``name``, logging any errors."""
         try:
             await self._scan(jobs)
             if forgotten and self._may_clean(name):
@@ -242,7 +241,7 @@ class Collector:
             del self._at_work[name]
 
     async def _scan(self, jobs: list[Job]) -> None:
-        """List and clean runs of one store, up to the first failure in either."""
+        """List the directories of jobs in one store, then delete their garbage; each phase stops at a failure."""
         listings: dict[str, dict[str, int]] = {}
         for job in jobs:
             listing = await self._list(job)
@@ -343,8 +342,12 @@ class Collector:
     async def _clean(
         self, job: Job, found: dict[str, int], held: frozenset[str], most: int
     ) -> int | None:
-        """Delete the garbage in ``found``, up to the limit. Returns the number deleted, or None if
-        the store failed."""
+        """Delete up to ``most`` of a run's garbage directories; return the count, or None if the store failed.
+
+        Args:
+            found: the run's checkpoint directories in the store, with their steps.
+            held: the directories that are still needed.
+        """
         job_id, now_s = job.job_id, self._monotonic()
         seen = self._seen_since_s.get(job_id, {})
         seen = {name: seen.get(name, now_s) for name in found if name not in held}
@@ -451,8 +454,7 @@ class Collector:
         return bool(garbage(job, {directory: step}, held, seen, now_s, grace_s=self._grace_s))
 
     def _delete(self, store: CheckpointStore, directory: str) -> None:
-        """Delete a directory. Runs in a thread, which records the end even if the caller has timed
-        out."""
+        """Delete a directory in a worker thread; it counts as being deleted even after the caller times out."""
         self._deleting.add(directory)
         try:
             store.delete(directory)

@@ -38,13 +38,16 @@ from distroml.runtime.storage.stores.threads import StoreThreads
 PROPOSE_TIMEOUT_S = 5.0
 RETRY = Backoff(first_s=0.5, limit_s=5.0)
 GIVE_UP_S = 60.0
-"""How long a store may keep failing before a checkpoint is abandoned; the next one starts
-afresh. A generation's final one is tried for as long as its run waits."""
+"""How long a store may keep failing before a checkpoint is abandoned.
+
+The limit applies to each checkpoint separately. A generation's final checkpoint is retried for as long as its run
+waits.
+"""
 MAX_WRITE_FAILURES = 256
 STORE_THREADS = 4
 """The number of threads per store."""
 WRITE_LIMIT_S = 120.0
-"""How long one attempt may take, waiting for others at the same store included."""
+"""The timeout of one write attempt, including the time queued behind other calls to the same store."""
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -59,16 +62,15 @@ class _Trouble(Struct, frozen=True):
 
 
 class Committer:
-    """Writes manifests and proposes the commits.
+    """The leader's writer of checkpoint manifests, which then proposes their commits to the log.
 
-    A failing store may be back in a moment, and may hold a run's final state. So writes are retried
-    with backoff, for as long as the leader keeps requesting them and the time limit allows.
+    A store failure may be brief, and the checkpoint may be a run's final state. So writes are retried with backoff, for
+    as long as the reconciler keeps requesting them and the time limit allows.
 
     Args:
-        state: the current replicated state.
-        is_deleting: whether a directory is being deleted by this node, which decided so while a
-            newer checkpoint was still good.
-        done: called after each attempt, and after the pause if it failed, to trigger a turn.
+        state: returns the current replicated state.
+        is_deleting: returns whether this node's garbage collector is still deleting a directory.
+        done: called after each attempt and any backoff, to trigger a reconciler pass.
     """
 
     def __init__(
@@ -198,7 +200,7 @@ class Committer:
                 await self._propose(note, PROPOSE_TIMEOUT_S)
 
     async def _try_again(self, key: CheckpointKey, error: Exception, patience_s: float) -> None:
-        """Back off and let the next turn retry; give up if it has been failing for too long."""
+        """Sleep for the backoff before a commit is retried, or abandon it after ``patience_s`` of failures."""
         now_s = self._monotonic()
         before = self._troubles.pop(key, _Trouble(now_s, 0))
         if now_s - before.since_s >= patience_s:

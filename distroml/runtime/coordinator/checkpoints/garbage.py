@@ -82,7 +82,10 @@ def deletions_due(state: ClusterState, node: str) -> dict[str, list[str]]:
 
 
 def needed(job: Job, begun: frozenset[str]) -> frozenset[str]:
-    """Return the protected directories: the job's checkpoints, those they refer to, and ``begun``."""
+    """Return the directories that must not be deleted: the job's checkpoints and those they refer to.
+
+    The result includes ``begun``, the directories that active jobs start from (``initial_directories``).
+    """
     listed = (
         name
         for checkpoint in job.checkpoints
@@ -100,14 +103,14 @@ def garbage(
     *,
     grace_s: float,
 ) -> tuple[Garbage, ...]:
-    """Return the directories in ``found`` to delete now, in step order.
+    """Return the checkpoint directories in ``found`` to delete now, in step order.
 
     Args:
-        found: directories of the run with their steps, listed before ``job`` was read from an
+        found: the run's directories with their steps. They must have been listed before ``job`` was read from an
             up-to-date state.
-        held: see ``needed``.
-        seen_since_s: when each was first seen, monotonic seconds.
-        grace_s: how long orphans stay.
+        held: the directories that are still needed; see ``needed``.
+        seen_since_s: when each unneeded directory was first seen, in monotonic seconds.
+        grace_s: how long a finished run's never-committed checkpoints are retained.
     """
     newest = job.newest_checkpoint()
     to_delete: list[Garbage] = []

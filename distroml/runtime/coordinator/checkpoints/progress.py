@@ -39,7 +39,7 @@ class Progress(Struct, frozen=True, kw_only=True):
 
 
 def progress(turn: Turn, run: RunView) -> Progress:
-    """Classify the generation's uncommitted checkpoints as open or dead."""
+    """Sort a generation's uncommitted checkpoints into those that may still be committed and failed ones."""
     number, checkpoints = run.generation.number, run.job.checkpoints
     if run.job.is_rolled_back(number):
         return Progress(open=(), dead={})
@@ -77,7 +77,7 @@ def progress(turn: Turn, run: RunView) -> Progress:
 
 
 def checkpoint_decisions(turn: Turn, run: RunView, at: Progress) -> list[Decision]:
-    """Announce, commit or abandon the checkpoints in progress. Commits are in step order."""
+    """Return decisions that begin, commit or abandon the uncommitted checkpoints ``at``, in step order."""
     job, number = run.job, run.generation.number
     decisions = [
         Decision(
@@ -148,9 +148,9 @@ def write_decisions(
 
 
 def _to_announce(turn: Turn, run: RunView, at: Progress) -> list[int]:
-    """Return the dead steps to abandon in this turn.
+    """Return the steps of the failed checkpoints to record as abandoned now.
 
-    These are the newly dead ones, plus the last one if the job would otherwise stay CHECKPOINTING.
+    These are the newly failed ones, plus the last one if the job would otherwise stay CHECKPOINTING.
     """
     seen = sighting_of(run.job, turn.facts).abandoned_since_s
     steps = {step for step in at.dead if seen.get(step) == turn.facts.observed_s}

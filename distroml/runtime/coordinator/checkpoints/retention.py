@@ -1,7 +1,7 @@
 """Checkpoint retention, as pure functions of the committed state and the job's policy.
 
-Used by ``reconciler``: what is surplus is retired through the log, and its files go afterwards (``garbage``,
-``collector``). Retention acts while a job is active; what a finished job left stays until somebody removes it.
+``reconciler`` retires surplus checkpoints through the log, and ``collector`` deletes their files afterwards. Retention
+applies only to active jobs; a finished job's checkpoints stay until a user removes them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Storage quota enforcement: the runs of a full project save once more and return to the queue.
+"""Storage quota enforcement: when a project reaches its quota, its runs save and return to the queue.
 
-Pure. No commit is ever refused for a quota, so nothing is lost; and since the queue of such a project stands
-still (``scheduler``), each run outgrows the quota by its last saves only.
+Pure. No commit is rejected because of a quota, so no work is lost. The scheduler starts no jobs of such a project, so
+each run exceeds the quota only by its last saves.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def full_projects(state: ClusterState, present: ClusterState) -> frozenset[str]:
     """Return the projects at their storage quota, not counting checkpoints about to be retired.
 
     Args:
-        present: the part of ``state`` that turns consider (``queue_window``).
+        present: the subset of ``state`` that the reconciler examines; see ``queue_window``.
     """
     limits = {
         name: project.quota.stored_bytes
@@ -63,7 +63,7 @@ def full_projects(state: ClusterState, present: ClusterState) -> frozenset[str]:
 
 
 def requeue_if_full(turn: Turn, job: Job) -> list[Decision]:
-    """Preempt a run of a full project, unless it stores nothing anyway."""
+    """Preempt a run whose project is at its storage quota, unless it stores nothing or is already stopping."""
     if job.project not in turn.facts.full or job.status not in LIMITABLE:
         return []
     if job.should_stop or job.should_release_slots or not (job.spec.saves or job.spec.script):

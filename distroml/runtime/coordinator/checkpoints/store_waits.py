@@ -1,4 +1,4 @@
-"""Finds the runs that wait for a store, at their end or before they start. Pure."""
+"""Detection of runs that must wait for files to be stored before they can finish or start. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.spec.store_urls import LOCAL
 
 
 def _retries_final_shard(fact: WorkerFact) -> str:
-    """Return why a rank's final shard has failed, while the rank or its agent tries again; otherwise an empty string."""
+    """Return the error of a rank's final shard while saving it is being retried; otherwise an empty string."""
     is_trying = fact.phase is WorkerPhase.FINISHING or (fact.outcome and fact.step in fact.copying)
     if not is_trying or any(shard.step == fact.step for shard in fact.shards):
         return ""
@@ -60,7 +60,7 @@ def is_only_storing(run: RunView) -> bool:
 
 
 def is_given_up(node: str, survey: Survey, now: Now, settings: ReconcilerSettings) -> bool:
-    """Return whether a node with unstored files was removed or terminated, or has been away for longer than a reboot takes."""
+    """Return whether to stop waiting for a node's files: it was removed, terminated, or down for too long."""
     if (view := survey.views.get(node)) is None or survey.is_terminated(node):
         return True
     is_away = view.status in (NodeStatus.LOST, NodeStatus.LEFT) and not view.changed

@@ -50,11 +50,13 @@ def pool_of(
             continue
         elif job.spec.names_gpus:
             busy.update(named(gpus, names_of(job)))
-        elif job.spec.script is not None:  # it sees all, and takes that of its local rank
+        elif (
+            job.spec.script is not None
+        ):  # a script sees all GPUs and is assumed to use its local rank's
             busy.update(gpu.uuid for gpu in gpus[member.local_rank : member.local_rank + 1])
         else:
             claiming.add((job.run_id, member.rank))
-    # Adapters without assignments claim the first that they find unlocked, and report it with their first step.
+    # An adapter's worker without an assigned GPU claims the first unlocked one, and reports it with its first step.
     busy.update([gpu.uuid for gpu in gpus if gpu.uuid not in busy][: len(claiming)])
     reserved = frozenset(fact.gpu for fact in waiting if fact.gpu)
     return GpuPool(gpus=gpus, busy=frozenset(busy), reserved=reserved)

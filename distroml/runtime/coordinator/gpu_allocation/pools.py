@@ -64,7 +64,7 @@ def named(gpus: Iterable[Gpu], names: Collection[str]) -> list[str]:
 
 
 class GpuPool(Struct, frozen=True, kw_only=True):
-    """The GPUs of one node in this turn."""
+    """One node's GPUs, and which of them are busy or reserved, during a scheduling pass."""
 
     gpus: tuple[Gpu, ...] = ()
     busy: frozenset[str] = frozenset()
@@ -74,7 +74,7 @@ class GpuPool(Struct, frozen=True, kw_only=True):
     """Whether new processes on the node cannot initialize NCCL; see ``GpuReadings``."""
 
     def is_closed_to(self, need: GpuNeed) -> bool:
-        """Return whether broken NCCL limits such a job to its survivors' GPUs on this node."""
+        """Return whether ``need`` requires NCCL but new processes on this node cannot initialize it."""
         return self.breaks_nccl and need.whole
 
     def suitable(self, need: GpuNeed) -> list[Gpu]:

@@ -1,4 +1,4 @@
-"""Gives each rank its GPU, once the ranks have their nodes."""
+"""Assignment of GPUs to ranks that are already placed on nodes."""
 
 from __future__ import annotations
 

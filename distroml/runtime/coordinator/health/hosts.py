@@ -1,7 +1,7 @@
-"""Keeps ranks off the hosts that anomalies were blamed on. Pure; used by ``forming``, ``resizing`` and ``migration``.
+"""Rules that keep ranks off the hosts that health checks found faulty or slow. Pure.
 
-A faulty host is barred wherever that stops no job (``eligibility``). A slow one is only avoided, and no rank moves to one for
-the sake of speed, so none moves back and forth.
+A faulty host is barred unless that would stop the job (``eligibility``). A slow host is only avoided. No rank moves to
+a slow host to gain speed, so ranks never move back and forth.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MAX_AVOIDED: Final = 8
 
 
 def marked_hosts(job: Job, survey: Survey, wall_s: float) -> tuple[str, ...]:
-    """Return the hosts that a job should avoid: faulty, then doubtful, then slow ones.
+    """Return up to ``MAX_AVOIDED`` hosts that a job should avoid: faulty, then suspected, then slow ones.
 
     Within each group, the job's current hosts come first.
     """
@@ -57,7 +57,7 @@ def asked_to_move(job: Job) -> list[Member]:
 
 
 def no_better(turn: Turn, job: Job, going: list[Member]) -> frozenset[str]:
-    """Return the nodes that moving ranks must not go to: slow nodes and their current ones."""
+    """Return the nodes that the ranks in ``going`` must not move to: slow nodes and their current ones."""
     slow = turn.survey.slow_for(job.project, turn.now.wall_s)
     return frozenset(slow).union(member.node for member in going)
 

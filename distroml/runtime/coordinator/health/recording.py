@@ -16,7 +16,7 @@ from distroml.runtime.coordinator.lifecycle.resizing import can_do_without, room
 from distroml.runtime.coordinator.monitoring.facts import Facts
 
 MAX_PER_TURN: Final = 64
-"""The most anomalies recorded per job in one turn."""
+"""The most anomalies recorded per job in one reconciler pass."""
 
 Reported = dict[str, dict[AnomalyKey, Anomaly]]
 """Reported anomalies, by run id and anomaly key."""
@@ -33,7 +33,7 @@ def reported(facts: Facts) -> Reported:
 
 
 def unrecorded(job: Job, found: Reported) -> list[Anomaly]:
-    """Return a job's reported anomalies that are not yet recorded, oldest first.
+    """Return a job's anomalies in ``found`` that the replicated log has not recorded yet, oldest first.
 
     Within a step, an anomaly that ends the generation comes last.
     """

@@ -26,7 +26,7 @@ from distroml.runtime.coordinator.monitoring.facts import run_duration_s, sighti
 
 SCRIPT_KEEPS = "what its script had saved is kept"
 DIGEST_CHARS = 12
-"""Characters of a digest that are shown in a sentence."""
+"""The number of characters of a digest that are shown in messages."""
 
 
 def outcomes_of(run: RunView) -> dict[int, WorkerOutcome] | None:
@@ -74,7 +74,8 @@ def conclude(
 ) -> Decision | None:
     """Decide the final status of a run whose ranks all finished; None while it awaits a checkpoint.
 
-    A script that ended right after a restart first has that recorded, and ends in the next turn.
+    ``at`` holds the run's uncommitted checkpoints. If a script's last restart is not recorded yet, the decision records
+    it instead, and the run finishes in the next reconciler pass.
     """
     if recording := record_restart(turn, run, ends=True):
         return recording[0]
@@ -116,7 +117,7 @@ def conclude(
 
 
 def unsaved_at_limit(run: RunView, step: int, why: str) -> Decision:
-    """Fail a run whose time is over and whose state could not be saved."""
+    """Return the decision that fails a run which reached its time limit and could not save its state."""
     job = run.job
     reason = (
         f"the time limit of {job.spec.time_limit_s} s was reached at {place_text(step, job)}, and its state could not be "
@@ -126,14 +127,14 @@ def unsaved_at_limit(run: RunView, step: int, why: str) -> Decision:
 
 
 def needs_final_checkpoint(turn: Turn, run: RunView) -> bool:
-    """Return whether the run would be COMPLETED, and so may not end without its final checkpoint."""
+    """Return whether the run must commit its final checkpoint before it can finish as COMPLETED."""
     return (
         run.job.spec.saves and not run.job.stop_requested and turn.level >= Feature.STORED_RESULTS
     )
 
 
 def _ended_as_asked(run: RunView, outcome: WorkerOutcome, result: Result, left: str) -> Decision:
-    """Finish a run that stopped before its last step, on request or at its time limit."""
+    """Finish a run that stopped early, on request or at its time limit; ``left`` describes what is saved."""
     where = place_text(outcome.step, run.job)
     if not run.job.stop_requested:
         reason = f"the time limit of {run.job.spec.time_limit_s} s was reached at {where}; {left}"

@@ -96,7 +96,7 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     verdict = blame(evidence, run.generation, turn.now.wall_s, outgoing)
     failing_s = sighting_of(run.job, turn.facts).failing_since_s
     policy = _policy_of(turn, run.job)
-    # Where a script's own error is final, any error may yet turn out to be the echo of a kill.
+    # A script's own error would fail the run, so first wait in case it was only caused by a killed peer.
     is_final = policy is RestartPolicy.EXTERNAL and scripts.refused_restart(
         policy, run.job, verdict, evidence
     )
@@ -112,7 +112,7 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
 
 
 def fail_when_known(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[Decision]:
-    """End the generation unless the root cause may still show up."""
+    """Return the decisions that fail a generation, or none while waiting for the root cause to be reported."""
     verdict = verdict_on(turn, run, evidence)
     return fail_generation(turn, run, verdict, evidence) if verdict is not None else []
 
@@ -240,8 +240,8 @@ def end_if_out_of_restarts(run: RunView) -> list[Decision]:
 def _steps_at_stake(turn: Turn, run: RunView) -> int:
     """Return the step count against which this failure's lost work is measured.
 
-    A recovery that fails before it trains stands where the incident before left off, whatever its ranks report: newcomers know
-    only their checkpoint, and survivors may have steps that are counted as lost already.
+    If a recovery fails before it trains, the previous incident's resume step normally applies instead of the reported
+    steps: new processes know only their checkpoint, and survivors may report steps that were already counted as lost.
     """
     reported_step = max(run.highest_step, at_work(run.job, turn.facts).highest_step)
     before = run.job.incidents[-1] if run.job.incidents else None
@@ -274,10 +274,9 @@ def _backoff_s(turn: Turn, job: Job) -> float:
 def _mark_corrupt_checkpoint(
     turn: Turn, run: RunView, evidence: Iterable[Evidence]
 ) -> list[Decision]:
-    """Take a checkpoint that a rank cannot load out of use, so that the next generation reads an
-    older one.
+    """Mark the checkpoint that a rank failed to load as corrupt, so the next generation uses an older one.
 
-    If it is merely unreachable, the run waits for it first.
+    A checkpoint that is only unreachable is marked after ``checkpoint_wait_s``.
     """
     source = _source(run)
     final, waited_s = {FailureKind.CORRUPT_CHECKPOINT}, _waited_s(turn, run)

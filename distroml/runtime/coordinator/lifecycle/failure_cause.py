@@ -38,7 +38,7 @@ MAX_TRACEBACK_BYTES = 8192
 MAX_LAST_LINES = 20
 MAX_LINE_BYTES = 400
 MAX_CULPRITS = 128
-"""Most processes that are blamed at once. If more fail together they are dead anyway, and nobody has to kill them."""
+"""The most processes that one verdict blames. If more fail together, they are dead and need no killing."""
 STILL_S = 2.0
 """The time since the last progress within which ranks still count as training."""
 MAX_REASON_BYTES = MAX_ERROR_BYTES + 256
@@ -55,16 +55,16 @@ class Evidence(Struct, frozen=True, kw_only=True):
     node: str
     kind: FailureKind
     description: str
-    """End of a sentence that starts with the worker or the node."""
+    """The failure as a phrase that follows the worker's or node's name, such as ``killed by SIGKILL``."""
     at: float
     """The Unix time of the failure on the leader's clock, by which evidence is ordered."""
     felt_at: float | None = None
     """When the other ranks stalled, if they kept training for long after the failure."""
     echo: bool = False
     of_node: bool = False
-    """True if the node is to blame: all its ranks go with it."""
+    """Whether the node failed, and all its ranks with it."""
     joins: bool = False
-    """True for a rank that a planned change would add; the training ranks do not depend on it."""
+    """Whether the rank is still joining through a planned change, so the training ranks do not need it."""
     culprit: Culprit | None = None
     """The failed process, if known."""
     fact: WorkerFact | None = None
@@ -82,7 +82,7 @@ class Blame(Struct, frozen=True, kw_only=True):
     reason: str
     """The failure's description, without a prefix such as ``generation 4:``."""
     echoes_only: bool
-    """True while no root cause is known."""
+    """Whether all evidence consists of secondary errors, so that the root cause is unknown."""
 
 
 def gather(
@@ -98,8 +98,8 @@ def gather(
     """Collect the signs of failure in ``generation`` and, during a planned change, the outgoing one.
 
     Args:
-        wall_s: the present (Unix seconds).
-        may_move: whether ranks on nodes that shut down are about to be moved.
+        wall_s: the current time in Unix seconds.
+        may_move: whether ranks on nodes that are shutting down are about to be moved, and so have not failed.
     """
     known = workers_by_rank(job, generation, facts)
     before = ranks_of(job, job.outgoing, facts) if job.outgoing else {}
@@ -146,7 +146,7 @@ def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -
         return None  # its work is done and its last shard durable, whatever became of it since
     starting = fact is None or fact.phase in _STARTING
     node_gone = scene.survey.gone(member, starting=starting)
-    # A node that announced its end explains how its workers ended.
+    # If the node announced its shutdown, that explains its workers' exits.
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
     if fact is not None and has_dropped_out(fact):
         if not left:
@@ -170,9 +170,9 @@ def blame(
     wall_s: float,
     outgoing: Generation | None = None,
 ) -> Blame:
-    """Choose the root cause among at least one piece of evidence.
+    """Choose the root cause of a failed generation from ``evidence``, which must not be empty.
 
-    Prefer a real failure to an echo, then the earliest, then the lowest rank.
+    Primary failures take precedence over secondary errors, then earlier ones, then lower ranks.
     """
     root = min(evidence, key=lambda e: (e.echo, e.at, e.rank))
     guilty = [e for e in evidence if e is root or not (e.echo or (e.joins and not root.joins))]
@@ -234,7 +234,7 @@ def ranks_text(ranks: Sequence[int]) -> str:
 def _of_nodes_cut_off(
     scene: _Scene, known: Mapping[int, WorkerFact], out: set[int]
 ) -> Iterator[Evidence]:
-    """Yield evidence against ranks whose node disconnected while other ranks lost their peers.
+    """Yield evidence against ranks whose node disconnected, given that the ranks in ``out`` lost their peers.
 
     The two signs confirm each other. The failure detector alone would have to wait, since a closed connection proves
     little.
@@ -370,7 +370,10 @@ def _is_echo(fact: WorkerFact) -> bool:
 
 
 def _lack_of_torch(scene: _Scene, member: Member) -> GoneNode | None:
-    """Blame a node that was given an adapter's rank before it found its torch unusable. That costs the job no restart."""
+    """Return a node failure if a starting rank needs the node's torch, which has turned out to be unusable.
+
+    Blaming the node means that the failure does not count against the job's restarts.
+    """
     report = scene.survey.views[member.node].report
     if report is None or not report.unfit_for_adapters or not needs_nodes_torch(scene.job.spec):
         return None

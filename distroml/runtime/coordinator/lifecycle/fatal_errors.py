@@ -19,8 +19,7 @@ from distroml.model.datasets.task_jobs import REFUSED_EXIT, is_dataset_job
 from distroml.spec.gpus import OTHER_KERNELS
 
 MAX_SAME_IN_A_ROW = 3
-"""This many failures in a row with the same error end a run, even if it completes steps in
-between."""
+"""The number of consecutive identical errors that fails a run, even if it made progress in between."""
 COMPARED_CHARACTERS = 800
 """How much of two errors is compared; long ones are truncated in the log, at varying points."""
 
@@ -47,7 +46,7 @@ _OF_A_HOST = re.compile(
     r"|(cannot|could not) be (read|opened|listed|run|started)",
     re.IGNORECASE,
 )
-"""Matches errors about something that another host may have."""
+"""A pattern for errors that may be specific to one host, such as a missing file or package."""
 _NO_RETRY = re.compile(r"(, so|;) no retry can help\Z")
 _CHANGING = (
     (re.compile(r"\b0x[0-9a-f]+\b", re.IGNORECASE), "0x…"),
@@ -75,8 +74,8 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
     """Return the error and why no retry can help, or None if a retry might.
 
     Args:
-        cause: the root cause of the failure, not an echo.
-        highest_step: most steps that any rank has completed.
+        cause: the root cause of the failure, not a secondary error.
+        highest_step: the highest step that any rank has completed.
     """
     error = cause.error
     if cause.kind is not FailureKind.ERROR or not error or not cause.traceback:

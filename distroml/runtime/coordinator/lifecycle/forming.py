@@ -80,7 +80,7 @@ def request_of(
     """Build the scheduler request for a queued or recovering job."""
     recovering = job.status is JobStatus.RECOVERING
     resources = job.spec.resources
-    left = _survivors_and_spares(job, facts, seen) if recovering else ()
+    processes = _survivors_and_spares(job, facts, seen) if recovering else ()
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
     barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
     failed_on = avoided_by(job) if job.incidents else ()
@@ -100,9 +100,11 @@ def request_of(
         wish=topology_request_of(job.spec),
         affinity=affinity_of(job.spec),
         recovering=recovering,
-        survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
-        prepared=tuple(member.node for member, fact in left if not _keeps_its_place(job, fact)),
-        held=_held(job, facts, now, settings, left) if recovering else "",
+        survivors=tuple(member for member, fact in processes if _keeps_its_place(job, fact)),
+        prepared=tuple(
+            member.node for member, fact in processes if not _keeps_its_place(job, fact)
+        ),
+        held=_held(job, facts, now, settings, processes) if recovering else "",
         held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
         gpus=takes_gpus(job.spec),
@@ -112,7 +114,7 @@ def request_of(
         barred=barred.nodes,
         barred_why=barred.why,
         avoided=avoided,
-        leaves=leaves and not _has_state_on(job, left, avoided[0]),
+        leaves=leaves and not _has_state_on(job, processes, avoided[0]),
     )
     if settings.whole_nodes and job.spec.script is not None:
         since_s = sighting_of(job, facts).since_s
@@ -123,11 +125,15 @@ def request_of(
         if not recovering and may_backfill(job, has_topology=bool(seen.locations)):
             request = replace(request, backfill_s=request.left_s + ending_s(settings))
     need = need_of(job)
-    return request if need is None else _with_gpus(request, need, job, left, seen)
+    return request if need is None else _with_gpus(request, need, job, processes, seen)
 
 
 def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Request:
-    """Ask for the job's former nodes, whose disks may have its saves, and wait for those whose slots are not free yet."""
+    """Adapt a request to take whole nodes, preferring the job's former ones, whose disks may have its saves.
+
+    ``freeing`` lists nodes whose slots will soon be free. The request waits for those that the job used before, or for
+    all of them if it has not run yet.
+    """
     members = job.generation.members if job.generation else ()
     former = tuple(dict.fromkeys(member.node for member in members))
     awaited = [node for node in freeing if node in former or not former][:MAX_NAMED_NODES]
@@ -138,8 +144,12 @@ def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Re
     return replace(request, whole_nodes=former, held=request.held or held, avoided=avoided)
 
 
-def _with_gpus(request: Request, need: GpuNeed, job: Job, left: _Left, seen: Survey) -> Request:
-    survivors = [(member.node, fact.gpu) for member, fact in left if _keeps_its_place(job, fact)]
+def _with_gpus(
+    request: Request, need: GpuNeed, job: Job, processes: _Left, seen: Survey
+) -> Request:
+    survivors = [
+        (member.node, fact.gpu) for member, fact in processes if _keeps_its_place(job, fact)
+    ]
     kept = frozenset(
         uuid
         for node, uuid in survivors
@@ -149,7 +159,7 @@ def _with_gpus(request: Request, need: GpuNeed, job: Job, left: _Left, seen: Sur
         request,
         need=replace(need, kept=kept),
         survivor_gpus=tuple(uuid for _, uuid in survivors),
-        prepared_gpus=tuple(fact.gpu for _, fact in left if not _keeps_its_place(job, fact)),
+        prepared_gpus=tuple(fact.gpu for _, fact in processes if not _keeps_its_place(job, fact)),
         copies=copies_of(job.spec),
     )
 
@@ -210,8 +220,8 @@ def _cannot_start_nccl(job: Job, seen: Survey, node: str) -> bool:
     return need is not None and need.whole
 
 
-def _has_state_on(job: Job, left: _Left, node: str) -> bool:
-    here = (fact for member, fact in left if member.node == node)
+def _has_state_on(job: Job, processes: _Left, node: str) -> bool:
+    here = (fact for member, fact in processes if member.node == node)
     return any(map(_has_state if job.spec.script is None else holds_state, here))
 
 
@@ -225,21 +235,21 @@ def has_unsaved_steps(turn: Turn, job: Job) -> bool:
     return committing or done > job.steps_in(job.origin())
 
 
-def _survivors_step(left: _Left) -> int | None:
+def _survivors_step(processes: _Left) -> int | None:
     """Return the highest step that any survivor completed, or None if none has state."""
-    return max((fact.step for _, fact in left if _has_state(fact)), default=None)
+    return max((fact.step for _, fact in processes if _has_state(fact)), default=None)
 
 
 def _has_state(fact: WorkerFact) -> bool:
     return fact.has_state or fact.phase in _AT_WORK
 
 
-def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: _Left) -> str:
+def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, processes: _Left) -> str:
     """Return why a recovering job must wait even if slots are free, or an empty string."""
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s
     if waited_s < job.backoff_s:
         return f"it restarts {job.backoff_s:.1f} s after the failure"
-    awaited = _awaited(job, facts, now, settings, _survivors_step(left))
+    awaited = _awaited(job, facts, now, settings, _survivors_step(processes))
     if awaited is not None:
         return f"checkpoint of step {awaited} is being committed"
     return awaited_probe(job)
@@ -272,7 +282,10 @@ def _held_if_short(
 def _awaited(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, done: int | None
 ) -> int | None:
-    """Return the newest step beyond ``done`` whose commit the recovery should wait for, or None."""
+    """Return the newest step whose pending commit a recovery should wait for, or None.
+
+    ``done`` is the step that the survivors have reached, if any; only later checkpoints are worth waiting for.
+    """
     if now.monotonic_s - sighting_of(job, facts).since_s >= settings.commit_wait_s:
         return None
     assert job.generation is not None  # the job is recovering
@@ -289,7 +302,7 @@ def _awaited(
             or (generation == number - 1 and (job.generation.planned or step <= resume_step))
         )
     ]
-    # Survivors resume from their own steps; the commit may come when they do (see the state machine).
+    # Survivors resume from their own state, so an older checkpoint can be committed while they train.
     return max((step for step in committing if done is None or done < step), default=None)
 
 
@@ -305,11 +318,13 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
     If only some of a node's survivors stay, its agent chooses which.
     """
     survivors: _Left = ()
-    left = _survivors_and_spares(job, turn.facts, turn.survey)
+    processes = _survivors_and_spares(job, turn.facts, turn.survey)
     staying = [member.node for member in placement.members if member.rank not in placement.joining]
     for node in set(staying):
         here = [
-            survivor for survivor in left if survivor[0].node == node and survivor[1].generation > 0
+            survivor
+            for survivor in processes
+            if survivor[0].node == node and survivor[1].generation > 0
         ]
         here.sort(key=lambda survivor: _survivors_step((survivor,)) or 0)
         survivors += tuple(here[: staying.count(node)])
@@ -317,10 +332,10 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
 
 
 def _have_all_pieces(job: Job, survivors: _Left) -> bool:
-    """Return whether the survivors are known to hold every piece of the state.
+    """Return whether the survivors are known to hold every shard of the state; True if it is not sharded.
 
-    That is unknown until a generation trains, since pieces may be in transit. Either result is safe: ranks resume from
-    the newest complete state that they find, and leave if it is older than promised.
+    That is unknown until a generation trains, since shards may be in transit. Either result is safe: ranks resume from
+    the newest complete state that they find, and leave if it is older than the generation's resume step.
     """
     if not has_pieces(job.spec):
         return True

@@ -52,7 +52,11 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import (
 
 
 def has_no_successor(turn: Turn, run: RunView) -> bool:
-    """Return whether ranks must leave their nodes now with no process able to take over their state."""
+    """Return whether ranks that must leave their nodes should do so through a checkpoint now.
+
+    That is the case if a planned change cannot transfer their state, and either a node is about to stop or the job fits
+    elsewhere.
+    """
     spec, members = run.job.spec, run.generation.members
     if turn.survey.evicting.isdisjoint(member.node for member in members):
         return False
@@ -148,7 +152,7 @@ def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
 def _saves_to_move(turn: Turn, run: RunView) -> bool:
     """Return whether ranks flagged to move must do so through a checkpoint, and have somewhere to go.
 
-    That is the case if their nodes hold the only copy of a piece, and all ranks on those nodes fit elsewhere.
+    That is the case if their nodes hold the only copy of some of the state, and all ranks on those nodes fit elsewhere.
     """
     job, asking = run.job, {member.node for member in asked_to_move(run.job)}
     if not asking or job.job_id in turn.changes or job.should_stop or not is_settled(turn, job):
@@ -194,7 +198,7 @@ def _replace(turn: Turn, run: RunView, going: Sequence[Member]) -> list[Decision
 def end_when_vacated(
     turn: Turn, run: RunView, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> list[Decision]:
-    """End a generation whose ranks have vacated, once their checkpoint is committed or has failed."""
+    """End a generation whose ranks have exited to migrate, once their checkpoint is committed or has failed."""
     outcome = outcomes[min(outcomes)]
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"

@@ -42,7 +42,7 @@ def release_when_saved(
 
 
 def release_at_once(turn: Turn, job: Job) -> list[Decision]:
-    """Release a run that has nothing to save, or gets no slots to do so."""
+    """Release the slots of a paused or preempted run that has nothing to save, or gets no slots to save it."""
     if not job.should_release_slots or turn.survey.unheard:
         return []
     run = running(job, turn.facts)

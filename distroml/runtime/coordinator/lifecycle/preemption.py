@@ -33,7 +33,7 @@ from distroml.runtime.coordinator.scheduling.topology.versions import by_version
 from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, parts
 
 MAX_RECLAIMS: Final = 4
-"""The most jobs per turn that try to reclaim from other projects; each may scan all running jobs."""
+"""The most jobs per scheduling pass that try to preempt other projects; each may scan all running jobs."""
 
 
 class _Gap(Struct, frozen=True, kw_only=True):
@@ -228,7 +228,7 @@ def _gaps(
 
 
 def _growth(turn: Turn, project: str) -> Usage:
-    """Return the additional quota that a project's running jobs take by growing in this turn."""
+    """Return the additional quota that a project's running jobs take by growing in this scheduling pass."""
     growth = Usage()
     for job in turn.active if turn.changes else ():
         if job.project == project and (placed := turn.changes.get(job.job_id)):
@@ -304,7 +304,7 @@ def _starting(turn: Turn) -> list[Placement]:
 
 
 def _taken(turn: Turn) -> Counter[str]:
-    """Count, by node, the slots that stay occupied or that jobs start or grow into in this turn.
+    """Count, by node, the slots that stay occupied or that this scheduling pass assigns.
 
     Exiting processes do not count, so that they do not cause another preemption.
     """
@@ -341,7 +341,7 @@ def _pools(
 def _victims(
     gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
 ) -> list[Job] | None:
-    """Return the fewest, lowest-priority jobs that cover the shortfall, or None if that is impossible.
+    """Choose a few jobs of the lowest priorities that cover the shortfall; None if none are found.
 
     Priority comes first: a higher job preempted instead of several lower ones would just preempt those in turn.
     """
@@ -365,9 +365,10 @@ def _victims(
 def _fewest(
     gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
 ) -> list[Job] | None:
-    """Return a minimal set of jobs that covers the shortfall, or None if that is impossible.
+    """Greedily choose jobs to preempt until the shortfall is covered; return None if they run out.
 
-    The largest jobs are chosen first. The last pick is the cheapest job that suffices.
+    The largest jobs are chosen first, and the last pick is the cheapest job that suffices. A project in ``excess``
+    loses jobs only while it is above its fair share.
     """
     left = sorted(
         candidates, key=lambda job: (gap.slots_of(job), -job.spec.priority, job.submit_index)

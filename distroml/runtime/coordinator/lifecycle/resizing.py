@@ -46,10 +46,10 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import (
 
 
 class _FreeSlots:
-    """The free slots while changes are being decided, also by worker version.
+    """The free slots during the planning of changes, with cached totals per worker version.
 
-    Most jobs are where they should be, and most others find no free slot: with hundreds of them,
-    neither case can afford to scan all nodes.
+    Most jobs need no change, and most others find no free slot. With hundreds of jobs, scanning all nodes for each
+    would be too slow.
     """
 
     def __init__(self, hosts: Mapping[str, Host]) -> None:
@@ -58,7 +58,10 @@ class _FreeSlots:
         self._all_connect = not any(host.apart for host in hosts.values())
 
     def open_to(self, job: Job, survey: Survey, lent: Sequence[Member] = ()) -> _FreeSlots:
-        """Return a read-only view of the slots that a running job may use, plus those of ``lent``."""
+        """Return a read-only view of the slots that a running job may use.
+
+        For a job with assigned GPUs, the slots of its ranks in ``lent`` count as free.
+        """
         slots = self
         if (need := need_of(job)) is not None:
             more = Counter(member.node for member in lent)
@@ -201,7 +204,7 @@ def _spare_changes(
 def is_settled(turn: Turn, job: Job) -> bool:
     """Return whether a job can start a planned change: it trains on live nodes, with none in progress."""
     if job.spec.script is not None:
-        return False  # no rank could hand its state to another: it starts again as a whole (``migration``)
+        return False  # scripts cannot hand over their state; they restart instead (``migration``)
     generation = job.generation
     if generation is None or generation.running_at is None or job.outgoing is not None:
         return False
@@ -248,7 +251,7 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     if not hold_all_pieces(job.spec, job.generation, staying):
         return None  # it moves by way of a checkpoint (``migration``)
     version = turn.survey.worker_protocol(members)
-    # A newcomer with the node and the number of a rank that leaves has its slot too (``ClusterState.slots_used``).
+    # A new process with the same node and rank as a leaving one shares its slot (``ClusterState.slots_used``).
     slots = slots.open_to(job, turn.survey, going if len(set(_nodes(going))) == 1 else ())
     free = _room(turn, job, slots, staying)
     if not staying and free == 0:
@@ -287,7 +290,7 @@ def _better(turn: Turn, job: Job, slots: _FreeSlots, going: list[Member]) -> _Fr
 
 
 def room_elsewhere(turn: Turn, job: Job, going: list[Member]) -> int:
-    """Return how many slots on better nodes are available now for the ranks in ``going``."""
+    """Return the free slots for the ranks in ``going``, excluding slow nodes and their current ones."""
     assert job.generation is not None  # they are its ranks
     staying = [member for member in job.generation.members if member not in going]
     return _room(turn, job, _better(turn, job, _FreeSlots(turn.schedule.left), going), staying)
@@ -404,7 +407,7 @@ def _spares(
             continue
         if len(retained) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
             taken[spare.node] += 1
-            # Its number is its place in the generation's list of GPUs.
+            # A spare's rank is its index in the generation's list of GPUs.
             retained.append(replace(spare, rank=first_rank + len(retained)) if need else spare)
             gpus += [gpu] if need else []
     if len(retained) == wanted or len(retained) >= slots.free(members, version):

@@ -1,7 +1,7 @@
-"""Moves the retries of a job off the hosts on which it failed. Pure.
+"""Rules that move a job's retries off the hosts on which it failed. Pure.
 
-A job *avoids* such a host: it goes there only if it would otherwise wait or be smaller. Where it would be given up, it *rules
-out* the hosts that had the error instead, and waits for others, if there are any that could hold it.
+A job *avoids* such a host: it runs there only if it would otherwise wait or shrink. A job that would otherwise fail for
+good instead *rules out* the hosts that had the error and waits for others, if any could hold it.
 """
 
 from __future__ import annotations

@@ -133,8 +133,9 @@ def _was_killed_or_kept_waiting(end: ProgramEnd) -> bool:
 def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:
     """Return the record of a failed attempt at recovery in place, or None for any other failure.
 
-    After a few such attempts at a recovery in place, all ranks restart. The count is in the job's incidents, so it outlasts workers
-    and leaders. An attempt says nothing about whether a restart would work, so it uses up none of the job's ``max_restarts``.
+    After a few failed attempts, all ranks restart. The count is stored in the job's incidents, so it survives the loss
+    of workers and leaders. A failed attempt does not show that a restart would fail, so it does not count against
+    ``max_restarts``.
     """
     marks = [fact.marks for fact in run.ranks.values()]
     has_stepped = any(mark.stepped_at is not None for mark in marks)
@@ -179,10 +180,10 @@ def hang_limits(job: Job, settings: HangSettings) -> HangSettings:
 
 
 def record_restart(turn: Turn, run: RunView, *, ends: bool = False) -> list[Decision]:
-    """Record the outcome of a restart in the log, once each rank has made a step.
+    """Record the step at which a restarted script resumed, once every rank has completed a step.
 
     Args:
-        ends: the generation is about to end, so that what any rank knows now is all that will be known.
+        ends: whether the generation is about to end; the step is then recorded as soon as any rank knows it.
     """
     if not restarts.is_restart(run.job, turn.level):
         return []

@@ -1,6 +1,7 @@
-"""Decides about runs that have done their work, but whose result is not stored. Pure.
+"""Decisions for runs that have finished their work but whose results are not stored yet. Pure.
 
-Such a run waits while somebody is trying to store the result. If the result is gone, the run computes it again from its last save.
+Such a run waits while a node is still trying to store the results. If they are lost, the run recomputes them from its
+last save.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _LIMIT = f"{STORE_WAIT_S / 3600:g} hours"
 
 
 def on_ending(turn: Turn, job: Job, ending: Ending) -> list[Decision]:
-    """Complete a script's job once its files are stored. It has no workers, so no hang, pause or time limit applies."""
+    """Finish a job whose script has exited once its files are stored, or handle their loss or timeout.
+
+    The job has no workers left, so hang detection, pausing and its time limit do not apply.
+    """
     run = running(job, turn.facts)
     awaited = [note for note in job.unstored if not note.kind.is_limit]
     if not awaited:
@@ -68,7 +72,7 @@ def _is_overdue(turn: Turn, job: Job, since: float) -> bool:
 
 
 def _loss(turn: Turn, run: RunView, unstored: Unstored) -> Blame | None:
-    """Return the verdict on files that their node will not store any more; None while it may."""
+    """Return a failure verdict if unstored files or their node are lost; None while they may yet be stored."""
     members = run.generation.members
     ranks = [member for member in members if member.node == unstored.node] or members
     if unstored.kind is UnstoredKind.LOST:
@@ -80,7 +84,7 @@ def _loss(turn: Turn, run: RunView, unstored: Unstored) -> Blame | None:
 
 
 def end_unstored(turn: Turn, job: Job) -> list[Decision]:
-    """Fail an adapter whose final checkpoint has waited for its store for too long."""
+    """Fail an adapter job whose final checkpoint could not be stored within ``STORE_WAIT_S``."""
     if not job.unstored or job.spec.script is not None or job.status not in ASSIGNED:
         return []
     note = job.unstored[0]

@@ -1,1 +1,1 @@
-"""What the leader knows from reports: liveness, hangs, clocks and worker versions."""
+"""The leader's monitoring of node reports: liveness, hangs, clocks and worker versions."""

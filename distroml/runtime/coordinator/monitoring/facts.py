@@ -1,8 +1,8 @@
-"""What the reconciler reads besides the replicated state: ``Facts``, one consistent view per turn.
+"""The leader's observations of nodes and workers, which the reconciler reads besides the replicated state.
 
-The coordinator calls ``look`` once per turn with the verdicts and newest reports of all nodes; the
-result remembers when each job's status, or a failure, was first seen. It is rebuilt from scratch by
-a new leader, whose clocks then start again: every wait here is short and bounded.
+The coordinator calls ``look`` once per reconciler pass (a *turn*) with the health and newest report of every node. The
+resulting ``Facts`` also record when each job's status or failure was first seen. A new leader rebuilds them from
+scratch, which only restarts bounded timeouts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from distroml.runtime.coordinator.monitoring.node_clocks import on_our_clock
 
 
 class Now(Struct, frozen=True, gc=False):
-    """The current time, sampled once per turn."""
+    """The current time, sampled once per reconciler pass."""
 
     wall_s: float
     """Unix seconds, for timestamps that users see."""
@@ -84,8 +84,10 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     whole_node_wait_s: float = 60.0
     """How long a whole-node script waits for a live node's slots before starting without that node."""
     return_wait_s: float = 60.0
-    """How long a lost node's slots keep a job's place at the head of the queue; counted from the loss (wall clock), but
-    never longer than this from when the leader saw it."""
+    """How long a lost node's slots still count when deciding whether a job stays at the head of the queue.
+
+    The time runs from the loss on the wall clock, but ends at the latest this long after the leader saw the loss.
+    """
     other_host_wait_s: float = 600.0
     """How long a run waits for slots on other nodes than those on which it kept failing."""
     backoff_base_s: float = 0.1
@@ -93,7 +95,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     restart."""
     backoff_limit_s: float = 30.0
     grow_pause_s: float = 3.0
-    """How long a generation is left alone before it grows."""
+    """The minimum age of a generation before its job may grow."""
     agent_grace_s: float = 10.0
     """How long a lost node keeps ranks that are evidently still training, in case its agent comes
     back."""
@@ -182,7 +184,7 @@ CheckpointKey = tuple[str, int, int]
 
 
 class Facts(Struct, frozen=True, gc=False, kw_only=True):
-    """Everything that the leader has observed outside the replicated state, as of one turn."""
+    """Everything that the leader has observed outside the replicated state, as of one reconciler pass."""
 
     nodes: dict[str, NodeFacts]
     node_sightings: dict[str, NodeFirstSeen] = {}
@@ -198,7 +200,7 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     full: frozenset[str] = frozenset()
     """Projects that have reached their storage quota."""
     skipped: frozenset[str] = frozenset()
-    """Running jobs that this turn does not examine (``rotation``); their sightings are those of an earlier one."""
+    """Running jobs that this pass skips (see ``rotation``); their ``sightings`` come from an earlier pass."""
     ranks: dict[tuple[str, str, int], dict[int, WorkerFact]] = {}
     """A per-turn cache of ``ranks_of``, keyed by job id, run id and generation."""
 
@@ -215,7 +217,7 @@ def look(
     full: frozenset[str] = frozenset(),
     skipped: frozenset[str] = frozenset(),
 ) -> Facts:
-    """Build this turn's facts, carrying first-seen times over from ``previous``, if there is one."""
+    """Build the facts for one reconciler pass, carrying first-seen times over from ``previous``, if any."""
     seen = previous.sightings if previous else {}
     seen_nodes = previous.node_sightings if previous else {}
     facts = Facts(
@@ -347,7 +349,7 @@ def has_failed(fact: WorkerFact) -> bool:
 
 
 def has_dropped_out(fact: WorkerFact) -> bool:
-    """Return whether a worker has dropped out of its generation by failing or parking."""
+    """Return whether a worker has failed, or has left its generation to wait for the next one."""
     return has_failed(fact) or fact.phase is WorkerPhase.PARKED
 
 

@@ -1,10 +1,11 @@
-"""Finds the rank that hangs, and the reason, from what agents see of the ranks of a generation.
+"""Hang detection, which finds the rank that blocks a generation from the agents' reports.
 
-Pure; used by ``reconciler``. A rank that stands still stops all others within a step, since they
-wait for it in a collective. So the only symptom is that no rank advances, and the culprit is the
-one that does not wait: its process is stopped, or its control thread is silent, or it is busy
-outside of collectives, or it came to the collective last. The deadline is derived from the job's
-own step times; there is no such estimate for evaluations. A job's ``hang_limit_s`` replaces all of that.
+Pure; used by ``reconciler``. A stuck rank stops all others within a step, since they wait for it in a collective. The
+only symptom is therefore that no rank advances. The blame goes to a rank whose process is suspended, else one whose
+control thread is silent, else one that is busy outside collectives, else the last to enter the collective.
+
+The deadline is derived from the job's step times, except during evaluations, which get a fixed limit. A job's
+``hang_limit_s`` overrides both.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ class Hang(Struct, frozen=True, kw_only=True):
 
     rank: int
     description: str
-    """End of a sentence that starts with the worker."""
+    """A phrase that follows the worker's name, such as ``has been stopped for 2.0 s``."""
     since_s: float
-    """How long it has been hanging."""
+    """The duration of the hang so far, in seconds."""
     only_script: bool = False
     """True if the script hangs but its worker is healthy."""
 
@@ -62,8 +63,8 @@ def find_hang(
     """Return the hang of an adapter's rank that blocks its generation, or None.
 
     Args:
-        ranks: what is known of each rank, from recent reports.
-        still_s: for how long none of them has advanced, or begun or ended an evaluation.
+        ranks: the recently reported state of each rank.
+        still_s: the seconds since any rank advanced, or started or finished an evaluation.
     """
     return _stopped(ranks, settings) or _without_progress(ranks, still_s, settings)
 
@@ -74,7 +75,8 @@ def find_idle(
     """Return the hang of a script's rank, or None. Computing without steps counts as evaluating.
 
     Args:
-        still_s: for how long none of them has completed a step or printed anything.
+        ranks: the recently reported state of each rank.
+        still_s: the seconds since any rank completed a step or printed anything.
     """
     at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
     hang = _stopped(at_work, settings)
@@ -91,7 +93,7 @@ def _script_deadline_s(
 ) -> float:
     if settings.limit_s is not None:
         return settings.limit_s + SIGN_LAG_S
-    if some_ended:  # the others wait in vain, or have more to do by themselves
+    if some_ended:  # the remaining ranks either wait for the exited ones or work on alone
         in_vain = all(fact.waiting_s > 0 for fact in at_work.values())
         return settings.floor_s if in_vain else settings.ceiling_s
     return max(deadline_s(at_work, settings), settings.script_floors * settings.floor_s)

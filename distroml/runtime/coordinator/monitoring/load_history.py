@@ -1,4 +1,4 @@
-"""The load of each node over the last day, sampled from its reports. It is kept in memory, and begins with this process."""
+"""Each node's load over the last day, sampled from its reports. It is in memory only, so a restart clears it."""
 
 from __future__ import annotations
 

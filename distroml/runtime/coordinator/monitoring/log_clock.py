@@ -30,7 +30,7 @@ class LogClock:
         self._held_since_s: float | None = None
 
     def now(self) -> float:
-        """Return the current time in Unix seconds, ignoring clock adjustments while held."""
+        """Return the current time in Unix seconds, ignoring clock adjustments while a recovery is being timed."""
         now_s = self._monotonic()
         if self._held_since_s is None or now_s - self._held_since_s > HOLD_MOST_S:
             self._ahead_s = self._wall() - now_s

@@ -21,8 +21,8 @@ def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
 
     Args:
         known: the previous estimate; None for a node's first report since it started.
-        heard_s: when the report came.
-        told_at: when it was made, by the node's clock.
+        heard_s: when the report arrived, on the local monotonic clock.
+        told_at: when the report was created, on the sending node's clock.
     """
     zero_s = heard_s - told_at
     return known if known is not None and 0 <= zero_s - known < SLOWEST_REPORT_S else zero_s

@@ -30,7 +30,7 @@ from distroml.runtime.coordinator.monitoring.key_relay import KeyRelay
 
 PASS_ON_S: Final = 2.0
 PASS_ON_MOST_S: Final = 8.0
-"""The longest interval between digests; views show a node as silent after 10 s."""
+"""The longest interval between batches of relayed reports; views show a node as silent after 10 s."""
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
 """Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
 DIGESTS_PER_PAUSE: Final = 8
@@ -49,8 +49,14 @@ def _later(delay_s: float, call: Callable[[], None]) -> None:
 
 
 class ReportRelay:
-    """Relays learners' reports. `learners` identifies them; `followers` returns the voters that do not lead,
-    in order."""
+    """A voter's relay of node reports between learners, which have no links to each other.
+
+    Args:
+        followers: returns the voters other than the leader, in the same order on every voter.
+        learners: returns whether the named node is a learner.
+        leads: returns whether this node is the leader.
+        later: schedules a callback after a delay in seconds.
+    """
 
     def __init__(
         self,
@@ -72,7 +78,7 @@ class ReportRelay:
         self._bytes = 0
         """Total size of the newest reports."""
         self._compression = 1.0
-        """The compression ratio of the last digests."""
+        """The compression ratio of the last batches of reports."""
         self._key_relay = KeyRelay(
             send=lambda learner, frame: links.send(learner, Channel.REPORT, frame),
             state=state,
@@ -87,7 +93,7 @@ class ReportRelay:
         self._checked_s = float("-inf")
         self._digests: tuple[bytes, ...] = ()
         self._digests_s = float("-inf")
-        """The time at which the cached digests were built."""
+        """The time at which the cached batches of reports were built."""
 
     def take(self, report: NodeReport, body: bytes) -> None:
         """Store a learner's report and its encoded ``body``, and relay whatever is due."""
@@ -133,7 +139,7 @@ class ReportRelay:
         self._newest[report.node] = body
 
     def _begins_pause(self, learner: str, now_s: float) -> bool:
-        """Return whether a learner's digests are due from any voter, and if so restart its interval."""
+        """Return whether a learner is due to receive the others' reports, and if so restart its interval."""
         if now_s - self._told_s.get(learner, float("-inf")) < self._pause_s():
             return False
         self._forget_gone(now_s)
@@ -146,7 +152,7 @@ class ReportRelay:
                 self._links.send(learner, Channel.REPORT, digest)
 
     def _follower_for(self, report: NodeReport) -> str | None:
-        """Return the follower that sends this learner's digests, or None if the leader does.
+        """Return the follower that relays other learners' reports to this one, or None if the leader does.
 
         Every voter computes the same result independently.
         """
@@ -252,7 +258,7 @@ def _nodes_of_generation(state: ClusterState, fact: WorkerFact) -> frozenset[str
 
 
 def _digests(bodies: Iterable[bytes]) -> Iterator[bytes]:
-    """Pack already encoded reports into encoded lists."""
+    """Pack encoded reports into MessagePack lists of up to ``MAX_DIGEST_BYTES``; a larger report goes alone."""
     part: list[bytes] = []
     size_bytes = 0
     for body in bodies:

@@ -1,7 +1,7 @@
-"""Detection of a steady cluster, in which the leader can take fewer turns.
+"""Detection of a steady cluster, in which the leader can run the reconciler less often.
 
-Pure. Every deadline that a turn watches is preceded by something that ends this: a node that is suspect, a job that stands
-still, starts, saves or recovers. A queued job can start only after a report or an entry, each of which starts a turn.
+Pure. Before any deadline can expire, the cluster stops being steady: a node becomes suspect, or a job stalls, starts,
+saves or recovers. A queued job can start only after a report or a log entry, and both trigger the reconciler.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ MOVING_S: Final = 0.5
 
 
 def is_steady(active: Iterable[Job], facts: Facts) -> bool:
-    """Return whether no node is suspect and every active job is either queued or training normally."""
+    """Return whether no node is suspect and every active job has never started or is training normally.
+
+    The result is False if a running job has a time limit, or if the reconciler skipped some jobs.
+    """
     if facts.skipped or any(node.health is Health.SUSPECT for node in facts.nodes.values()):
         return False
     return all(job.generation is None or _just_trains(job, facts) for job in active)

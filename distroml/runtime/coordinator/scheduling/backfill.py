@@ -30,7 +30,7 @@ from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 MAX_ATTEMPTS: Final = 32
-"""The most unsuccessful backfill placements tried in one turn."""
+"""The most unsuccessful backfill placements tried in one scheduling pass."""
 MAX_WAITERS: Final = 16
 """The most waiting jobs whose start is predicted; nothing is backfilled on the others' nodes."""
 
@@ -48,7 +48,7 @@ class Tenure(Struct, frozen=True, kw_only=True):
 
 
 def may_backfill(job: Job, *, has_topology: bool) -> bool:
-    """Return whether a job may start out of turn, which requires a time limit.
+    """Return whether a job may be backfilled ahead of waiting jobs, which requires a time limit.
 
     Unless the spec sets ``backfill``, it is enabled only in clusters with topology labels.
     """

@@ -1,4 +1,4 @@
-"""The part of a cluster that a job could run on, if all of it were free. Pure; used by ``scheduler`` and ``preemption``."""
+"""The capacity that a job could use in an otherwise empty cluster. Pure."""
 
 from __future__ import annotations
 

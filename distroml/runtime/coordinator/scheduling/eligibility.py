@@ -1,4 +1,7 @@
-"""The nodes on which a job may not get new ranks or spares, and why. Pure; ranks that run there stay."""
+"""Rules for the nodes on which a job may not get new ranks or spares, with the reasons. Pure.
+
+Ranks that already run on such nodes may stay.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,10 @@ def _with_faulty(job: Job, survey: Survey, barred: Barred) -> Barred:
 
 
 def _with_failing(job: Job, survey: Survey, barred: Barred, own: Set[str]) -> Barred:
-    """Add the hosts on which jobs of the same user kept failing, unless the others could never hold this one."""
+    """Add the hosts on which the user's jobs kept failing to ``barred``, unless the job would no longer fit.
+
+    The nodes in ``own``, on which a recovering job last ran, are exempt.
+    """
     failing = [
         name
         for name, failures in survey.marked.items()

@@ -38,9 +38,9 @@ class Tenant(Struct, frozen=True, kw_only=True):
     releasing: bool = False
     """Whether one of the project's jobs is about to release its slots."""
     claim: str = ""
-    """The id of the job that holds its turn until it starts; see ``ClusterState.claims``."""
+    """The id of the job that keeps its position among projects until it starts; see ``ClusterState.claims``."""
     claim_place: int = 0
-    """The number of older claims."""
+    """The number of other projects whose jobs claimed their queue position earlier."""
     gangs: tuple[tuple[Member, ...], ...] = ()
     """The members of each admitted job that was not backfilled."""
     backfill: Usage = Usage()
@@ -58,7 +58,7 @@ class Tenant(Struct, frozen=True, kw_only=True):
 
     @property
     def load(self) -> float:
-        """Slots per weight: the project with the lowest is served first."""
+        """The project's used slots divided by its weight. The project with the lowest load is served first."""
         return self.used.slots / self.project.weight
 
     def using(self, more: Usage) -> Tenant:
@@ -77,7 +77,7 @@ class Tenant(Struct, frozen=True, kw_only=True):
 
 
 def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> dict[str, Tenant]:
-    """Return the scheduling state of each project that has active jobs."""
+    """Return the scheduling state of each project with active jobs; ``full`` lists those out of storage."""
     admitted: defaultdict[str, list[Job]] = defaultdict(list)
     for job in active:
         own = admitted[job.project]
@@ -115,7 +115,7 @@ def fair_shares(
 ) -> dict[str, Fraction]:
     """Divide ``slots`` among the projects by weighted max-min fairness.
 
-    Slots that one project cannot use go to the others.
+    ``lines`` holds each project's queue of waiting jobs. Slots that one project cannot use go to the others.
     """
     demands = {
         name: _demand(tenant, lines.get(name, ()), slots) for name, tenant in tenants.items()
@@ -144,9 +144,9 @@ def fair_gpu_shares(
     return fair_shares(gpus, using, asking)
 
 
-def _demand(tenant: Tenant, line: Iterable[Request], slots: int) -> int:
+def _demand(tenant: Tenant, queue: Iterable[Request], slots: int) -> int:
     """Return the slots that a project would use if it had the cluster to itself."""
-    for request in line:
+    for request in queue:
         if tenant.full or tenant.used.slots >= slots:
             break
         if request.least <= slots and not exceeded(

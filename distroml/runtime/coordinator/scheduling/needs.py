@@ -90,7 +90,7 @@ def needs_of(job: Job) -> Needs:
 
 
 def needs_nodes_torch(spec: JobSpec) -> bool:
-    """Return whether a job's workers import the torch of their node, as adapters do that bring no stack."""
+    """Return whether a job's workers import the node's torch: true of adapters without their own environment."""
     return spec.script is None and not spec.has_own_stack
 
 

@@ -1,4 +1,4 @@
-"""The per-turn survey of nodes: their status changes, and which are gone or can take work.
+"""The survey of nodes in each reconciler pass: their status changes, and which are gone or can take work.
 
 Pure; the first step of ``reconciler``. It merges each node's replicated state with the failure detector's verdict, so
 that the rest of the turn sees the statuses as they will be once the changes are applied.
@@ -57,7 +57,7 @@ class GoneNode(Struct, frozen=True):
 
 
 class NodeView(Struct, frozen=True, gc=False, kw_only=True):
-    """One node with the status that it has after this turn."""
+    """One node with its newest report, and the status that it will have after this reconciler pass."""
 
     node: Node
     status: NodeStatus
@@ -74,9 +74,8 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
     def holds(self, member: Member) -> bool:
         """Return whether a worker assigned to ``member.incarnation`` may still be running on the node.
 
-        An agent that has come back reports that before it is registered. Afterwards the log and its
-        reports have to agree: a rank that only one of them considers valid would be waited for by
-        one part of the decisions and overlooked by the other.
+        For a restarted agent that has not registered yet, its report decides. Otherwise the log and the report must
+        agree, or some decisions would wait for a rank that others ignore.
         """
         if self.returned is not None:
             return reported_to_hold(self.returned, member)
@@ -106,7 +105,7 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def inventory(self) -> Inventory:
-        """The inventory that it last reported."""
+        """The node's last reported labels, packages and secrets; empty if it has not reported."""
         report = self.report or self.returned
         return report.inventory if report else Inventory()
 
@@ -133,7 +132,7 @@ class _Finding(Struct, frozen=True, gc=False, kw_only=True):
     frees: bool
     evicts: bool
     is_usual: bool
-    """Whether the node takes work and has no marks, evictions, exiting workers or pending changes."""
+    """Whether the node takes work and has no health flags, evictions, exiting workers or pending changes."""
 
 
 class _Basis(Struct, frozen=True, kw_only=True):
@@ -148,7 +147,7 @@ class _Basis(Struct, frozen=True, kw_only=True):
 
 
 class Survey(Struct, frozen=True, kw_only=True):
-    """The status and free capacity of all registered nodes in one turn, sorted by name."""
+    """The status and free capacity of all registered nodes in one reconciler pass, sorted by name."""
 
     views: dict[str, NodeView]
     hosts: tuple[Host, ...]
@@ -157,15 +156,15 @@ class Survey(Struct, frozen=True, kw_only=True):
     returning: dict[str, int]
     """Slots of nodes that cannot get work now but may be back soon."""
     freeing: tuple[str, ...] = ()
-    """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
+    """Nodes with unassigned slots that are not free yet, because workers are exiting or a report is late."""
     barred: dict[tuple[Needs, frozenset[str]], Barred] = {}
     """A per-turn cache for ``eligibility``, since hundreds of jobs share a few distinct needs."""
     locations: dict[str, Location] = {}
-    """The location of each labeled node, as the log will record it after this turn."""
+    """The location of each labeled node, as the log will record it after this reconciler pass."""
     evicting: frozenset[str] = frozenset()
     """The nodes on which some ranks may have to move; see ``to_move``."""
     marked: dict[str, HostFailures] = {}
-    """The failure records of the nodes that have marks or exclusions."""
+    """The failure records of the nodes that health checks have flagged, or that are set aside for some jobs."""
     unusual: dict[str, NodeView] = {}
     """The subset of ``views`` that needs attention, omitting healthy nodes without pending changes."""
     pools: Mapping[str, Pool] = {}

@@ -54,7 +54,7 @@ def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignment
     job_ids = {job.job_id for job in (*new, *old)}
     nodes = {node for job in (*new, *old) for node in _nodes_of(job)}
     gpu_ranks, released = dict(before.gpu_ranks), dict(before.released)
-    for node in nodes:  # each gets a table of its own, which may then be changed in place
+    for node in nodes:  # copy these nodes' entries, so that updating them leaves ``before`` intact
         if ranks := [rank for rank in gpu_ranks.pop(node, ()) if rank[0].job_id not in job_ids]:
             gpu_ranks[node] = ranks
         if left := {
@@ -102,11 +102,11 @@ def leftover_workers(
 ) -> int:
     """Count a node's live processes that occupy slots without being assigned any.
 
-    Ranks of current generations are counted by the assignment (``ClusterState.slots_used``) whether their process
-    exists or not; survivors and spares give way where slots are needed.
+    Ranks of current generations are excluded, since ``ClusterState.slots_used`` counts them whether their process
+    exists or not. So are survivors and spares, which yield their slots when needed.
 
     Args:
-        places: see ``assigned_places``.
+        places: the assigned (node, rank) pairs of each job; see ``assigned_places``.
     """
     return sum(
         is_alive(fact)

@@ -122,12 +122,13 @@ def _successors(before: Generation, placement: Placement) -> dict[int, int]:
 def _wishes(
     was: Sequence[str], homes: Mapping[int, str], kept: set[int], sizes: Mapping[str, int]
 ) -> list[tuple[int, str]]:
-    """Return (shard, node) preferences in priority order: current nodes first, then home nodes.
+    """Return (logical shard, node) preferences in priority order: current nodes first, then original ones.
 
     Args:
-        was: the node of each shard.
-        kept: the shards whose processes live on.
-        sizes: how many ranks each node has now.
+        was: the node of each shard in the previous generation.
+        homes: the original node of each shard that has moved.
+        kept: the shards whose processes survive.
+        sizes: the number of ranks on each node in the new generation.
     """
     share = len(was) // sum(sizes.values())
     room = Counter({node: size * share for node, size in sizes.items()})
@@ -148,8 +149,8 @@ def _share_out(
 ) -> dict[_Holder, list[int]]:
     """Distribute shards among holders with ``sizes`` ranks, so that ranks differ by at most one shard.
 
-    Preferences are granted in order while there is capacity. This grants as many as possible: each holder's minimum
-    must be filled anyway, and the remainder is common to all.
+    ``wishes`` are (shard, holder) preferences, granted in order while there is capacity. This grants as many as
+    possible: each holder's minimum must be filled anyway, and the remainder is common to all.
     """
     share, left_over = divmod(len(shards), sum(sizes.values()))
     dealt: dict[_Holder, list[int]] = {holder: [] for holder in sizes}
@@ -163,12 +164,12 @@ def _share_out(
             dealt[holder].append(shard)
             waiting.remove(shard)
     counts = {holder: max(len(dealt[holder]), share * size) for holder, size in sizes.items()}
-    line = [(counts[holder] / size, holder) for holder, size in sizes.items()]
-    heapq.heapify(line)
+    heap = [(counts[holder] / size, holder) for holder, size in sizes.items()]
+    heapq.heapify(heap)
     for _ in range(left_over):
-        holder = line[0][1]
+        holder = heap[0][1]
         counts[holder] += 1
-        heapq.heapreplace(line, (counts[holder] / sizes[holder], holder))
+        heapq.heapreplace(heap, (counts[holder] / sizes[holder], holder))
     # Assign consecutive runs, ordered by the holders' own shards, so that an ordered sum needs few hops.
     rest = iter(sorted(waiting))
     for holder in sorted(dealt, key=lambda key: min(dealt[key], default=shards[-1] + 1)):
@@ -179,7 +180,10 @@ def _share_out(
 def _renumbered(
     spec: JobSpec, placement: Placement, owners: Sequence[int], locations: Mapping[str, Location]
 ) -> Placement:
-    """Give newcomers the numbers of their shards as far as those are free, unless that scatters the ranks of a node or a domain."""
+    """Renumber joining ranks to match the logical shards that they own, where those numbers are free.
+
+    The placement is returned unchanged if renumbering would scatter the ranks of a node or domain.
+    """
     joining = set(placement.joining)
     numbers = {rank: shard for shard, rank in enumerate(owners) if {rank, shard} <= joining}
     others, free = joining - numbers.keys(), joining - set(numbers.values())

@@ -50,8 +50,10 @@ class Request(Struct, frozen=True, kw_only=True):
     """The minimum number of ranks; 0 means ``workers``."""
     spares: int = 0
     nodes: int | None = None
-    """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
-    for one host expect one disk."""
+    """The number of nodes to use, or more if those have too few slots; None to spread over all nodes.
+
+    This matters to scripts that were written for one host and expect a single disk.
+    """
     one_node: bool = False
     whole_nodes: tuple[str, ...] | None = None
     """The job's previous nodes in rank order, if it takes whole nodes (at most ``nodes``); else None."""
@@ -87,7 +89,7 @@ class Request(Struct, frozen=True, kw_only=True):
     named_gpus: tuple[str, ...] = ()
     """The GPUs that the job selects by itself on each of its nodes."""
     copies: int = 1
-    """The number of nodes that should hold each piece of the job's state."""
+    """The number of nodes that should hold each shard of the job's state."""
     packed: bool = False
     """Whether to use the fullest nodes that fit, leaving whole nodes for large jobs."""
     wish: TopologyRequest | None = None
@@ -160,7 +162,11 @@ class Placement(Struct, frozen=True):
 def place_with_gpus(
     request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]], needs: Iterable[GpuNeed]
 ) -> Placement | None:
-    """Place a GPU job, choosing the need that retains the most survivors, then yields the most ranks."""
+    """Place a GPU job under each alternative in ``needs``, and return the best placement, if any.
+
+    The best one retains the most survivors, then has the most ranks. ``groups`` are the sets of mutually reachable
+    nodes.
+    """
     placements = (_with_gpus(replace(request, need=need), hosts, groups) for need in needs)
     return max(filter(None, placements), key=_worth, default=None)
 
@@ -307,7 +313,10 @@ def _place(request: Request, pool: FreeSlots) -> Placement | None:
 def _on_whole_nodes(
     request: Request, kept: Sequence[Member], hosts: Mapping[str, Host]
 ) -> Placement | None:
-    """Fill each chosen node with consecutive ranks. Survivors keep theirs unless the job's size has moved them."""
+    """Place a job on whole nodes, filling each with consecutive ranks; return None if it does not fit.
+
+    The survivors in ``kept`` retain their ranks unless their node's range of ranks has changed.
+    """
     own = Counter(member.node for member in kept)
     slots = {
         node: host.slots
@@ -615,21 +624,24 @@ def _by_room(node: str, free: int, fit: int | None) -> tuple[bool, int, str]:
 def _deal(
     wanted: int, some: Slots, own: Mapping[str, int], prepared: Sequence[str]
 ) -> Iterable[str]:
-    """Return a node for each new rank: the nodes of spares first, then round-robin.
+    """Return a node for each of ``wanted`` new ranks: the nodes of spares first, then round-robin.
 
-    The given slots include those of the job's ``own`` ranks.
+    Args:
+        some: the usable slots, including those of the job's existing ranks.
+        own: the number of existing ranks on each node.
+        prepared: the node of each spare.
     """
     if not own and not prepared and wanted <= len(emptiest := some.emptiest()):
         return islice(emptiest, wanted)
     slots = some.by_node
-    line = sorted(slots, key=slots.__getitem__, reverse=True)
+    emptiest_first = sorted(slots, key=slots.__getitem__, reverse=True)
     rank_counts = {node: own[node] for node in slots if node in own} if own else {}
     dealt: list[str] = []
     for node in prepared:
         if len(dealt) < wanted and rank_counts.get(node, 0) < slots.get(node, 0):
             rank_counts[node] = rank_counts.get(node, 0) + 1
             dealt.append(node)
-    return dealt + in_rounds(wanted - len(dealt), line, slots, rank_counts)
+    return dealt + in_rounds(wanted - len(dealt), emptiest_first, slots, rank_counts)
 
 
 def _ranked(nodes: Sequence[str], hosts: Mapping[str, Host | Member]) -> tuple[Member, ...]:
@@ -645,7 +657,10 @@ def _ranked(nodes: Sequence[str], hosts: Mapping[str, Host | Member]) -> tuple[M
 def _numbered(
     kept: Sequence[Member], dealt: Sequence[str], hosts: Mapping[str, Host], size: int
 ) -> Placement:
-    """Number the ranks: survivors retain theirs if it is below ``size``, and the rest fill the gaps."""
+    """Number the survivors in ``kept`` and the new ranks, whose nodes are in ``dealt``.
+
+    A survivor retains its rank if that is below ``size``, and the rest fill the gaps.
+    """
     counts = Counter(dealt)
     if not kept:
         nodes = in_order(counts, {node: hosts[node].location for node in counts})

@@ -1,8 +1,8 @@
-"""The part of thousands of jobs that a turn of the coordinator considers.
+"""Selection of the subset of jobs that one reconciler pass considers.
 
-No I/O. The queue is strict, so of thousands of waiting jobs only the first ones can start; looking at
-all of them would take longer than an election timeout. An ended job matters only while some node
-has not learned of its end and may still start its workers.
+No I/O. The queue is strictly ordered, so only the first of thousands of waiting jobs can start, and examining all of
+them would take longer than an election timeout. A finished job matters only while some node has not applied its end and
+may still start its workers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.model.commands import Entry, SubmitJob
 from distroml.runtime.coordinator.scheduling.needs import needs_of
 
 WINDOW = 512
-"""The number of QUEUED jobs that are considered; far more than can start in one turn."""
+"""The number of QUEUED jobs that are considered; far more than can start in one reconciler pass."""
 LEAST_PER_PROJECT = 4
 """Each project's minimum share of the window."""
 LEAST_PER_KIND = 4
@@ -37,7 +37,7 @@ _Order = tuple[int, int, str]
 
 
 def relevant_state(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
-    """Return ``state`` reduced to the jobs that a turn must consider.
+    """Return ``state`` reduced to the jobs that a reconciler pass must consider.
 
     It omits jobs that finished or paused by log index ``applied_by_all``, jobs that wait for another job, and queued
     jobs beyond the window.
@@ -46,7 +46,7 @@ def relevant_state(state: ClusterState, applied_by_all: int, window: int = WINDO
 
 
 def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
-    """Return ``state`` without the QUEUED jobs after the first ``window`` ones.
+    """Return ``state`` with its QUEUED jobs limited to about ``window``, shared among the projects.
 
     The scheduler skips jobs that are larger than the whole cluster or their quota, so they are counted
     separately: however many are at the head of the queue, they hide no other job.
@@ -158,7 +158,7 @@ def _line_of(job: Job, state: ClusterState, slots: list[int]) -> _Line:
 
 
 class _Kinds:
-    """A cache that numbers classes of equivalent jobs, which are too slow to recompute every turn."""
+    """A cache that numbers classes of equivalent jobs, which are too slow to recompute in every pass."""
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
@@ -200,7 +200,10 @@ def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterSt
 def _cut_queue(
     state: ClusterState, kinds: _Kinds, window: int
 ) -> tuple[ClusterState, dict[int, _Order]]:
-    """Apply the queue window, and also return the cutoff position of each class that has its share."""
+    """Apply the queue window, and return the state with a cutoff for each well-represented class of jobs.
+
+    A job of that class that sorts after the cutoff would be left out too.
+    """
     queued = [
         job for job in state.jobs.values() if job.status is JobStatus.QUEUED and not job.awaits
     ]
@@ -244,7 +247,7 @@ def _of_no_concern(jobs: list[Job]) -> set[str]:
 
 
 def _concerns_others(job: Job) -> bool:
-    """Return whether a job protects another job's checkpoint or names the recipient of its slots."""
+    """Return whether a job starts from another job's checkpoint or was preempted, and so affects others."""
     return job.initial is not None or job.preempted is not None
 
 

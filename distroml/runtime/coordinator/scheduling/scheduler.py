@@ -108,7 +108,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
     blocked: frozenset[str] = frozenset()
     """The nodes on which a job is waiting for slots; running jobs may not grow into them."""
     claiming: tuple[str, ...] = ()
-    """Jobs that have earned a claim in this pass."""
+    """The jobs that, from this pass on, keep their position ahead of other projects until they start."""
     heads: dict[str, Head] = {}
     """The blocking job of each project, in queue order."""
     tenants: dict[str, Tenant] = {}
@@ -138,12 +138,17 @@ def schedule(
     tenures: Sequence[Tenure] = (),
     most_starts: float = math.inf,
 ) -> Schedule:
-    """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
+    """Place waiting jobs on hosts in queue order, and explain why the remaining jobs wait.
 
-    A project that is not among ``tenants`` has no quota and uses nothing. ``returning_slots`` are slots of
-    nodes lost a moment ago. Nothing is placed on them, but a job that fits only with them keeps its place in
-    the line. ``unfit`` gives the reason for each node that offers none. ``tenures`` say for how long running jobs keep their slots.
-    The pass ends after ``most_starts``, and the jobs behind those wait for the next one.
+    Args:
+        requests: the waiting jobs, in any order.
+        hosts: the available nodes, in any order.
+        tenants: each project's quota and usage. A missing project has no quota and uses nothing.
+        returning_slots: the slots of recently lost nodes. Nothing is placed on them, but a job that fits only with them
+            keeps its position in the queue.
+        unfit: the reason for each node that offers no slots.
+        tenures: the slots and remaining time of the running jobs, for backfill.
+        most_starts: the number of starts after which the remaining jobs wait for the next pass.
     """
     lines: defaultdict[str, deque[Request]] = defaultdict(deque)
     queue = sorted(requests, key=line_order)
@@ -158,7 +163,7 @@ def schedule(
     turns: list[_TurnOrder] = []
 
     def line_up(line: deque[Request]) -> None:
-        # Whose turn it is does not go by a job that cannot use it.
+        # Skip jobs that cannot start, so that they do not determine their project's position.
         while line and serving.passes_over(line[0]):
             serving.serve(line.popleft())
         if line:
@@ -199,7 +204,7 @@ def _without_gpu_slots(host: Host) -> Host:
 
 
 class _Pass:
-    """One pass over the queue: what is still free, and what was decided so far."""
+    """The state of one scheduling pass: the remaining capacity and the decisions made so far."""
 
     def __init__(
         self,
@@ -248,10 +253,10 @@ class _Pass:
         self._placed: list[tuple[Request, Placement]] = []
         """The jobs that start now or have slots reserved, with their placements."""
         self._waiters: list[tuple[Request, frozenset[str]]] = []
-        """Jobs that found too few slots, with the nodes on which it was their turn."""
+        """Jobs that found too few slots, each with the nodes on which no other job was ahead of it."""
         self._outlooks: dict[str, StartEstimate] = {}
         self._candidates: list[Request] = []
-        """Jobs that wait behind others, and may start out of turn."""
+        """Jobs that wait behind others and are eligible for backfill."""
 
     @property
     def starts(self) -> int:
@@ -295,7 +300,7 @@ class _Pass:
                 self._candidates.append(request)
 
     def fill_gaps(self) -> None:
-        """Start the jobs that will have ended before those ahead of them can start."""
+        """Backfill the eligible jobs that will finish before the jobs ahead of them can start."""
         attempts, free = MAX_ATTEMPTS, self._free_nodes() if self._candidates else {}
         for request in self._candidates:
             if attempts <= 0 or not free:
@@ -456,7 +461,8 @@ class _Pass:
         self.tenants[request.project] = self.tenants[request.project].using(more)
         self._ranks_of(request.project).update(nodes)
         head = self._heads.get(request.project)
-        # Each start costs the project a turn, so a head that is passed by its own line would never have one.
+        # Each start moves the project back among projects, so without a claim a head that its own project's jobs
+        # overtake would starve.
         is_passed = self._contested and not placed.out_of_turn
         if head and is_passed and not head.by_quota and not self._used_beside(head.request):
             self._claim(head.request)
@@ -568,7 +574,7 @@ class _Pass:
             self._claiming[request.job_id] = None
 
     def _has_claim(self, request: Request) -> bool:
-        """Return whether a job may use its project's claim.
+        """Return whether a job may use the queue position that one of its project's jobs has claimed.
 
         The claiming job always may. A higher-priority job may only within the project's fair share.
         """

@@ -44,15 +44,15 @@ class IncidentTrace(Struct, frozen=True):
     root: Span
     phases: tuple[Span, ...]
     error: str
-    """Why the run did not recover; empty if it did, or if somebody ended it."""
+    """Why the run did not recover; empty if it did, or if it finished without failing."""
 
 
 class IncidentWatch:
-    """A replica listener that emits a trace for each incident closed by an entry from this node.
+    """A replica listener that emits a trace for each incident closed by an entry that this node proposed.
 
     Args:
-        state: the replicated state as of the entry being applied.
-        closed: called with the trace, within the event loop's turn: must not block.
+        state: returns the replicated state as of the entry being applied.
+        closed: called with each trace in the event loop; it must not block.
     """
 
     def __init__(

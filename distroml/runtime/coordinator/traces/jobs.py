@@ -1,7 +1,7 @@
-"""Turns the life of a job into spans, below that of the request which submitted it. Pure.
+"""Trace spans for a job's lifetime, nested under the span of the request that submitted it. Pure.
 
-As with ``traces.incidents``, a span is made by the node that proposed the log entry which ends it. Its id and its parent's
-follow from the replicated state, so the spans of successive leaders form one trace.
+As in ``traces.incidents``, a span is created by the node that proposed the log entry which ends it. Span ids are
+derived from the replicated state, so the spans of successive leaders form one trace.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class JobSpan(Struct, frozen=True):
 
 
 class JobWatch:
-    """A replica listener that emits each job span ended by an entry from this node.
+    """A replica listener that emits the spans of sampled jobs when an entry that this node proposed ends them.
 
     Args:
-        state: the replicated state as of the entry being applied.
-        ended: called within the event loop's turn: must not block.
+        state: returns the replicated state as of the entry being applied.
+        ended: called with each finished span in the event loop; it must not block.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class _Change(Struct, frozen=True):
                 details = {"checkpoint.directory": max(new)}
             case _:
                 return
-        # The log has no beginning for a quick save, nor for one of a script.
+        # The log records no start time for a quick save or for a script's save.
         was_begun = self.before.status is JobStatus.CHECKPOINTING
         span = self._span("checkpoint", self.status_since if was_begun else self.entry.at, details)
         yield JobSpan(self._of_generation(command.generation), span, error)

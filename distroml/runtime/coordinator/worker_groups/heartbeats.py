@@ -48,10 +48,10 @@ class Heartbeats:
         self._term = 0
 
     def take(self, heartbeat: Heartbeat) -> None:
-        """Pass a worker's heartbeat on to the leader.
+        """Forward a worker's heartbeat to the leader, or record it if this node is the leader.
 
         Raises:
-            Unavailable: there is no link to one.
+            Unavailable: no leader is known or connected.
         """
         leader, frame = self._raft.leader, msgspec.msgpack.encode(heartbeat)
         if self._raft.is_leader:
@@ -65,7 +65,7 @@ class Heartbeats:
             self._silences.heard(_decoder.decode(body))
 
     async def run(self) -> None:
-        """Tick until cancelled."""
+        """Check for silent workers and abandoned groups every ``TICK_S`` until cancelled."""
         while True:
             await pause(TICK_S)
             try:

@@ -23,7 +23,7 @@ from distroml.runtime.storage.blobs.shared_store import RunStore, RunStores
 from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
 
 ROUND_INTERVAL_S = 10.0
-"""Pause between two rounds."""
+"""The minimum pause between two garbage collection rounds."""
 PAUSE_PARTS = 20.0
 """Minimum ratio of a pause to the duration of the previous round; a node may have millions of blobs."""
 MAX_PAUSE_S = 300.0
@@ -108,7 +108,9 @@ class Collector:
             except DistroMLError as error:
                 _log.warning("the files of job %s stay blobs for now: %s", job.job_id, error)
                 is_done = False
-            if not kept.keeps(job):  # it was freed meanwhile, and that deletion may be over already
+            if not kept.keeps(
+                job
+            ):  # freed during the export; the requested deletion may already have run
                 await disk.run(remove_export, disk.blobs, job)
             elif is_done:
                 kept.note_exported(job, self._state())

@@ -27,7 +27,7 @@ Clients would not wait for a larger file to be verified.
 
 
 async def contents(blobs: Blobs, job: Job | None, entry: Entry) -> AsyncGenerator[bytes]:
-    """Yield the contents of a file in a job's folder.
+    """Yield the contents of a stored file of a job's working directory.
 
     If the hash does not match, an error is raised instead of yielding the last chunk. The damaged copy is then deleted,
     so a retry uses another.

@@ -80,7 +80,7 @@ def folder_of(job: Job) -> tuple[str, ...]:
 
 
 def is_shared(job: Job) -> bool:
-    """Return whether a job's folder is in a shared store rather than on the nodes' disks."""
+    """Return whether a job's files are stored in a shared store rather than on the nodes' disks."""
     return job.spec.checkpointing.store != LOCAL
 
 
@@ -128,7 +128,7 @@ class Roots:
         return {tree for tree, until_s in self._leases.items() if until_s > now_s}
 
     def note(self, job: Job) -> None:
-        """Record the committed trees of a job's folder.
+        """Record the committed trees of a job's working directory.
 
         Call this after every change to a job, since a tree may be committed and superseded between two collections.
         """
@@ -156,9 +156,9 @@ class Roots:
         self._arrived.add(tree)
 
     def to_export(self, state: ClusterState) -> list[Job]:
-        """List the removed jobs whose folders have yet to become plain files on this node.
+        """Return the removed jobs whose working directories this node has yet to export as plain files.
 
-        The folder of a job that has lost its record is kept until ``note_exported``.
+        If a job's record is gone, its blobs are retained until ``note_exported``.
         """
         self.note_freed(state.leftovers)
         self._note_removed(state)
@@ -175,11 +175,11 @@ class Roots:
         ]
 
     def keeps(self, job: Job) -> bool:
-        """Return whether a job from ``to_export`` still has its folder, which may have been freed since."""
+        """Return whether this node still retains the files of a job from ``to_export``; they may have been freed."""
         return job.job_id in self._owners
 
     def note_exported(self, job: Job, state: ClusterState) -> None:
-        """Record that a job's folder exists as plain files. Its blobs stay only while the state lists it."""
+        """Record that a removed job's files were exported; its blobs then stay only while the state lists them."""
         if (owner := state.file_owner(job.job_id)) and owner.folder:
             self._exported.add(job.job_id)
         else:

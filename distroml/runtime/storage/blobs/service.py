@@ -134,7 +134,7 @@ class Blobs:
         return await self.fetcher.whole(tree, self.fetcher.search(tree, job, voter), only, without)
 
     async def spread(self, tree: str, job: Job) -> str:
-        """Make a tree of a job's folder durable, so that it can be committed.
+        """Copy a tree of a job's working directory to peers or its shared store, so that it can be committed.
 
         Too few copies are accepted, logged and repaired later. Returns the reason if copies were wanted and no peer
         stored one, and "" otherwise. Raises the same errors as ``bring``, and ``StoreError`` if a shared store fails.

@@ -87,10 +87,10 @@ class Uploads:
     async def offer(self, encoded: bytes, sender: Sender | None = None) -> Upload:
         """Store a code tree and report which blobs the client must send.
 
-        If a peer has the complete tree, the blobs are fetched from that peer instead.
+        If a peer has the complete tree and the sender may use all of it, the blobs are fetched from that peer instead.
 
         Raises:
-            InvalidTree: it is invalid, or not acceptable as code.
+            InvalidTree: the tree is malformed, or not acceptable as code.
         """
         blobs, disk = self._blobs, self._disk
         tree = await disk.run(lambda: trees.check_code(decode_tree(encoded)))
@@ -114,7 +114,7 @@ class Uploads:
 
         Raises:
             CodeMissing: the tree was not offered to this node.
-            InvalidRequest: the stream has something else, or bytes that do not match the tree.
+            InvalidRequest: the stream is malformed, or a blob is unexpected, repeated or has the wrong hash.
         """
         tree = None if self._proofs.missing(sender, name) else await self._disk.tree(name)
         if tree is None:

@@ -24,13 +24,13 @@ from distroml.runtime.storage.peers.messages import (
 )
 
 MAX_PIECES = 256
-"""Maximum number of pieces in one ``Read``. Their total size is limited to ``CHUNK_BYTES``."""
+"""The most byte ranges in one ``Read``. Their total size is limited to ``CHUNK_BYTES``."""
 
 Name = Annotated[str, Meta(pattern=NAME_PATTERN)]
 
 
 class Piece(Struct, frozen=True, array_like=True):
-    """A part of a blob, or all of a small one."""
+    """A byte range of a blob, which may cover all of it."""
 
     name: Name
     offset: Size
@@ -64,7 +64,7 @@ class Read(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Parts(Struct, frozen=True, array_like=True, tag=4):
-    """The response to ``Read``: the bytes of each piece, or None if its blob is missing."""
+    """The response to ``Read``: the bytes of each requested range, or None if its blob is missing."""
 
     number: Number
     data: Annotated[list[bytes | None], Meta(max_length=MAX_PIECES)]

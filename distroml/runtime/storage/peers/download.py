@@ -39,7 +39,7 @@ class Source(Protocol):
 
 
 class BadCopy(Exception):
-    """A source responds, but cannot deliver the file: asking it again is useless."""
+    """A source's copy of a file is missing or truncated, so retrying that source is useless."""
 
 
 class MissingCopy(BadCopy):

@@ -23,12 +23,12 @@ from distroml.consensus.state import ClusterState
 from distroml.model import Node, NodeStatus
 
 ROUND_INTERVAL_S = 2.0
-"""Pause between two rounds, give or take a quarter."""
+"""The pause between two repair rounds, with up to 25% jitter."""
 ABSENCE_GRACE_S = 10.0
-"""How long a node may be unavailable before what it has counts as lost."""
+"""How long repair waits for an unreachable node before replacing its copies."""
 ITEMS_PER_ROUND = 32
 RETRY_S = 5.0
-"""How long until a checkpoint with missing copies is checked again."""
+"""How long until a checkpoint or tree with missing copies is checked again."""
 RECHECK_S = 120.0
 """Interval between checks of a fully replicated item while membership is stable; disks can lose files."""
 _log = logging.getLogger(__name__)
@@ -52,7 +52,12 @@ class Check(Struct, frozen=True):
     """Nodes that were members when a loss was noticed and were not queried since. Set only while files are lost."""
 
     def following(self, before: Check | None, listed: Iterable[str]) -> Check:
-        """Return this check with the nodes that may still have its lost files, based on the previous check."""
+        """Return this check with the nodes that may still have its lost files.
+
+        Args:
+            before: the item's previous check, if any.
+            listed: the cluster's current nodes.
+        """
         if not self.lost:
             return self
         suspects = before.unasked if before and before.lost >= self.lost else frozenset(listed)

@@ -71,7 +71,8 @@ async def place(
     Peers in other failure domains are preferred; ties follow the placement order of ``key``.
 
     Args:
-        ask: returns once that node has a durable copy; raises ``RpcError``.
+        writer: the node that has the original.
+        ask: requests a copy from a node and waits until it is durable, or raises ``RpcError``.
     """
     held: list[str] = []
     attempts = _PeerRetries(asyncio.get_running_loop().time)

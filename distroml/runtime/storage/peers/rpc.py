@@ -27,7 +27,7 @@ RESPONSE_TIMEOUT_S = 10.0
 WORKING_S = 2.0
 """Pause between two ``Working`` messages about one request."""
 STALLED_S = 20.0
-"""Time within which a response must arrive, or bytes must reach a node that fetches a copy."""
+"""How long a request may take without progress; only bytes fetched for a copy count as progress."""
 MAX_SERVING = 256
 """Maximum number of requests served concurrently, across all peers."""
 NO_REPLY = 0

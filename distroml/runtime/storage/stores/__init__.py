@@ -1,1 +1,1 @@
-"""Object stores: one mechanism for buckets (``objects``), and the checkpoint stores on top of it (``interface``, ``opening``)."""
+"""Checkpoint stores (``interface``, ``opening``) and the bucket clients beneath them (``objects``)."""

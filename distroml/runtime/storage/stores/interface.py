@@ -20,7 +20,7 @@ from distroml.runtime.storage.stores.objects import Kind, Listed, Refused
 READ_BYTES = 16 * 1024 * 1024
 """Chunk size for reading a whole file."""
 ORPHAN_AGE_S = 3600.0
-"""A file left unfinished for longer than this belongs to a dead writer."""
+"""The age at which an unfinished file is assumed to belong to a dead writer."""
 
 PROBE = ".distroml-store"
 """A file at the root, used to verify that an object store honors conditional writes. Listings omit
@@ -175,7 +175,7 @@ def check_path(path: str) -> str:
     """Return ``path`` if it is a valid path inside a store.
 
     Raises:
-        StoreError: it is absolute, empty or leads out of the store.
+        StoreError: the path is absolute, contains NUL, or has an empty, ``.`` or ``..`` component.
     """
     parts = path.split("/")
     if path.startswith("/") or "\0" in path or any(part in ("", ".", "..") for part in parts):

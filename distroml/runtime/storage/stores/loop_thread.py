@@ -44,8 +44,7 @@ class LoopThread:
         self._clients: dict[Any, _Client] = {}
         self._retired: set[asyncio.Task[None]] = set()
         self._making: dict[Any, asyncio.Task[Any]] = {}
-        """Lets concurrent first requests share one new client. One task per key, so a hung one
-        blocks no others."""
+        """The pending creation of each client, which concurrent requests share. A hung one blocks no other key."""
         self.upload_slots = threading.BoundedSemaphore(MAX_IN_FLIGHT)
         """Limits the number of upload parts held in memory."""
         self.download_slots = asyncio.Semaphore(MAX_IN_FLIGHT)
@@ -97,8 +96,10 @@ class LoopThread:
             creation.exception()  # mark it as retrieved: there may be no waiter left
 
     def discard(self, key: Any, min_age_s: float = 0.0) -> None:
-        """Discard the client if it is old enough, so the next call makes a new one. Requests in
-        flight may finish. Call it in the loop."""
+        """Drop the cached client for ``key`` if it is at least ``min_age_s`` old, so that a new one is created.
+
+        Requests in flight get ``RETIRE_S`` to finish. Must be called in the loop's thread.
+        """
         cached = self._clients.get(key)
         if cached is not None and time.monotonic() - cached.made_s >= min_age_s:
             del self._clients[key]

@@ -51,7 +51,7 @@ class Failure(Struct, frozen=True):
 
     kind: Kind
     detail: str
-    """A clause for people: what went wrong and what to do."""
+    """A clause for error messages that says what went wrong and what to do."""
     asked_wait_s: float = 0.0
 
 
@@ -64,7 +64,7 @@ class Refused(Exception):
 
     @property
     def attempts_note(self) -> str:
-        """A sentence to append to a message; empty after a single attempt."""
+        """A sentence such as ``Tried 3 times.`` to append to an error message; empty after a single attempt."""
         return f" Tried {self.attempts} times." if self.attempts > 1 else ""
 
 
@@ -79,7 +79,7 @@ class ObjectStore(Protocol):
         ...
 
     def stat(self, key: str) -> Listed | None:
-        """Return an object's size and stamp, or None if it does not exist."""
+        """Return an object's size and version token, or None if it does not exist."""
         ...
 
     def read(self, key: str, offset: int, length: int) -> Range | None:

@@ -41,7 +41,7 @@ class Stores:
         """Return the store called ``name``, which is ``local`` or a URL. Sends no request.
 
         Raises:
-            StoreError: there is no such kind of store.
+            StoreError: the URL is invalid or has an unsupported scheme.
         """
         if name == LOCAL:
             return self._local
@@ -58,10 +58,10 @@ def open_place(place: str | Path) -> CheckpointStore:
 
 
 def preload(name: str) -> None:
-    """Import a store's libraries in this process before workers are forked from it.
+    """Import the S3 library if the store ``name`` needs it, so that forked workers inherit it.
 
-    A worker that loads it for its first checkpoint does so in a thread of low priority, which may take many seconds.
-    Never raises: if it cannot be loaded, the worker reports that.
+    A worker would otherwise import it for its first checkpoint in a low-priority thread, which may take many seconds.
+    Never raises: if the import fails, the worker reports that later.
     """
     with contextlib.suppress(Exception):
         if name != LOCAL and parse_store(name, "the store").scheme == "s3":

@@ -21,7 +21,7 @@ def publish(temporary: Path, target: Path) -> bool:
 
     Raises:
         OSError: the file system failed.
-        StoreError: it offers no way to create a file exclusively.
+        StoreError: the file system is FUSE without hard links, so exclusive creation is not guaranteed.
     """
     try:
         # link, not rename: it fails where the name exists, so two writers cannot both win

@@ -42,11 +42,11 @@ class StoreThreads:
         """Run ``work`` in one of the store's threads and return its result.
 
         Args:
-            store: its name, as in specs.
-            limit_s: how long to wait, for a thread and for the result.
+            store: the store's name or URL.
+            limit_s: the timeout, including the wait for a free thread.
 
         Raises:
-            StoreError: it timed out, or too many stores have calls in progress.
+            StoreError: the call timed out, or too many stores have calls in progress.
         """
         submitted = self._submit(store, work)
         call = asyncio.wrap_future(submitted)

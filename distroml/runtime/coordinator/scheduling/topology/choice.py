@@ -1,4 +1,4 @@
-"""The domains and nodes to which the newcomers of a job go, packed or spread. Pure; used by ``placement``."""
+"""Choice of the domains (zones, racks or switches) and nodes for a job's new ranks. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _Taker = TypeVar("_Taker", str, Domain)
 
 
 class _Cell(Struct, frozen=True):
-    """A domain of the tier that a job is packed by."""
+    """The free slots of one zone, rack or switch, whichever the job is packed by."""
 
     path: tuple[str, ...]
     """The names of the enclosing domains, outermost first, followed by this domain's name."""
@@ -86,7 +86,7 @@ def packed(
 
 
 def _groups(cells: Sequence[_Cell], depth: int) -> list[tuple[int, tuple[str, ...], list[_Cell]]]:
-    """Group cells by their enclosing domain at ``depth``, as (free slots, path, cells)."""
+    """Group the domains ``cells`` by their enclosing domain at ``depth``, as (free slots, path, cells)."""
     if depth == len(cells[0].path):
         return [(cell.free, cell.path, [cell]) for cell in cells]
     by_path: defaultdict[tuple[str, ...], list[_Cell]] = defaultdict(list)
@@ -104,7 +104,7 @@ def _smallest_holding(cells: list[_Cell], wanted: int) -> list[_Cell]:
 
 
 def _fewest(cells: list[_Cell], wanted: int, near: Set[tuple[str, ...]], depth: int) -> list[_Cell]:
-    """Choose the fewest cells that fit ``wanted``, working from the outermost tier inward.
+    """Choose a few of the domains ``cells`` that fit ``wanted`` ranks, from the outermost tier inward.
 
     Domains in ``near`` come first, then the emptiest; the remainder goes to the fullest domain that fits it.
     """
@@ -151,17 +151,22 @@ def spread(
         if len(dealt) < wanted and rank_counts[domain] < min(most.get(domain, 0), wish.half):
             rank_counts[domain] += 1
             dealt.append(domain)
-    line = sorted(sorted(left), key=left.__getitem__, reverse=True)
-    counts = Counter(dealt + in_rounds(wanted // unit - len(dealt), line, most, rank_counts))
+    emptiest_first = sorted(sorted(left), key=left.__getitem__, reverse=True)
+    counts = Counter(
+        dealt + in_rounds(wanted // unit - len(dealt), emptiest_first, most, rank_counts)
+    )
     return [(slots, counts[domain] * unit) for domain, slots in domains.items() if domain in counts]
 
 
 def in_rounds(
     wanted: int, line: list[_Taker], most: Mapping[_Taker, int], has: Mapping[_Taker, int]
 ) -> list[_Taker]:
-    """Deal out ``wanted`` items evenly, and return the recipient of each.
+    """Distribute ``wanted`` items evenly, and return the recipient of each.
 
-    Each goes to the first in ``line`` among those that have the fewest and are below their limit in ``most``.
+    Args:
+        line: the recipients. Each item goes to the first of those that have the fewest.
+        most: the limit on each recipient's total.
+        has: the number of items that each recipient already has.
     """
     dealt: list[_Taker] = []
     level = 0

@@ -18,12 +18,12 @@ from distroml.spec import JobSpec
 
 
 def hold_all_pieces(spec: JobSpec, generation: Generation, some: Iterable[Member]) -> bool:
-    """Return whether the given members of a training generation together hold every piece of state."""
+    """Return whether the members ``some`` of a training generation together hold every shard of the state."""
     return not layout_in(spec, generation).missing_from({member.rank for member in some})
 
 
 def copies_of(spec: JobSpec) -> int:
-    """Return the fewest nodes that a packed job must use to keep the copies of its pieces apart."""
+    """Return the fewest nodes that a packed job needs to keep the copies of each state shard apart."""
     return spec.distributed.copies if has_pieces(spec) else 1
 
 
@@ -86,7 +86,10 @@ def grouped(
 def _filled(
     groups: list[range], staying: Mapping[int, str], slots: Mapping[str, int], limits: Limits | None
 ) -> list[str] | None:
-    """Complete the groups that have a node, then spread the others without splitting them; None if one does not fit."""
+    """Return each rank's node with the new ranks of each group placed together; None if one does not fit.
+
+    Groups with ranks in ``staying`` are completed on those ranks' nodes. The other groups are spread over the nodes.
+    """
     placed, taken = dict(staying), Counter(staying.values())
     left = Counter(limits.ranks if limits else {})
     left.subtract(limits.domains[node] for node in staying.values() if limits)

@@ -1,7 +1,7 @@
-"""Numbers ranks so that those of a domain are adjacent. Pure; used by ``placement``.
+"""Rank numbering that keeps the ranks of a zone, rack or switch adjacent. Pure; used by ``placement``.
 
-A deterministic sum adds the logical shards in their order, so it crosses between two domains wherever two adjacent ranks
-lie in different ones. Numbers decide no bit of the result.
+A deterministic sum adds the logical shards in order, so data crosses between domains wherever adjacent ranks are in
+different ones. The numbering does not affect the result.
 """
 
 from __future__ import annotations

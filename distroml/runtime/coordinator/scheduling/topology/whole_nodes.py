@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 
 def line_up(slots: Mapping[str, int], former: Sequence[str], workers: int, most: int) -> list[str]:
-    """Return up to ``most`` nodes with at most ``workers`` slots in all, in the order of their ranks.
+    """Return up to ``most`` nodes with at most ``workers`` slots in total, in rank order.
 
-    The nodes of the ``former`` generation keep their order. Others take the places of those that are gone, by name.
+    The previous generation's nodes, ``former``, keep their order. New nodes replace the missing ones, in order of name.
     """
     staying = [node for node in former if node in slots]
     others = sorted(slots.keys() - set(former))

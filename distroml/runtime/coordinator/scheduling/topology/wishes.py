@@ -26,12 +26,12 @@ class TopologyRequest(Struct, frozen=True, kw_only=True):
 
     @property
     def within(self) -> str:
-        """The tier of which one domain must have all ranks and spares; empty if there is none."""
+        """The tier (zone, rack or switch) in which all ranks and spares must share one domain; empty if none."""
         return self.pack if self.required else ""
 
     @property
     def capped(self) -> str:
-        """The tier of which no domain may have more than ``half``."""
+        """The tier (zone, rack or switch) in which no domain may have more than ``half`` ranks; empty if none."""
         return self.spread if self.required else ""
 
 
@@ -48,7 +48,7 @@ def topology_request_of(spec: JobSpec) -> TopologyRequest | None:
 
 
 def by_domain(hosts: Iterable[Host], tier: str) -> dict[Domain, list[Host]]:
-    # By location first: that is one look-up for each of a thousand hosts, and no call.
+    # Group by location first, to avoid a ``domain`` call for each of a thousand hosts.
     by_location: defaultdict[Location, list[Host]] = defaultdict(list)
     for host in hosts:
         by_location[host.location].append(host)

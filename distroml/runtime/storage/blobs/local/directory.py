@@ -145,10 +145,10 @@ class BlobDirectory:
             return blob.name, blob.size_bytes
 
     def put_tree(self, tree: trees.Tree) -> str:
-        """Store a tree and return its name.
+        """Store a tree (a list of files with their hashes) as a blob, and return its name.
 
         Raises:
-            InvalidTree: no node would read it.
+            InvalidTree: the tree is invalid or too large.
         """
         data = trees.encode(trees.check(tree))
         if len(data) > trees.MAX_TREE_BYTES:
@@ -243,7 +243,10 @@ class BlobDirectory:
         return mtimes
 
     def remove_unclaimed(self, listed: Iterable[tuple[str, int]]) -> int:
-        """Delete the given ``listing`` entries unless they were claimed since; return the number deleted."""
+        """Delete the given ``listing`` entries unless they were written or claimed since; return the count.
+
+        An entry is also skipped if another process holds the directory's lock.
+        """
         removed = 0
         for name, claimed_ns in listed:
             # Do not wait for the lock, because the worker that holds it may be suspended.

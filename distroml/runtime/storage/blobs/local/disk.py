@@ -49,7 +49,7 @@ class Disk:
             ) from error
 
     async def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Claim the blobs of a tree that is leased or referenced by a job, and return the missing ones.
+        """Protect the blobs of a leased or referenced tree from garbage collection; return the missing ones.
 
         Only blobs whose grace period has started are claimed on disk. No other blob can be deleted before a scan sees
         the tree.

@@ -14,7 +14,7 @@ from distroml.runtime.storage.blobs.local.directory import BlobDirectory, Missin
 
 
 def export_folder(blobs: BlobDirectory, job: Job) -> None:
-    """Export those trees of a job's folder that are complete on this node as plain files.
+    """Export a job's stored working directory as plain files, skipping trees that are incomplete here.
 
     Each node's part goes to ``<job>/<run>/files/<node>`` beside the blob directory, and displaced files go to
     ``<job>/<run>/set-aside``. Blocking and idempotent.

@@ -35,7 +35,8 @@ class Garbage:
         """Update the grace periods from a new scan, and return the blobs that may be deleted now.
 
         Args:
-            listing: the last claim of each blob, read before the state that ``needed`` is from.
+            listing: each blob's modification time, read before the state from which ``needed`` was computed.
+            needed: the blobs that are still referenced or leased.
             superseded: blobs of the trees that have been superseded since the last call.
         """
         before, self._unneeded = self._unneeded, {}

@@ -47,7 +47,10 @@ class BlobExchange(RpcChannel[Request, RequestHandler]):
         self._reads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def holds(self, peer: str, name: str, *, whole: bool = False) -> int | None:
-        """Return the size of a blob on a peer, or None if it is missing. See ``Have.whole``."""
+        """Return the size of a blob on a peer, or None if it is missing.
+
+        With ``whole``, the blob is a tree, and counts as missing unless the peer also has all of its blobs.
+        """
         return (await self._ask(peer, lambda number: Have(number, name, whole), Holds)).size_bytes
 
     async def has(self, peer: str, name: str, *, whole: bool = False) -> bool:

@@ -58,7 +58,7 @@ class Fetcher:
     async def whole(
         self, name: str, search: Search, only: str | None = None, without: Collection[str] = ()
     ) -> Tree:
-        """Fetch and claim a tree and its missing blobs, and return the tree.
+        """Fetch a tree and its missing blobs, protect them from garbage collection, and return the tree.
 
         ``only`` restricts the blobs to one path, and ``without`` excludes paths. Local blobs are not verified again.
         """

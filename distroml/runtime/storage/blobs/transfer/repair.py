@@ -1,4 +1,4 @@
-"""Re-replication of code, folders and dataset indexes that have lost copies. Runs on the leader."""
+"""Re-replication of code, working directories and dataset indexes that lost copies. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class TreeRepair(RepairLoop[Root]):
         self._own, self._exchange = own, exchange
         self._leftovers: Mapping[str, Leftover] = {}
         self._of_leftovers: dict[str, Root] = {}
-        """The items of ``_leftovers``, which are many and rarely change."""
+        """The cached repair items of removed jobs, which are numerous and rarely change."""
 
     def _items(self, state: ClusterState) -> dict[str, Root]:
         items = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
@@ -88,7 +88,7 @@ class TreeRepair(RepairLoop[Root]):
             return False
 
     async def _make(self, node: str, tree: str, source: str | None) -> bool:
-        """Request one copy, and return whether it was made."""
+        """Have ``node`` fetch a tree, trying ``source`` first, and return whether that succeeded."""
         try:
             if node == self._node:
                 await self._own.keep(tree, source)

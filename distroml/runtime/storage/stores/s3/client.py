@@ -41,11 +41,11 @@ MAX_CONNECTIONS = 32
 RENEW_S = 5.0
 """Minimum time between reloads of rejected credentials."""
 DEFAULT_REGION = "us-east-1"
-"""Accepted by servers other than AWS; AWS itself reports the bucket's real region."""
+"""The fallback region. Other servers accept it, and AWS responds with the bucket's real region."""
 
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
 _REGION_VARIABLES = ("AWS_REGION", "AWS_DEFAULT_REGION")
-"""aiobotocore reads only the second; other AWS tools and AWS-managed hosts use the first."""
+"""The region variables. aiobotocore reads only the second; other AWS tools and hosts use the first."""
 _RETRIED = (Kind.TRANSIENT, Kind.CONFLICT)
 
 _log = logging.getLogger(__name__)
@@ -116,12 +116,13 @@ class Requests:
         work_s: float = 0.0,
         retried: Collection[Kind] = _RETRIED,
     ) -> _T:
-        """Send a request, with retries, and return the response. Call it in the loop.
+        """Send a request, with retries, and return the response. Must be called in the loop thread.
 
         Args:
-            size_bytes: bytes that it transfers.
-            work_s: how long the server may work on it.
-            retried: failures after which it is retried.
+            request: makes one attempt with the given S3 client.
+            size_bytes: the number of bytes to transfer, which extends the timeout.
+            work_s: additional time that the server may take to process the request.
+            retried: the types of failure that are retried.
 
         Raises:
             Refused: no attempt succeeded.
@@ -152,7 +153,7 @@ class Requests:
             await asyncio.sleep(wait_s)
 
     async def _connect(self, stack: AsyncExitStack) -> Any:
-        # in another thread: it takes a second, and other stores' requests continue meanwhile
+        # Creating a session takes a second, so use a thread to avoid blocking other stores' requests.
         session, config = await asyncio.to_thread(_session, self.place)
         if self.place.credentials_file:  # first: any lookup makes the session read its files
             from_file_only(session, self.place.credentials_file)
@@ -166,8 +167,8 @@ class Requests:
         async with asyncio.timeout(ATTEMPT_S):
             client = await stack.enter_async_context(connecting)
         client.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_read_timeout)
-        # '*' as the service runs this before the library's own check, which would consider such a
-        # response truncated.
+        # With '*' as the service name, this hook runs before the library's own check, which would treat a response with
+        # leading whitespace as truncated.
         client.meta.events.register("before-parse.*.CompleteMultipartUpload", _trim)
         _sessions[client] = session
         return client
@@ -180,10 +181,10 @@ async def keys_of(client: Any) -> Any:
 
 
 def library() -> tuple[Any, Any]:
-    """Import the aiobotocore classes that we need, which takes most of a second.
+    """Import and return aiobotocore's ``AioConfig`` and ``AioSession``, which takes most of a second.
 
     Raises:
-        StoreError: it is not installed.
+        StoreError: aiobotocore is not installed.
     """
     try:
         from aiobotocore.config import AioConfig
@@ -225,11 +226,10 @@ def _session(place: Place) -> tuple[Any, Any]:
 
 
 def _extend_read_timeout(params: dict[str, Any], **_: Any) -> None:
-    """Wait longer for the first byte than with other requests: some servers send nothing while they
-    work."""
+    """Extend the read timeout for completing a multipart upload, during which some servers send nothing."""
     params["context"]["read_timeout"] = COMPLETION_SILENCE_S
 
 
 def _trim(response_dict: dict[str, Any], **_: Any) -> None:
-    """Leave out the white space that some servers send first, which XML does not allow before its declaration."""
+    """Strip the leading whitespace that some servers send, which XML does not allow before its declaration."""
     response_dict["body"] = response_dict["body"].lstrip()

@@ -1,4 +1,4 @@
-"""If a node names a credentials file, requests use that file's credentials or fail.
+"""Restriction of S3 requests to the credentials in the node's configured credentials file.
 
 aiobotocore tries the environment, roles and instance metadata before a file, which could sign
 requests with an unintended account.

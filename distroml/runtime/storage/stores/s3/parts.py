@@ -1,5 +1,4 @@
-"""Regroups out-of-order pieces of a file into the parts of a multipart upload. Pure; nothing is
-copied until it is joined."""
+"""Regrouping of out-of-order writes into the parts of a multipart upload, without copying. Does no I/O."""
 
 from __future__ import annotations
 
@@ -19,9 +18,9 @@ def part_size(size_bytes: int) -> int:
 
 
 class Parts:
-    """Holds pieces until their part is complete. Thread-safe.
+    """A thread-safe buffer that holds written byte ranges until they complete a part of a multipart upload.
 
-    The bytes are not copied: they must stay as they are until their part was taken and sent.
+    The bytes are not copied, so they must not change until their part has been sent.
     """
 
     def __init__(self, size_bytes: int) -> None:
@@ -40,7 +39,8 @@ class Parts:
         """Add ``data`` at ``offset``; return the 1-based number and the buffers of each part that it completes.
 
         Raises:
-            ValueError: it lies outside of the file or overlaps earlier data.
+            ValueError: ``data`` lies outside the file, or writes overlap. An overlap may be detected only once its part
+                is full.
         """
         view, end = memoryview(data).cast("B"), offset + memoryview(data).nbytes
         if offset < 0 or end > self.size_bytes:
@@ -56,7 +56,7 @@ class Parts:
         return completed
 
     def _take(self, number: int, offset: int, piece: memoryview) -> list[memoryview] | None:
-        """Add one piece of one part; return the part's bytes if it is now complete."""
+        """Add a byte range to part ``number`` (0-based); return the part's buffers if it is now complete."""
         if number in self._complete:
             raise ValueError(f"bytes at {offset} were written twice")
         pieces = self._waiting.setdefault(number, [])

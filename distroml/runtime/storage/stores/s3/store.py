@@ -65,7 +65,7 @@ class _Range(Struct, frozen=True):
 
     count: int
     size_bytes: int
-    """Size of the file; at least ``count`` if the range was past its end."""
+    """The size of the whole file, or 0 if the range started past its end."""
 
 
 class S3Store:
@@ -78,7 +78,7 @@ class S3Store:
         self._removal = Removal(self._bucket.do, f"{self._bucket.name} at {self.place.label}")
         self._verified = False
         self._parts: Condition | None = None
-        """The probe's result for multipart uploads."""
+        """How the server treats ``If-None-Match`` on multipart uploads; None until it has been probed."""
 
     # --- writing -----------------------------------------------------------------------------------------------
 
@@ -226,7 +226,7 @@ class S3Store:
             if expected and offset == 0 and received.count == received.size_bytes and not damaged:
                 actual = await asyncio.to_thread(hashlib.sha256, target[: received.count])
                 if actual.hexdigest() != expected:
-                    # Retry only once: it may be stored that way, which the caller judges.
+                    # Retry only once: the stored object itself may be corrupt, which the caller must detect.
                     damaged = 1
                     raise Incomplete("the received bytes differ from those stored")
             return received

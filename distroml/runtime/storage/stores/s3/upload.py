@@ -1,12 +1,12 @@
-"""Uploads a file to S3, piece by piece in any order.
+"""Staged upload of a file to S3, from byte ranges written in any order.
 
-A part is sent as soon as it is complete; ``LoopThread.upload_slots`` limits how many are held, so
-``write`` waits if the network is slower than the writer. A file of one part or less becomes one
-request at ``publish``. Nothing is visible before ``publish``; what was sent is aborted if that is
-never reached, and by ``remove_orphans`` if this process dies.
+A part is sent as soon as it is complete. ``LoopThread.upload_slots`` limits the parts in memory, so ``write`` blocks if
+the network is slower than the writer. A file of at most one part is sent in one request by ``publish``. The object is
+invisible until ``publish``. An unpublished upload is aborted by ``close``, or by ``remove_orphans`` if this process
+dies.
 
-The object carries a unique mark of its upload. If the last response is lost, the mark shows whose
-object it is.
+A multipart object's metadata has a random token that identifies its upload. If the response to the completion request
+is lost, the token shows which writer created the object.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from distroml.runtime.storage.stores.s3.conditional_writes import Condition
 from distroml.runtime.storage.stores.s3.parts import PART_BYTES, Parts
 
 MARK_KEY = "upload"
-"""Metadata key of the mark on a multipart object."""
+"""The object metadata key of the random token that identifies a multipart upload."""
 
 _T = TypeVar("_T")
 
@@ -157,7 +157,7 @@ class Upload:
 
     async def _complete(self, parts: list[dict[str, Any]]) -> bool:
         ordered = sorted(parts, key=lambda part: int(part["PartNumber"]))
-        # If the server does not guard names, each writer uses a unique one, but checking is cheap.
+        # The server does not enforce exclusive creation. Writers then use unique names, but checking is cheap.
         if self._condition is not Condition.KEPT and await self._existing_mark() is not None:
             return False
         # Send it even if the probe found it ignored: the server may have been upgraded since.
@@ -179,7 +179,7 @@ class Upload:
         return True
 
     async def _existing_mark(self) -> str | None:
-        """Return the upload mark of the existing object, "" if it has none, or None if there is no object."""
+        """Return the existing object's upload token, "" if it has none, or None if there is no such object."""
         try:
             head = await self._do("head_object")
         except Refused as refused:
