@@ -102,7 +102,9 @@ class FrameworkAdapter:
         and collates only its own. If that is too slow, return one stream per shard from ``build_dataloader``.
         """
         raise NotImplementedError(
-            _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, shard, shards)")
+            _missing(
+                self, "build_dataset(self, spec)", "build_dataloader(self, spec, shard, shards)"
+            )
         )
 
     def build_dataloader(self, spec: JobSpec, shard: int, shards: int) -> Iterable[Any] | None:
@@ -311,7 +313,7 @@ class FrameworkAdapter:
         """The part of the training state that lives in the adapter's attributes."""
         return Carried(self)
 
-    # --- the state at rest -------------------------------------------------------------------------------------
+    # --- creating, saving and restoring the state --------------------------------------------------------------
 
     def new_state(self) -> TrainState:
         """Build the model, optimizer and scheduler, and return the training state at step 0."""

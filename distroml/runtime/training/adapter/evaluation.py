@@ -69,7 +69,7 @@ def evaluate(
     # Avoid inference_mode: tensors that a module caches under it, such as a mask, could not be used in training.
     with modes.kept(state.model), torch.no_grad():
         state.model.eval()
-        # A rank beyond the last chunk computes the first one for the metrics' names alone.
+        # A rank without a chunk computes the first one, only to learn the metrics' names.
         for chunk in range(dist.rank, chunks, dist.world_size) or [0]:
             indices = np.arange(chunk * size, min(len(dataset), (chunk + 1) * size))
             # Seed by chunk, so that the result does not depend on which rank computes it.
@@ -104,7 +104,7 @@ def _loss_of(adapter: Evaluable, outputs: Any, batch: Any, samples: int) -> tupl
 
 
 def _traced_loss(adapter: Evaluable, outputs: Tensor, batch: Any) -> Any:
-    """Compute the loss with a graph to read its count from, without a copy of the outputs."""
+    """Compute the loss with an autograd graph, from which the count that it averages over can be inferred."""
     try:
         with torch.enable_grad():
             zero = outputs.new_zeros((), requires_grad=True)
@@ -112,7 +112,7 @@ def _traced_loss(adapter: Evaluable, outputs: Tensor, batch: Any) -> Any:
     except RuntimeError as error:
         if "requires grad" not in str(error):
             raise
-    return adapter.loss(outputs, batch)  # it was written for no_grad, as with outputs.numpy()
+    return adapter.loss(outputs, batch)  # the loss needs no_grad, e.g. for .numpy()
 
 
 def _weights(names: list[str], batch: Any, samples: int, has_own_measure: bool) -> dict[str, float]:
@@ -134,7 +134,11 @@ def _of_all_chunks(rows: list[list[float]], chunks: int, dist: Dist) -> list[lis
 
 
 def _combine(names: list[str], rows: list[list[float]]) -> dict[str, float]:
-    """Average rows of [weight, mean, weight, mean, ...], which the share of the chunk's loss may follow."""
+    """Return the weighted mean of each metric over all chunks.
+
+    Each row describes one chunk: a weight and a mean for each name, optionally followed by the fields of its loss's
+    ``Share``.
+    """
     width = 2 * len(names)
     if arithmetic_flags.compares_losses():
         shares = [

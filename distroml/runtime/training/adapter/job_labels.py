@@ -87,6 +87,7 @@ def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
 
 
 def _has_only_outputs_for(field: str, spec: JobSpec) -> bool:
+    """Return whether ``field`` is the target of a built-in classifier whose head is sized by the training classes."""
     options = spec.dataset_options
     is_target = field == (options.get("targets") or "label") and spec.model != "transformer"
     is_built_in = spec.entrypoint is None and spec.huggingface is None

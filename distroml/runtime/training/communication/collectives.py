@@ -90,9 +90,10 @@ class Group(ABC):
         """Start sending to and receiving from other ranks. Each message is a non-empty 1-d tensor of bytes."""
 
     def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
-        """Wait on the host for an event, or for what is queued on a stream. None stands for work on the CPU, which is done.
+        """Block until an event, or the work queued on a stream, has finished. Pass None for CPU work.
 
-        It raises if this rank was aborted meanwhile, which ends exchanges with garbage; see also ``RankGroup.confirm``.
+        Raises ``CollectiveBroken`` if the group was aborted meanwhile, since aborted exchanges leave garbage in their
+        outputs. See also ``RankGroup.confirm``.
         """
         if queued is not None:
             queued.synchronize()
@@ -186,8 +187,10 @@ class Group(ABC):
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
     ) -> None:
-        """Exchange consecutive parts of the 1-d ``values``: ``sent[i]`` elements go to rank i, ``received[i]``
-        come from it; ``output`` holds what came, in rank order."""
+        """Send consecutive slices of the 1-d ``values`` to all ranks, and receive theirs into ``output`` in rank order.
+
+        This rank sends ``sent[i]`` elements to rank i and receives ``received[i]`` elements from it.
+        """
         self._swap(values.view(-1).split(sent), output.view(-1).split(received))
 
     def broadcast(self, values: Tensor, source: int) -> None:

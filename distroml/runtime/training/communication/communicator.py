@@ -118,7 +118,7 @@ class Communicator:
             message = f"a message from {source} to {to} ({_describe(sent)}, tag={tag})"
             calls[other] = f"{calls[other]} and {message}" if other in calls else message
         in_backward = self._compare(calls)
-        for kind in sorted({*in_backward.values()}):  # all ranks take the two kinds in this order
+        for kind in sorted({*in_backward.values()}):  # all ranks use the two channels in this order
             others = {rank for rank in calls if in_backward[rank] == kind}
             self._line(sent, in_backward=kind).transfer(
                 [(sent, to) for _, to in pairs if to in others],
@@ -187,10 +187,10 @@ class Communicator:
             self._world.confirm_with([ranks[rank] for rank in others])
 
     def _compare(self, calls: dict[int, str]) -> dict[int, bool]:
-        """Check that each of these ranks describes its call as this one does.
+        """Raise ``DistroMLError`` unless each rank in ``calls`` is making the call described for it.
 
         Returns:
-            For each of them, whether it or this rank is within a backward pass.
+            For each of those ranks, whether it or this rank is inside a backward pass.
         """
         in_backward = current_backward_id() != -1
         ranks, world = self._group.ranks, self._world

@@ -110,8 +110,8 @@ def has_room(device: torch.device, size_bytes: int) -> bool:
 def allocate(empty: torch.UntypedStorage, size_bytes: int) -> None:
     """Allocate memory for an empty storage, without holding the GIL while the allocator waits.
 
-    ``resize_`` holds the GIL. A GPU's allocator that is short of memory waits for the device, so behind the exchange with a
-    lost rank it would keep the abort from running.
+    ``resize_`` holds the GIL, and a GPU allocator that is short of memory waits for the device. If the device were
+    blocked in an exchange with a lost rank, the aborting thread could then never run.
     """
     if empty.device.type == "cpu":
         empty.resize_(size_bytes)
@@ -125,10 +125,10 @@ def allocate(empty: torch.UntypedStorage, size_bytes: int) -> None:
 
 
 def moved(batch: Any, device: torch.device) -> Any:
-    """Move everything movable in ``batch`` to ``device``, through tuples, lists and mappings of any
-    depth.
+    """Return ``batch`` with its tensors moved to ``device``, recursing into tuples, lists and mappings.
 
-    The host does not wait: tensors are pinned and travel on a stream of their own, beside what the device still computes.
+    The host does not block: tensors are pinned and copied on a separate stream, overlapping the device's computation.
+    If ``device`` is the CPU, the batch is returned unchanged.
     """
     if device == CPU:
         return batch

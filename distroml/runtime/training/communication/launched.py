@@ -61,7 +61,7 @@ def communicator(backend: str = "auto") -> Communicator:
     handles = {CPU.type: c10d.new_group(backend="mpi" if backend == "mpi" else "gloo")}
     if device != CPU:
         handle = c10d.new_group(backend=c10d.get_default_backend_for_device(device))
-        c10d.all_reduce(torch.zeros(1, device=device), group=handle)  # NCCL's first call needs all
+        c10d.all_reduce(torch.zeros(1, device=device), group=handle)  # NCCL's first call is by all
         handles[device.type] = handle
     return Communicator(_LaunchedGroup(handles), device, backend)
 
@@ -137,7 +137,8 @@ class _LaunchedGroup(Group):
             for values, rank in messages
         ]
         if operations and not operations[0].tensor.is_cpu:
-            # Torch batches only for its own backends. One after the other, both ends must take messages in the same order.
+            # Torch batches operations only for its own backends. Others run them sequentially, so both ends must use
+            # the same order.
             operations.sort(
                 key=lambda op: (op.peer, (op.op is c10d.isend) == (op.peer < self.rank))
             )

@@ -1,9 +1,9 @@
-"""Which parts of each global batch this rank computes, whatever the size of the world.
+"""Assigns the logical shards of each global batch to the ranks.
 
-Each batch is cut into a fixed number of **logical shards**, by default as many as the job asked for workers. A shard
-is computed as a unit: its samples, its randomness, its gradient. With as many ranks as shards each rank has one;
-with fewer, some have several, one after the other. What is added up over the shards is added in their order. So the
-result does not depend on how many ranks there are, nor on which of them computed what.
+Each batch is split into a fixed number of **logical shards**, by default the number of workers that the job requested.
+Each shard has its own samples, random seed and gradient. With fewer ranks than shards, some ranks compute several
+shards in sequence. Sums over shards always run in shard order, so the result depends neither on the number of ranks nor
+on the assignment.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class RendezvousStore(c10d.Store):
         """Extra time added to the timeout of each wait."""
 
     def feed(self, keys: dict[str, bytes]) -> None:
-        """Take keys that other ranks published; those of other generations are ignored."""
+        """Store keys that other ranks have published, ignoring those of other generations."""
         with self._changed:
             self._values |= {k: v for k, v in keys.items() if k.startswith(self._prefix)}
             self._changed.notify_all()

@@ -63,17 +63,17 @@ class Readback:
         return {**values, **dict(zip(tensors, self.request([*tensors.values()]), strict=True))}
 
     def then(self, action: Callable[[], object]) -> None:
-        """Call ``action`` once all that was requested has arrived, after the actions before it."""
+        """Defer ``action`` until ``wait`` has the requested copies, in call order. On the CPU, call it immediately."""
         if self.defers:
             self._actions.append(action)
         else:
             action()
 
     def wait(self, check: Callable[[], None] = lambda: None) -> None:
-        """Wait for the copies, if there are any, and call the actions.
+        """Wait for the requested copies, if any, and run the callbacks registered with ``then``.
 
         Args:
-            check: raises if the values may come from an aborted collective.
+            check: a callback that raises if the values may come from an aborted collective.
         """
         copied, self._copied = self._copied, None
         if copied is not None:

@@ -47,12 +47,12 @@ class Stopwatch:
         return len(self._moments) - 1
 
     def wait(self, wait_for: Callable[[torch.Event], None]) -> None:
-        """Block until the GPU has reached the last mark."""
+        """Block until the GPU has reached the last event that ``mark`` recorded."""
         if self._moments and isinstance(last := self._moments[-1], torch.Event):
             wait_for(last)
 
     def seconds(self, begin: Mark, end: Mark) -> float:
-        """Return the time between two marks, excluding pauses. Call ``wait`` first."""
+        """Return the seconds between two points recorded by ``mark``, excluding pauses. Call ``wait`` first."""
         moments = self._moments
         running = (at for at in range(begin, end) if self._runs_after[at])
         return sum((_between(moments[at], moments[at + 1]) for at in running), 0.0)

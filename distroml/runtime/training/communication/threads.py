@@ -1,7 +1,8 @@
-"""Gets background threads out of torch before the interpreter shuts down.
+"""Makes background threads leave torch's native code before the interpreter shuts down.
 
-Once it does, Python ends each thread that asks for the GIL. Within torch's C++ that aborts the process, with "terminate called
-without an active exception". This concerns daemon threads, and Gloo's own, which run callbacks and free tensors.
+During shutdown, Python terminates any thread that tries to acquire the GIL. Inside torch's C++ code that aborts the
+process with "terminate called without an active exception". This affects daemon threads, and Gloo's own threads, which
+run callbacks and free tensors.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class GroupThreads:
 def inside_torch() -> Iterator[None]:
     """Delay process exit while a daemon thread runs the block. If the exit has already started, block forever instead."""
     entry = object()
-    _inside.add(entry)  # first, so that it is either seen or sees the exit
+    _inside.add(entry)  # register before checking, to avoid a race with _stop_all
     if _exiting.is_set():
         _inside.discard(entry)
         threading.Event().wait()
@@ -69,7 +70,7 @@ def inside_torch() -> Iterator[None]:
 
 
 def skip_at_exit() -> None:
-    """Leave all threads alone, in a process that runs its exit handlers itself and ends with ``os._exit``."""
+    """Disable stopping threads at exit, for a process that runs its exit handlers itself and calls ``os._exit``."""
     atexit.unregister(_AfterExitHandlers.arm)
 
 

@@ -50,9 +50,10 @@ class Topology:
         last = self.way[-1].ranks
         back = [ranks for ranks in reversed(self.hosts) if ranks is not last]
         self.tiers = dividing_tiers(locations[ranks[0]] for ranks in self.hosts if locations)
-        """The tiers at which the hosts span several domains, outermost first."""
+        """The tiers (zone, rack, switch) at which the hosts' locations differ, outermost first."""
         if self.tiers:
-            # The finished sum may take any way, so it serves its own domain and then enters each other one once.
+            # The finished sum may take any route. It visits the hosts of its own domain first, and then enters each
+            # other domain once.
             paths = paths_of(locations)
             here = paths[locations[last[0]]]
             back.sort(key=lambda ranks: _away(paths[locations[ranks[0]]], here))

@@ -1,4 +1,4 @@
-"""``Traffic``: the bytes that a rank hands to other ranks, and how many they would be without compression."""
+"""Counts the bytes that a rank sends to other ranks, and their size before compression."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class Bucket:
         self._references = self._count_references()
 
     def arrive_in(self, memory: Tensor) -> None:
-        """Keep gradients in ``memory`` from now on, one row per shard, and copy those that have arrived already."""
+        """Store arriving gradients in ``memory`` from now on, one row per shard, and copy the existing ones there."""
         self._arrival = self.arrived = memory
         memory[:, : self.count].copy_(self.rows[:, : self.count])
         self._targets = [self._views_of(row) for row in memory]
@@ -91,15 +91,18 @@ class Bucket:
         return self.count * self.rows.element_size()
 
     def target(self, row: int, place: int) -> Tensor:
-        """Return the view that receives the gradient of parameter ``place`` for shard ``row``, with autograd's strides."""
+        """Return the view that receives the gradient of the parameter at index ``place``, for local shard ``row``.
+
+        The view has the strides that autograd gives the gradient.
+        """
         return self._targets[row][place]
 
     def gradient(self, place: int) -> Tensor:
-        """Return the gradient of parameter ``place``, summed over all shards."""
+        """Return the gradient of the parameter at index ``place``, summed over all shards."""
         return self._sums[place]
 
     def mark(self, value: float) -> None:
-        """Set the marker element of every row. Its sum becomes ``marked``."""
+        """Set the marker, an extra element after each row's gradients that is summed with them into ``marked``."""
         self.arrived[:, self.count - 1].fill_(value)
 
     @property
@@ -117,7 +120,7 @@ class Bucket:
         flat = row[begin:end]
         if parameter.is_complex():
             flat = torch.view_as_complex(flat.view(-1, 2))
-        # Optimizers that work on flat memory pair the elements of a parameter with those of its gradient by place.
+        # Optimizers that work on flat memory need a gradient to have the same memory layout as its parameter.
         strides = torch.empty_like(parameter, device="meta").stride()
         return flat.as_strided(parameter.shape, strides)
 
@@ -136,11 +139,13 @@ def even(elements: int) -> int:
 def make_buckets(
     parameters: Iterable[nn.Parameter], rows: int, slack: int, *, by_layer: bool = False
 ) -> list[Bucket]:
-    """Put parameters into buckets, last ones first: in about the order in which backward reaches them.
+    """Group parameters into buckets in reverse order, which is roughly the order of the backward pass.
 
     Args:
-        by_layer: biases and norms go with the weight that follows them in that order. Otherwise a full bucket waits through the
-            next layer's backward pass for its bias, or these few bytes take an exchange of their own.
+        rows, slack: see ``Bucket``.
+        by_layer: whether to move biases and norms at the end of a bucket into the next one, with their weight.
+            Otherwise a full bucket waits through the next layer's backward pass for a bias, or those few bytes need
+            their own exchange.
     """
     groups = _groups_by_size(reversed(list(parameters)))
     if by_layer:
@@ -163,7 +168,10 @@ def _groups_by_size(parameters: Iterable[nn.Parameter]) -> list[list[nn.Paramete
 
 
 def _move_trailing_vectors(group: list[nn.Parameter], following: list[nn.Parameter]) -> None:
-    """Move the small vectors at the end of a group to the following one, if every gradient keeps its alignment and so its bits."""
+    """Move the small 1-d parameters at the end of ``group`` to the start of ``following``.
+
+    Nothing moves if a gradient's memory alignment would change, since that can change how kernels round.
+    """
     cut = len(group)
     while cut and group[cut - 1].dim() <= 1:
         cut -= 1

@@ -1,8 +1,9 @@
-"""The sum within each host and then between hosts, bitwise identical to the sum in shard order.
+"""A host-by-host gradient sum that is bitwise identical to the flat sum in shard order.
 
-Sums of hosts that are added afterwards would round differently. So one running sum goes from host to host, each adds its
-shards to it, and the result goes back. It is cut into stripes, so that all ranks of a host share the work, and these into
-blocks, so that all links are busy at once. On an accelerator all of it is only queued on the current stream.
+Adding up per-host subtotals would round differently. Instead, one running sum passes from host to host, each host adds
+its shards, and the result is sent back to all hosts. A bucket is split into *stripes*, so that all ranks of a host
+share the work. Stripes are split into pipelined *blocks*, so that all links are busy at once. On an accelerator, the
+work is only queued on the current stream.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ TAG = TAGS - 1
 
 @dataclass
 class _Stripe:
-    """A stripe that this rank adds up for its host, with each tensor in blocks."""
+    """The slice of a bucket that this rank sums for its host, with each tensor split into blocks."""
 
     number: int
     shards: dict[int, tuple[Tensor, ...]]
@@ -38,8 +39,9 @@ class HierarchicalSum:
     """A bucket sum that passes a running sum from host to host in shard order, one bucket at a time.
 
     Args:
-        for_devices: stripes and blocks are aligned, and blocks are large.
-        widens: half precision is added up in single precision. Otherwise each addition rounds.
+        for_devices: whether to use aligned, larger messages, which suit GPUs.
+        widens: whether to accumulate half-precision values in float32. Otherwise each addition rounds to half
+            precision.
     """
 
     def __init__(
@@ -108,9 +110,9 @@ class HierarchicalSum:
         return received
 
     def _take_turn(self, turn: int, stripes: list[_Stripe], blocks: range) -> None:
-        """Run one pipeline turn: add to the blocks at this host, forward them, and receive the next ones.
+        """Run one round of the pipeline: add to the blocks at this host, forward them, and receive the next ones.
 
-        Block b is at stop s in turn b + s.
+        Block b reaches entry s of the route (``Topology.way``) in round b + s.
         """
         way = self._topology.way
         sends, receives = [], []

@@ -1,8 +1,8 @@
-"""The sum over all logical shards where all ranks are on one host: each adds its part of every shard in shared memory.
+"""Sums gradients through shared memory when all ranks are on one host.
 
-The ranks only have to meet at two barriers (``backends.same_host``). Between them each rank reads what all have written and writes
-its own part of the sum; after the second one everybody takes the whole sum. A rank can only write to its gradients again
-when all have passed the second barrier, and to its sum when all have passed the first one of the next exchange.
+The sum needs two barriers (``backends.same_host``). Between them, each rank adds up its own slice of every shard's
+gradients. After the second barrier, every rank copies the whole sum. A rank may overwrite its gradients only after the
+second barrier, and its slice of the sum only after the first barrier of the next exchange.
 """
 
 from __future__ import annotations

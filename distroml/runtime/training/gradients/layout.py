@@ -31,15 +31,16 @@ class Compressing(Protocol):
 
 
 class GradientLayout:
-    """Buckets of the parameters that are trained together, with the hooks that fill them.
+    """Buckets of the parameters that are trained together, with the autograd hooks that fill them.
 
-    Parameters are numbered in the order of the buckets: dictionaries of them are slow.
+    Parameters are identified by their index in bucket order, since dicts keyed by parameter are slow.
 
     Args:
-        fast: trade bitwise reproducibility for speed.
-        carries: whether notes may ride along with a bucket.
-        by_layer: as in ``make_buckets``.
-        arrived: called when autograd has added up a gradient, with the parameter's number.
+        line: the group that carries the buckets.
+        arrived: a hook that receives the layout, the index and the parameter when autograd has accumulated a gradient.
+        fast: whether to trade bitwise reproducibility for speed.
+        carries: whether a step's notes (per-shard loss, counts and flags) may be sent together with a small bucket.
+        by_layer: see ``make_buckets``.
     """
 
     def __init__(
@@ -60,7 +61,9 @@ class GradientLayout:
         small = [bucket for bucket in self.buckets if bucket.size_bytes <= SMALL_BYTES]
         carries = carries and shards.world_size > 1 and not self.stream.is_beside
         self.carrier = small[0] if small and carries else None
-        """The bucket that also carries a step's notes. Never one on an accelerator, since the host would have to wait.
+        """The bucket whose exchange also gathers each shard's loss, counts and flags, if any.
+
+        This is None on an accelerator, since the host would have to wait for it.
         """
         self.parameters = [parameter for bucket in self.buckets for parameter in bucket.parameters]
         self.places = [

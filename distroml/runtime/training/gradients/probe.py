@@ -1,7 +1,7 @@
-"""``GradientProbe``: whether each logical shard's gradients are finite, found before they are added to the others'.
+"""Checks each logical shard's gradients for NaN and infinity before they are summed.
 
-A sum could not tell whose they were, and under sharding no rank has all of it. The answer travels in an exchange that the step
-has anyway, so all ranks reach the same conclusion.
+The sum would not show which shard was affected, and under sharding no rank has the whole sum. The result is sent with
+one of the step's regular exchanges, so all ranks reach the same conclusion.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class GradientProbe:
         """Whether the gradients of all ranks are finite. The exchange sets this."""
         self._not_finite: set[int] = set()
         self._queued: list[tuple[int, Tensor]] = []
-        """Pairs of a shard's place and a scalar on the accelerator that is finite if the shard's gradients are."""
+        """Pairs of a local shard index and a GPU scalar that is finite if the shard's gradients are."""
 
     def begin(self) -> None:
         self.all_are_finite, self._not_finite, self._queued = True, set(), []
 
     def add(self, place: int, gradients: Iterable[Tensor]) -> None:
-        """Check gradients of the shard at ``place`` in one pass, without waiting for an accelerator."""
+        """Check gradients of local shard number ``place`` if the probe is on, without waiting for an accelerator."""
         if not self.is_on:
             return
         queued = []
@@ -63,7 +63,7 @@ class GradientProbe:
         return torch.stack([largest.float() for _, largest in self._queued]).mul(0).sum()
 
     def not_finite(self) -> set[int]:
-        """Return the places of the shards with non-finite gradients. This may wait for the accelerator."""
+        """Return the local indices of the shards with non-finite gradients. This may wait for the accelerator."""
         if self.all_are_finite:
             return set()
         read = zip(self._queued, on_host([largest for _, largest in self._queued]), strict=True)

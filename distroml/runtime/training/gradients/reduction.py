@@ -1,13 +1,13 @@
-"""Sums over all logical shards, in shard order: bitwise identical for any number of ranks and any layout.
+"""Sums gradients in shard order, with a bitwise identical result for any number of ranks and any bucket layout.
 
-Every element is added as ((shard 0 + shard 1) + shard 2) + …, whoever holds which shard and however the elements lie
-in buckets; an all-reduce promises neither. Large buckets: all_to_all gives each rank its part of every shard, it
-adds them, all_gather spreads the sums. Small ones: everybody gets everything and adds it itself, in one exchange
-instead of two. Ranks that are all on one host add large ones up in shared memory (``host_sum``); on several
-hosts they may do it host by host (``sum_choice``).
+Every element is computed as ((shard 0 + shard 1) + shard 2) + …, an order that an all-reduce does not guarantee. For a
+large bucket, an all-to-all sends each rank one slice of every shard, the rank adds those, and an all-gather distributes
+the sums. For a small bucket, every rank gathers and adds all shards, which takes one exchange instead of two. Ranks on
+a single host sum large buckets in shared memory (``host_sum``). Ranks on several hosts may sum them host by host
+(``sum_choice``).
 
-``FastSum`` trades bitwise reproducibility for speed: a rank adds its own shards first and sends
-their sum, however many there are, and buckets that are on an accelerator or too large for all_to_all are all-reduced.
+``FastSum`` trades bitwise reproducibility for speed. Each rank first adds its own shards and sends only their sum.
+Buckets that are on an accelerator, or too large for an all-to-all, are all-reduced.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class OrderedSum:
             return False
         host_sum = self._on_host.get(id(bucket))
         if host_sum is None:
-            assert isinstance(self._line, RankGroup)  # else they are apart
+            assert isinstance(self._line, RankGroup)  # other groups never share memory
             host_sum = HostSum.of(self._line, self._shards, bucket)
             if host_sum is None:
                 self._has_no_shared_memory = True
@@ -87,7 +87,7 @@ class OrderedSum:
         return True
 
     def reduce_with_note(self, bucket: Bucket, notes: Tensor) -> Tensor:
-        """Sum a small bucket, and gather a few bytes of notes from each shard in the same exchange.
+        """Sum a small bucket, and gather each shard's note (loss, counts and flags) in the same exchange.
 
         Args:
             notes: uint8 of shape [shards of this rank, note size], a multiple of ``ALIGNMENT``.

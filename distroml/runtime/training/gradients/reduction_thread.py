@@ -1,4 +1,4 @@
-"""A thread beside the step loop that exchanges gradients during the backward pass."""
+"""A background thread that exchanges gradients during the backward pass."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ReductionThread:
         self._open = 0
         self._done = threading.Condition()
         self.failure: BaseException | None = None
-        """The first failure; it ends the generation, so nothing follows it."""
+        """The first exception that the thread raised. Later reductions are skipped, since the generation is over."""
         threading.Thread(target=self._run, name="gradient-sync", daemon=True).start()
 
     def submit(self, reduce: Callable[[], None]) -> None:
@@ -53,4 +53,4 @@ class ReductionThread:
             with self._done:
                 self._open -= 1
                 self._done.notify_all()
-        self.failure = None  # its traceback and this object would keep each other, and all buckets
+        self.failure = None  # break the cycle through the traceback, which holds all buckets

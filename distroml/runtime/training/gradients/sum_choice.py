@@ -1,8 +1,9 @@
 """Chooses between the flat and the hierarchical sum for ranks on several hosts.
 
-Both give bitwise identical results, so the choice may differ from one generation to the next. On the CPU they are timed on the job's
-own gradients, with no traffic for probes. Accelerators take the one with fewer bytes between zones, else racks or switches, else
-hosts, from the first step on: their links within a host are far faster than the network, and timing would make the host wait.
+Both are bitwise identical, so the choice may differ between generations. On the CPU, both are timed on the job's own
+gradients, without extra probe traffic. Accelerators use the one that sends fewer bytes, compared first between zones,
+then racks or switches, then hosts. Their links within a host are far faster than the network, and timing would block
+the host.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Cost(NamedTuple):
     time_s: float
     between_hosts_bytes: int
     between_domains: tuple[tuple[str, int], ...] = ()
-    """The bytes at each tier, the outermost first."""
+    """The bytes sent between zones, racks and switches, as (tier, bytes) pairs with the outermost first."""
 
     @property
     def sizes_bytes(self) -> list[int]:
@@ -99,7 +100,7 @@ class DeviceSumChoice:
 
     @cached_property
     def _topology(self) -> Topology:
-        # On a channel of its own, since this may be a thread beside the step's other exchanges.
+        # Use a separate channel, since this may run in a background thread during the step's other exchanges.
         hosts = self._group.on(CPU).sub(range(self._group.world_size), "hosts")
         own = torch.tensor(zlib.crc32(self._group.on(CPU).host.encode()), device=CPU)
         return Topology(hosts.all_gather(own).tolist(), self._shards, self._group.locations)

@@ -100,10 +100,11 @@ class GradientSync:
         self._layout = self._current_layout()
 
     def share_wait(self, readback: Readback, exchange_notes: Callable[[], object]) -> None:
-        """Share the accelerator's wait for the sums with ``readback``, and confirm the sums through the step's notes.
+        """Combine this exchange's GPU wait with that of ``readback``, and replace its confirmation barrier.
 
         Args:
-            exchange_notes: returns once all ranks have called it, as ``RankGroup.confirm``.
+            exchange_notes: the step's exchange of losses and flags. It returns only once all ranks have called it, so
+                it can stand in for ``RankGroup.confirm``.
         """
         self._readback, self._confirm = readback, exchange_notes
 
@@ -125,7 +126,7 @@ class GradientSync:
         return layout
 
     def _new_layout(self) -> GradientLayout:
-        # Only the exact sum in shard order has the same bits in any buckets.
+        # Only the exact sum in shard order is independent of the bucket layout.
         is_exact = not self._fast and self._compressor is None
         layout = GradientLayout(
             self._followed,
@@ -142,7 +143,7 @@ class GradientSync:
 
     @property
     def carries_notes(self) -> bool:
-        """Whether a shard's note can ride along with the gradients instead of needing an exchange of its own."""
+        """Whether each shard's note (loss, counts and flags) can be sent with the gradients, saving an exchange."""
         return self._layout.carrier is not None
 
     def close(self) -> None:
@@ -166,8 +167,7 @@ class GradientSync:
         last: bool,
         notes: Tensor | None = None,
     ) -> Tensor | None:
-        """Run the backward pass for a part of the shard at ``place``, and exchange gradients if it is the ``last``
-        part.
+        """Run one micro-batch's backward pass for local shard ``place``, and exchange gradients after the ``last``.
 
         Args:
             loss: the loss, already divided by the global batch size since gradients are summed, or None if the part has
@@ -249,8 +249,10 @@ class GradientSync:
         return extra_gradient_error(self._followed[self._layout.parameters[index]])
 
     def _settle(self, index: int, number: int) -> None:
-        """Record that the bucket has this gradient. In the rank's last part, send the buckets that
-        are complete."""
+        """Record that the gradient of parameter ``index`` has arrived in bucket ``number``.
+
+        In the rank's last micro-batch, this also starts reducing the buckets that are complete.
+        """
         self._arrived[index] += 1
         if not self._last:
             return
@@ -387,10 +389,13 @@ def _seconds_between(earlier: torch.Event, later: torch.Event) -> float:
 
 
 def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor | None:
-    """Return the gradient that autograd has just reported in ``train_step``, or None if a custom function gave it none.
+    """Return the gradient that autograd has just accumulated, or None if a custom function produced none.
 
     Args:
-        expected: whether this is within ``dist.backward``.
+        expected: whether ``dist.backward`` started the backward pass.
+
+    Raises:
+        DistroMLError: the pass was not expected, or a user's hook has already cleared the gradient.
     """
     if not expected:
         raise DistroMLError(

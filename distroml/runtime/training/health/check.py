@@ -27,14 +27,14 @@ class Requests:
     """Callbacks with which one check triggers another, on all ranks together. They do nothing if it is disabled."""
 
     audit: Callable[[], None] = lambda: None
-    """Audits the current step, from ``before_update``. It raises ``StepRepeated`` unless the pass is confirmed or
-    cannot be repeated.
+    """A callback that audits the current step. Call it from ``before_update``.
 
-    Audits come first among the checks, and ask for that by themselves where ``StepTotals.is_finite`` is false. So such totals
-    reach a later check only if they are the model's own, or if the job does not let them be computed again.
+    It raises ``StepRepeated`` unless the pass is confirmed or cannot be repeated. The audit check runs before its
+    callers and repeats non-finite steps itself. So a later check sees non-finite totals only if the model really
+    produces them, or if the step may not be repeated.
     """
     compare_holders: Callable[[], None] = lambda: None
-    """Verifies that the state is not corrupt, from ``before_step``."""
+    """A callback that compares the ranks' copies of the state to detect corruption. Call it from ``before_step``."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class Check(StepObserver):
         """Called before the ranks align their copies of the state; see ``alignment.Inspector``."""
 
     def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None:
-        """Called on a rank whose tensor an alignment is about to replace. It must not use collectives."""
+        """Called before this rank's tensor ``own`` is replaced by another rank's copy. It must not use collectives."""
 
     def after_alignment(self) -> None:
-        """Called on all ranks after an alignment, which may happen before ``begin``."""
+        """Called on all ranks after they have made their copies of the state identical, possibly before ``begin``."""

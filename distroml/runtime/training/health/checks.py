@@ -23,5 +23,5 @@ def checks_of(context: CheckContext) -> list[Check]:
     if context.strategy.spec.health.on_divergence is not None and "divergence" not in failed:
         checks.append(Divergence(context))
     if can_examine(context) and "slow_ranks" not in failed:
-        checks.insert(0, SlowRanks(context))  # it times steps without what the others add
+        checks.insert(0, SlowRanks(context))  # first, so that it does not time the others
     return checks

@@ -1,7 +1,7 @@
-"""Keeps an error inside a check from failing the job.
+"""Keeps an error inside a health check from failing the job.
 
-The other ranks may be waiting for this one in any exchange. So it ends the generation, as the loss of a peer would, and the same
-processes go on from the same step without that check.
+The other ranks may be waiting for the failed rank in any collective. That rank therefore ends the generation, as the
+loss of a peer would, and the same processes continue from the same step without that check.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def guarded(name: CheckName, hooks: tuple[str, ...] = HOOKS) -> Callable[[CheckC
 
 
 def described(error: Exception) -> str:
-    """Return an error's class and the beginning of its text."""
+    """Return an error's type and message, truncated to ``MAX_ERROR_CHARS``."""
     return traceback.format_exception_only(error)[0].strip()[:MAX_ERROR_CHARS]
 
 
@@ -76,7 +76,8 @@ def _leave(context: CheckContext, name: CheckName, error: Exception) -> NoReturn
         failed_check=name,
     )
     context.send(anomaly)
-    # If the coordinator first heard that the others have lost a peer, it would count a failure.
+    # Wait for the coordinator to end the generation. If the other ranks reported a lost peer first, it would count a
+    # failure.
     deadline_s = time.monotonic() + MAX_WAIT_S
     while group.broken is None and time.monotonic() < deadline_s:
         time.sleep(POLL_S)

@@ -217,7 +217,7 @@ def _has_values(tensor: Tensor | None) -> TypeGuard[Tensor]:
 
 
 def total_of(gradient: Tensor | None) -> Tensor | None:
-    """Return a number that can take a gradient's place for a recorder that is not exact."""
+    """Reduce a gradient to a scalar that shows whether it is finite, or return None if it has no dense values."""
     return _total([gradient]) if _has_values(gradient) else None
 
 

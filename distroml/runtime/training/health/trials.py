@@ -72,7 +72,7 @@ def places_in(context: CheckContext, turn: int = 1) -> list[int]:
     shards, nodes = context.dist.shards, context.strategy.rank_context.layout.nodes
     teams = context.strategy.teams or [[shard] for shard in range(shards.count)]
     ranks = [list(map(shards.owner_of, team)) for team in teams]
-    # The probe of their rounding tries few kernels, so a different processor counts too.
+    # Compare whole platforms, since the rounding probe tries only a few kernels.
     platforms: Sequence[Hashable] = context.platforms or [None] * shards.world_size
     others = places_elsewhere(
         [" ".join(nodes[rank] for rank in team) for team in ranks],
@@ -119,7 +119,7 @@ def _weighted_trial(
     count_units, weightings = context.step_context.count_units, context.step_context.weightings
     if count_units or not places[0]:
         return _trial(context, shards, places, clock)
-    # In a run's first step the shard in the first place sets the unit by which all are weighted.
+    # In a run's first step, the shard at position 0 sets the reference count by which all losses are weighted.
     if not weightings.of_this_step():
         _trial(context, shards, range(len(places)), clock)
     count_units[:] = weightings.of_this_step()
@@ -164,7 +164,7 @@ def _withdrawn_pass(
 
 
 class _Withdrawal(AttemptObserver):
-    """Collects the results of a trial, and withdraws it before its update."""
+    """Collects the results of a trial, and raises ``StepRepeated`` to prevent its update."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder

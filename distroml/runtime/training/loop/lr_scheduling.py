@@ -120,8 +120,7 @@ def schedulers_in(scheduler: Any) -> Iterator[Any]:
 def _mentions_step(code: CodeType, *, of_self: bool) -> bool:
     """Return whether ``code`` or a nested function accesses ``scheduler.step``.
 
-    Args:
-        of_self: ``self.scheduler`` counts as well.
+    ``self.scheduler.step`` counts only if ``of_self`` is set.
     """
     # Disassembling takes a millisecond for each function, and a recovery waits for it.
     read = (

@@ -103,7 +103,10 @@ class ProgressReporter(AttemptObserver):
     def measure_step(
         self, metrics: dict[str, float], samples: int, times: StepTimes
     ) -> dict[str, float]:
-        """Count a step's time and traffic, and return ``metrics`` with its speed added, as far as there is room."""
+        """Record a step's time and traffic, and return ``metrics`` with its duration, throughput and traffic added.
+
+        The data-wait and traffic metrics are omitted if they would exceed ``MAX_METRIC_NAMES``.
+        """
         data_wait_s = times.data_wait_s if self._reads_registered_dataset else None
         self._clock.add(
             times.step_s, times.read_s, times.waited_s, times.least_waited_s, data_wait_s

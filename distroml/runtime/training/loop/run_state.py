@@ -39,7 +39,7 @@ from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.training.step.undo.state_copy import Serializer
 
 EVALUATED_VALUE = "evaluated"
-"""The blob key for the step of the last evaluation. Like the ledger, it belongs to the runtime."""
+"""The key under which the runtime stores the step of the last evaluation in a serialized state."""
 RUN_VALUE = "distroml"
 """Key of everything else that belongs to the run: ``control``, ``data`` and the loss scale."""
 GRADIENT_PREFIX = f"{VALUES_PREFIX}gradients/"
@@ -109,14 +109,16 @@ class Run:
     variables: Variables = field(default_factory=Variables)
     """The variables outside the training state that the user's code changes."""
     measured_at: dict[str, int] = field(default_factory=dict)
-    """The step of each metric that must not rank the checkpoint of another step."""
+    """The step at which each evaluation metric was measured, so that it ranks only that step's checkpoint."""
 
     def __post_init__(self) -> None:
         modes.begin_to_train(self.state.model)
 
     def note(self, values: dict[str, float]) -> None:
-        """Record new values. Beyond the limit, older metrics are kept in name order, so all ranks
-        keep the same."""
+        """Record the latest metric values.
+
+        Beyond ``MAX_KEPT_METRICS``, older metrics are retained in name order, so that all ranks retain the same ones.
+        """
         older = {name: value for name, value in self.metrics.items() if name not in values}
         kept = first_of(older, MAX_KEPT_METRICS - len(values))
         newest = {**self.metrics, **values}

@@ -42,13 +42,13 @@ EXPECTS_METRICS = 256
 
 
 class MetricExchange:
-    """Averages the metrics that ``train_step`` returns, after steps on which all ranks agree.
+    """Averages the metrics that ``train_step`` returns across the ranks.
 
-    Many adapters return none, and should pay no round trip for that. So the first metrics that a rank returns wait for the next
-    step, whose flags tell the other ranks. From then on, they exchange after each step.
+    Many adapters return no metrics, and should not pay for a round trip. So a rank holds back its first metrics until
+    the next step, whose flags notify the other ranks. From then on, the ranks exchange metrics after every step.
 
     Args:
-        may_differ: whether the ranks may return metrics in different steps. If not, nothing has to wait.
+        may_differ: whether the ranks may return metrics in different steps. If not, nothing is held back.
     """
 
     def __init__(self, dist: Dist, *, may_differ: bool) -> None:
@@ -71,7 +71,7 @@ class MetricExchange:
         return (self._has_seen_metrics or not can_wait) if self._may_differ else bool(metrics)
 
     def hold(self, metrics: dict[str, float], samples: int) -> None:
-        """Keep the metrics of a step after which no exchange is due."""
+        """Store a step's metrics until ``average_held``, because the ranks do not exchange any after this step."""
         self._held = metrics, samples
 
     def average_held(self) -> dict[str, float]:
@@ -82,7 +82,11 @@ class MetricExchange:
     def average(
         self, metrics: dict[str, float], samples: int, loss: float | None, counted: float = 0.0
     ) -> tuple[float | None, dict[str, float]]:
-        """Return the mean loss, if all ranks have one, and the mean of each metric over the ranks that have it."""
+        """Return the mean loss, if all ranks have one, and the mean of each metric over the ranks that have it.
+
+        All ranks must call this together. Metrics are weighted by ``samples``, and the loss by ``counted``, the number
+        of samples or targets that it averages over.
+        """
         dist, order = self.dist, self.dist.shards.ranks_in_order
         rows = dist.all_gather(_row(metrics, samples, loss, counted))
         mean_loss, values = _means([rows[rank] for rank in order])

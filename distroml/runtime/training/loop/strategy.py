@@ -103,7 +103,7 @@ class Strategy(StepRules):
     def leave(self) -> None:
         """Release the generation's resources, but keep the pieces. May be called mid-step or before ``join``."""
 
-    # --- the state at rest -------------------------------------------------------------------------------------
+    # --- saving and restoring the state ------------------------------------------------------------------------
 
     def before_saving(self, state: TrainState) -> None:
         """Called on all ranks before they save a checkpoint. May wait for other ranks."""
@@ -133,11 +133,11 @@ class Strategy(StepRules):
         return StateBlob({}, {})
 
     def give(self, state: TrainState) -> dict[int, StateBlob]:
-        """Return this rank's pieces as of ``state.step``, without copying their tensors."""
+        """Return this rank's pieces of the sharded state as of ``state.step``, without copying their tensors."""
         return {}
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
-        """Replace all of this rank's pieces with ``pieces``.
+        """Replace all of this rank's pieces of the sharded state with ``pieces``.
 
         Their tensors may be kept without a copy; some are those that ``give`` returned. What is missing, such as an
         optimizer's state or tensors with ``STRATEGY_PREFIX``, is reset.
@@ -159,7 +159,7 @@ class Strategy(StepRules):
 
     @property
     def repeats_steps(self) -> bool:
-        """Whether all ranks can withdraw a pass over a step together, as trials and ``StepRepeated`` need it."""
+        """Whether all ranks can roll back and recompute a step together, as health checks require."""
         return True
 
     @property

@@ -47,7 +47,7 @@ class SynchronousStepper(Stepper):
         self._own_loss: bool | None = None
         """The value of ``RunControl.own_loss`` that the previous step showed.
 
-        A failure may have kept another rank from seeing the same, so it counts only once the next step is complete.
+        A failure may have kept another rank from seeing it, so it takes effect only once the next step is complete.
         """
 
     def advance(self) -> Boundary | None:
@@ -127,7 +127,7 @@ class SynchronousStepper(Stepper):
         return lr_scheduling.places(self.training.state.scheduler) != self._scheduler_before
 
     def _skip(self, batch: LocalBatch, previous_epoch: int) -> Boundary | None:
-        """Leave out the step that an observer has just withdrawn."""
+        """Skip the step for which an observer has just raised ``StepSkipped``."""
         training = self.training
         if self._metrics.may_hold:
             self._report_held_metrics(training.state.step, previous_epoch)
@@ -137,7 +137,7 @@ class SynchronousStepper(Stepper):
         return training.skip(skipping.SkippedBatch(batch.epoch, batch.ends_epoch))
 
     def _record(self, attempt: AttemptResult, batch: LocalBatch) -> StepResult:
-        """Make a completed step part of the run, without any other rank."""
+        """Record a completed step in the run and advance the scheduler, without communicating with other ranks."""
         training, totals = self.training, attempt.totals
         training.run.state = attempt.state
         if self._own_loss is not None:
@@ -196,7 +196,7 @@ class SynchronousStepper(Stepper):
         )
 
     def _report_held_metrics(self, step: int, epoch: int) -> None:
-        """Report, in a second record of their step, the metrics that had to wait for the step after it."""
+        """Average the metrics that were held back after ``step``, and report them in a second record of that step."""
         if values := self._metrics.average_held():
             self.training.run.note(values)
             self.training.reporter.send_metrics(MetricRecord(step, epoch, time.time(), values))

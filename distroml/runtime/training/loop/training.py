@@ -87,16 +87,20 @@ class Boundary(NamedTuple):
 
 
 class Stepper(ABC):
-    """Takes the steps between two meetings of the ranks: a synchronous step, a round of local SGD, or pushes to servers."""
+    """Runs the steps between two synchronization points of the ranks.
+
+    These are one synchronous step, a round of local SGD, or a series of pushes to parameter servers.
+    """
 
     def __init__(self, training: Training) -> None:
         self.training = training
 
     @abstractmethod
     def advance(self) -> Boundary | None:
-        """Train up to the next meeting, and return what the ranks agreed on there; None if the step was withdrawn.
+        """Train up to the next synchronization point, and return the requests that the ranks agreed on there.
 
-        Each step is recorded as soon as it is final, so that it still counts if a rank is lost before the meeting.
+        The result is None if the step was rolled back. Each step is recorded as soon as it is final, so that it still
+        counts if a rank is lost before the ranks synchronize.
 
         Raises:
             CollectiveBroken: a rank was lost. The run is at the last step that was recorded.
@@ -121,7 +125,7 @@ class Training:
     total_steps: int | None
     """The number of the last step; None if the data has no length, so that ``hyperparameters.epochs`` decides."""
     flags: Callable[[], int]
-    """Returns what the agent asks of this rank for the next step boundary, such as ``STOP``."""
+    """A callback that returns the agent's requests for this rank's next step boundary, such as ``STOP``."""
     first_boundary: Boundary = Boundary()
     """The requests that the ranks agreed on during recovery, for the step from which they resume."""
     save_request: Callable[[], int] = lambda: 0
@@ -151,10 +155,10 @@ class Training:
         self._saves = schedule.save_frequency(spec, batches)
         self._saves_best, self._saves_milestones = saves_best(spec), schedule.saves_milestones(spec)
         self._withdrawal_reason = ""
-        """Why the run was over before the last step that was attempted.
+        """The reason why the run had ended before the last step that was attempted.
 
         Another rank may have left that step without learning this, so it is not part of the run's state. The request to
-        stop is, and the ranks derive the reason again when they next meet.
+        stop is, and the ranks derive the reason again when they next synchronize.
         """
 
     @property
@@ -193,7 +197,7 @@ class Training:
         return 0 if self._is_over else flags
 
     def _between_steps(self, boundary: Boundary) -> None:
-        """Run the checks, the evaluation and the checkpoint that are due where the ranks have met."""
+        """Run the health checks, the evaluation and the checkpoint that are due at a synchronization point."""
         began_s = time.perf_counter()
         asked = boundary.save_request > self.handled_request
         ends = bool(boundary.flags) or self._is_over
@@ -271,7 +275,7 @@ class Training:
     # --- for steppers: after a step ----------------------------------------------------------------------------
 
     def record(self, result: StepResult) -> None:
-        """Enter a step into the run's data position, epoch count and sample ledger. No other rank is needed."""
+        """Update the run's data position, epoch count and digest of consumed samples for a step. Uses no collective."""
         run = self.run
         run.data = result.data
         if result.ends_epoch:
@@ -346,7 +350,7 @@ class Training:
         self.run.control.schedules_itself = True
 
     def settle_variables(self, flags: int = 0) -> None:
-        """Make the user's variables part of a completed step. Call it before anything that needs another rank."""
+        """Commit the user's variables after a completed step. Call this before anything that needs another rank."""
         if self.variables:
             self.variables.end_step(flags)
 
@@ -398,7 +402,7 @@ class Training:
         return max(0, self.state.step - 1) // every * every
 
     def has_reached(self, every_n_steps: int) -> bool:
-        """Return whether a multiple of ``every_n_steps`` has been reached since the ranks last met."""
+        """Return whether a multiple of ``every_n_steps`` has been reached since the previous synchronization point."""
         return self.state.step // every_n_steps > self._previous_meeting // every_n_steps
 
     def is_due(self, frequency: schedule.Frequency) -> bool:
@@ -435,7 +439,7 @@ class Training:
             self.replicas.align(self.strategy, self.run)
 
     def _evaluate(self) -> None:
-        """Evaluate once after a step, however often it was interrupted."""
+        """Evaluate the model and record the results, unless an evaluation at this step has already completed."""
         run, step = self.run, self.state.step
         if run.evaluated >= step:
             return
@@ -468,7 +472,11 @@ class Training:
             self.variables.after_evaluation()
 
     def _save_if_due(self, boundary: Boundary, *, asked: bool = False) -> None:
-        """Save this step if due. Unless it is required, it is left out while a rank is still busy, which that rank reports."""
+        """Start a checkpoint of this step if one is due, or was explicitly requested (``asked``).
+
+        An optional checkpoint is skipped while any rank is still writing an earlier one, and that rank reports the
+        skip. A required checkpoint is waited for.
+        """
         step, checkpointer, is_required = (
             self.state.step,
             self.checkpointer,

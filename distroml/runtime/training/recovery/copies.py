@@ -1,4 +1,4 @@
-"""Periodically copies pieces whose updates a buddy cannot repeat.
+"""Periodic backups of sharded state whose updates its redundant holders ("buddies") cannot recompute.
 
 A recovery rolls back to the newest complete set of copies.
 """
@@ -44,7 +44,10 @@ def copy_to_buddies(
 
 
 def send_kept(kept: Kept, step: int, group: RankGroup, layout: Layout) -> None:
-    """Send the kept pieces of ``step`` to their buddies, and drop older versions. It reads nothing of the live state."""
+    """Send the stored copies of ``step`` to their redundant holders, and drop older versions.
+
+    All ranks must call this together. The live state is not read.
+    """
     moves = [
         Move(piece, owner, buddy)
         for piece, (owner, *buddies) in enumerate(layout.holders)

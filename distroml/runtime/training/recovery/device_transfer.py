@@ -1,7 +1,7 @@
-"""Streams tensors from GPU to GPU in parts of bounded size, and verifies what has arrived.
+"""Streams tensors from GPU to GPU in parts of bounded size, and verifies them on arrival.
 
-An aborted exchange leaves garbage without an error, so tensors arrive in memory of their own, never in a live state. They
-count only once their checksum equals the sender's, which comes through host memory.
+An aborted exchange leaves garbage without raising an error, so tensors are received into separate memory, never into a
+live state. They are accepted only if their checksum equals the sender's, which is sent through host memory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Delivery(NamedTuple):
     device: torch.device = CPU
     """The device whose weights and optimizer state are sent directly, bypassing host memory."""
     on_progress: Callable[[int], None] = lambda size_bytes: None
-    """Called for each part that this rank has sent or received."""
+    """A callback that receives the size in bytes of each part that this rank has sent or received."""
     is_on_host: bool = False
     """Whether the state is a copy in host memory at both ends, all of which only passes through the device."""
     most_bytes: int = DEVICE_ROUND_BYTES

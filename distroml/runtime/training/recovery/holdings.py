@@ -19,7 +19,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 
 
 class Held(NamedTuple):
-    """A tensor of the common part, or a piece's region of one."""
+    """A tensor of the state that a rank holds: either a replicated one, or a region of a sharded one."""
 
     piece: int
     whole_name: str
@@ -33,7 +33,7 @@ class Handover:
     """How a generation got its state from the survivors of earlier ones. The same on all ranks."""
 
     copied: Set[tuple[int, int]] = frozenset()
-    """The (piece, rank) pairs in which the rank received the piece, and so is not an independent witness of it."""
+    """The (piece, rank) pairs in which the rank received the piece, so that its copy is not independent evidence."""
     disputed: tuple[tuple[int, ...], ...] = ()
     """The groups of survivors whose copies of a piece differed when one of them dropped it."""
 
@@ -48,7 +48,10 @@ def held_in(blobs: Mapping[int, StateBlob], but_for: str = VALUES_PREFIX) -> Ite
 
 
 def losing_a_witness(layout: Layout, held: Sequence[Collection[int]]) -> set[int]:
-    """Return the pieces that several ranks hold, and that one of these ranks must drop under ``layout``."""
+    """Return the state pieces that several ranks hold, and that one of these ranks must drop under ``layout``.
+
+    ``held`` lists the current pieces of each rank.
+    """
     counts = Counter(piece for pieces in held for piece in pieces)
     return {
         piece

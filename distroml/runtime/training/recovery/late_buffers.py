@@ -20,7 +20,7 @@ def names_in(state: TrainState) -> set[str]:
 
 
 def take_from_first_rank(strategy: Strategy, state: TrainState) -> None:
-    """Copy the late buffers of rank 0 to all ranks. All ranks must call this together.
+    """Copy rank 0's values of the buffers that change after ``dist.backward`` to all ranks. All ranks call this.
 
     Raises:
         CollectiveBroken: a rank is gone.

@@ -1,4 +1,4 @@
-"""Cuts the memory of tensors into rounds of bounded size."""
+"""Splits the memory of tensors into transfer rounds of bounded size."""
 
 from __future__ import annotations
 

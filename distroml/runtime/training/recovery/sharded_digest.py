@@ -119,7 +119,10 @@ def _hash_in_turns(
     parts: Mapping[str, Sequence[_Part]],
     own: Mapping[str, Tensor],
 ) -> str:
-    """Return the digest on rank 0, and nothing on the others. Of ``common``, only rank 0's tensors count."""
+    """Hash all tensors in order across the ranks. Return the digest on rank 0, and an empty string elsewhere.
+
+    The replicated tensors in ``common`` are read only on rank 0.
+    """
     traveling, unmet_bytes = _TravelingHash(group), 0
     update = traveling.sha256.update
     for name in hashed_names({*common, *parts} if group.rank == 0 else parts):
@@ -141,7 +144,11 @@ def _hash_in_turns(
 def _hash_parts(
     group: RankGroup, traveling: _TravelingHash, parts: Sequence[_Part], own: Mapping[str, Tensor]
 ) -> None:
-    """Hash the bytes of one tensor. The hash begins and ends on rank 0, which gathers the parts unless they are large rows."""
+    """Add the bytes of one sharded tensor to the hash, which starts and ends on rank 0.
+
+    For a large tensor that is sharded by rows, the hash moves to each holder if it can. Otherwise rank 0 gathers the
+    tensor.
+    """
     # Copied from a GPU before this rank's turn, while others hash.
     local = {
         part: own[part.stored_name].detach().cpu() for part in parts if part.rank == group.rank
@@ -172,7 +179,10 @@ def _gather_on_first(
 
 
 def _unless_drifted(group: RankGroup, digest: str, tensors: Mapping[str, Tensor]) -> str:
-    """Return rank 0's digest, or another one if a tensor of this rank differs from that of the first rank that has it."""
+    """Return rank 0's digest, or a different digest if this rank's replicated ``tensors`` have drifted.
+
+    Each tensor is compared with the copy of the first rank that has it.
+    """
     own = {
         name: _short_hash(tensors[name]) for name in hashed_names(tensors) if tensors[name].numel()
     }

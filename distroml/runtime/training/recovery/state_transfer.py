@@ -1,8 +1,8 @@
-"""Sends the newest state to the ranks that are behind.
+"""Sends the newest training state to the ranks that are behind.
 
-The holder of the furthest state describes it, and sends its small tensors in a few flat blocks of memory: to all at once, or
-straight to the one rank that is missing them. Those that are on GPUs stay there (``device_transfer``). The large tensors of a
-large state come from all ranks that have them (``striped_transfer``).
+The rank with the newest state sends a header, and then its small tensors packed into a few flat buffers. It broadcasts
+them, or sends them directly if only one rank is behind. GPU tensors go from device to device (``device_transfer``). The
+large tensors of a large state are *striped*: several holders each send a share (``striped_transfer``).
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def worth_striping(
     device: torch.device,
     prefixes: tuple[str, ...] = (MODEL_PREFIX, OPTIMIZER_PREFIX),
 ) -> list[str]:
-    """Return the names of the large tensors on ``device`` to stripe, or none if the state is small.
+    """Return the names of the large tensors on ``device`` to send from several ranks, or none if the state is small.
 
     Only names with one of ``prefixes`` qualify, because those tensors are identical on all holders.
     """
@@ -292,10 +292,11 @@ class Transfer:
         return arrived
 
     def attend(self, own: Callable[[], StateBlob] | None = None) -> None:
-        """Take part on a rank that is neither the source nor behind.
+        """Take part in the transfer on a rank that is neither the source nor behind.
 
         Args:
-            own: gives this rank's state. It is called only if this rank has striped tensors to send.
+            own: a callback that returns this rank's state. It is called only if this rank must send a share of the
+                tensors.
         """
         header, state_bytes = self._receive_header()
         full, rest = divmod(state_bytes, ROUND_BYTES)
@@ -369,7 +370,7 @@ class Transfer:
 
 
 def _or_zeros(tensor: Tensor | None, form: Form) -> Tensor:
-    """Return ``tensor`` if it has this form. Else zeros are sent in its place, which the source corrects."""
+    """Return ``tensor`` if it has the shape and dtype of ``form``, or else zeros, which the source will correct."""
     shape, dtype = form
     if tensor is not None and (list(tensor.shape), tensor.dtype) == form:
         return tensor

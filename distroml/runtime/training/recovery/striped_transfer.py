@@ -1,10 +1,11 @@
 """Copies large tensors from several holders in parallel, directly into the receivers' memory.
 
-The tensors are cut into blocks. Each sender sends a share of them to the first receiver, and each receiver forwards a round of
-blocks while it receives the next. So no rank sends or receives more than one state, however many lack it.
+The tensors are split into blocks. Each sender sends a share of them to the first receiver, and each receiver forwards
+one round of blocks while it receives the next. So no rank sends or receives more than one copy of the state, however
+many receivers there are.
 
-The copy of one rank, the source, counts. Receivers compare a checksum of each block with the source, which resends the
-blocks that differ. That covers both damage on the way and senders whose copies are not equal to it.
+One rank, the source, has the authoritative copy. Receivers compare each block's checksum with the source, which resends
+the blocks that differ. That covers both corruption in transit and senders whose copies differ from the source's.
 """
 
 from __future__ import annotations
@@ -44,10 +45,13 @@ Round = list[tuple[Block, int]]
 
 
 def choose_senders(holders: Sequence[int], receiver: int, nodes: Sequence[str]) -> list[int]:
-    """Choose the holders that send to ``receiver``: those on its node if there are any, else some of as many nodes as possible.
+    """Choose up to ``MAX_SENDERS`` of ``holders`` to send the state to ``receiver``.
+
+    If there are holders on the receiver's node, only those are used. Otherwise the senders are spread over as many
+    nodes as possible.
 
     Args:
-        nodes: the node of each rank; empty if unknown.
+        nodes: the node of each rank, or empty if unknown.
     """
     by_node: dict[str, list[int]] = {}
     for rank in holders:
@@ -197,7 +201,7 @@ def _reachable(target: Tensor, device: torch.device) -> Tensor:
 
 
 def _checksum(data: Tensor) -> Tensor:
-    """Sum the 64-bit words of ``data``, each row weighted by its place. Integers wrap around, so any device gets the same."""
+    """Return a position-weighted sum of the 64-bit words of ``data``, which wraps around identically on any device."""
     table, rest = rows_of_words(data, ROW_BYTES // WORD_BYTES)
     rows = table.sum(dim=1)
     terms = torch.cat([rows, rest.long()]) if len(rest) else rows

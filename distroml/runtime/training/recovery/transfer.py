@@ -1,4 +1,4 @@
-"""Sends pieces between any pairs of ranks at once, in rounds of bounded size."""
+"""Exchanges pieces of state and small serializable values between ranks."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def send_pieces(
 
 
 def gather_values(group: RankGroup, mine: _T, kind: type[_T]) -> list[_T]:
-    """Gather a small serializable value from each rank, in rank order."""
+    """Gather a small serializable value from each rank, in rank order. ``kind`` is the type to decode it as."""
     return exchange_values(group, [mine] * group.world_size, kind)
 
 

@@ -1,6 +1,8 @@
-"""Compares the ranks' changed variables, and mirrors the small ones that differ, so that they outlive their rank.
+"""Compares the user's variables across ranks, and backs up the small ones that differ.
 
-The mirrors are exchanged inside ``dist.backward``. So a rank that completes a step has the values of all others for that step.
+Variables that are equal on all ranks are *agreed*. Small ones that differ are *mirrored*: every rank stores the values
+of all others, so that they survive the loss of their rank. Mirrors are exchanged inside ``dist.backward``, so a rank
+that completes a step has all values for that step.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ class VariableSync(AttemptObserver):
         self._rounds_alike = context.rounds_alike
         spec = places.adapter.spec
         kind = spec.distributed.kind
-        # A parameter server may resume between two meetings, for which there are no copies.
+        # A parameter server may resume between two synchronization points, where no copies exist.
         variables.is_carried = arithmetic_flags.carries_variables() and kind != "parameter_server"
         variables.unmerged = places.differing
         self._has_rounds = kind in ("local_sgd", "diloco")
@@ -97,7 +99,7 @@ class VariableSync(AttemptObserver):
         return (checksum << _CHECKSUM_BITS | checksum ^ _CHECKSUM_MASK) << _FIRST_BIT
 
     def begin(self, state: TrainState) -> None:
-        """List the variables, and load those of the run."""
+        """Start tracking the user's variables, and restore the values that came with the recovered state."""
         shards = self._dist.shards
         self._tracker.begin(self._places, state)
         self._begins_run = state.step == 0
@@ -110,13 +112,15 @@ class VariableSync(AttemptObserver):
         self._report()
 
     def before_shard(self, index: int) -> None:
-        """Reset the agreed variables before each shard but the first, so that a counter still counts steps."""
+        """Reset the variables that are equal on all ranks before each later shard, so that a counter still counts
+        steps.
+        """
         # A mesh has run all of its passes before it goes through the shards.
         if index > 0 and not self._is_mesh:
             self._tracker.restore(self._variables.agreed)
 
     def before_update(self, totals: StepTotals) -> None:
-        """Exchange the mirrors while the step can still be withdrawn."""
+        """Back up the rank-specific variables on all ranks, while the step can still be rolled back."""
         self._tracker.note_early_changes()
         if self._variables.mirrors:
             self._staged = self._exchanged(self._variables.mirrors)
@@ -131,7 +135,7 @@ class VariableSync(AttemptObserver):
         self._tracker.commit_step(scans=_is_due(self._steps))
 
     def after_step(self) -> None:
-        """Mirror what has changed after ``dist.backward``, and compare the variables if that is due."""
+        """Back up rank-specific variables again after ``dist.backward``, and compare all variables if that is due."""
         variables, is_scanned = self._variables, _is_due(self._steps)
         if before := variables.mirrors:
             variables.mirrors = self._exchanged(before)
@@ -244,7 +248,9 @@ class VariableSync(AttemptObserver):
         return findings
 
     def _exchanged(self, mirrors: dict[Address, list[bytes]]) -> dict[Address, list[bytes]]:
-        """Return the present values of all shards, without the variables that some rank cannot send."""
+        """Exchange the mirrored variables and return each one's values by shard, omitting those that a rank cannot
+        send.
+        """
         shards = self._dist.shards
         room_bytes = min(MAX_MIRRORED_BYTES, MAX_ALL_MIRRORED_BYTES // shards.count)
         own: list[bytes | None] = []

@@ -50,7 +50,7 @@ class OnDisk(StateBlob):
 
 
 def spill_copies(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
-    """Copy the pieces of a rank that is in doubt, spilling large tensors to disk.
+    """Copy this rank's state pieces after an interrupted vote, spilling large tensors to disk.
 
     Most such copies are never used, and in memory they would nearly double the rank's footprint.
     """

@@ -52,7 +52,7 @@ class StepAdapter(Serializer, Protocol):
 
 
 class PartDone(BaseException):
-    """Raised to leave ``train_step`` once a part that is not the rank's last one has its gradients."""
+    """Raised to leave ``train_step`` after the backward pass of any micro-batch but the rank's last."""
 
 
 class StepHalfDone(DistroMLError):
@@ -85,7 +85,7 @@ class StepAttempt:
 
     start: StepStart
     part: BatchPart
-    """The part that ``train_step`` is computing."""
+    """The micro-batch that ``train_step`` is computing."""
     passes: BackwardPasses
 
     def __init__(
@@ -166,7 +166,7 @@ class StepAttempt:
         return parts_of(shard.batch, shard.samples, cutting, self._adapter.slice_batch)
 
     def _begin_part(self, part: BatchPart) -> None:
-        """Give a part the state and the random numbers that it would have on any other number of ranks."""
+        """Give a micro-batch the state and the random seed that it would have on any other number of ranks."""
         self.part, dist, starts_shard = part, self.dist, part.number == 0
         if not part.is_first:
             self.undo.rollback(Scope.SHARD if starts_shard else Scope.PART)
@@ -197,7 +197,7 @@ class StepAttempt:
                 self._approve_update(totals)
 
     def backward(self, loss: Tensor, count: object, metrics: dict[str, Any]) -> None:
-        """Carry out ``dist.backward``. It returns to ``train_step`` only for the rank's last part."""
+        """Implement ``dist.backward``. Raise ``PartDone`` unless this is the rank's last micro-batch."""
         part, spec = self.part, self.context.spec
         share = self.passes.begin(part, loss, count, metrics)
         for observer in self._observers:
@@ -212,7 +212,7 @@ class StepAttempt:
             seed_all(spec.seed, "update", self.dist.step, part.backward_calls)
 
     def _approve_update(self, totals: StepTotals) -> None:
-        """Give the observers their chance to withdraw the step. Once this returns, no other rank is needed."""
+        """Let the observers cancel the step before its update. Once this returns, no other rank is needed."""
         rules = self.context.rules
         self._totals = totals.after(self._totals)
         self.context.measure_wait()

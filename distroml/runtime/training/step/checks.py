@@ -66,7 +66,10 @@ def check_differing_parameters(*, can_copy: bool) -> None:
 
 
 def needs_one_part(does: str) -> DistroMLError:
-    """Return the error for an action that requires ``train_step`` to run only once per step."""
+    """Return the error for an action that requires ``train_step`` to run only once per step.
+
+    ``does`` describes the action, as in "calls dist.backward several times".
+    """
     return DistroMLError(
         f"train_step {does} in one step. That needs one part of the batch per worker, so leave out "
         "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call.",

@@ -31,10 +31,11 @@ class StepContext:
     """The objects and values that outlive a single ``StepAttempt``. Call ``attach`` before the first step.
 
     Args:
-        count_units: the run's ``RunControl.count_units``, which each completed step updates in place.
-        least_samples: the fewest samples that the model accepts at a time.
-        rounds_alike: false if the ranks' weights differ by rounding, so that steps must not compare them.
-        is_solo: whether each step is that of one logical shard without the other ranks, as under local SGD.
+        count_units: the stored loss weightings (``RunControl.count_units``), which each completed step updates in
+            place.
+        least_samples: the smallest batch that the model accepts.
+        rounds_alike: whether all ranks round identically. If not, steps must not compare their weights.
+        is_solo: whether each step computes one logical shard without the other ranks, as under local SGD.
     """
 
     rules: StepRules
@@ -134,7 +135,7 @@ class StepContext:
                 parameter.grad = None  # it is a view of a bucket
 
     def follow_the_model(self) -> None:
-        """Catch up with layers that the user's code has frozen, unfrozen, added or replaced."""
+        """Update the tracked parameters and statistics for layers that were frozen, unfrozen, added or replaced."""
         self.trained.refresh()
         self.statistics.follow(self.trained.modules)
         if self.sync is not None:

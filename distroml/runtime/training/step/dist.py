@@ -125,7 +125,7 @@ class Dist(Exchanges):
 
     @contextmanager
     def posing_as(self, rank: int, local_rank: int) -> Iterator[None]:
-        """Show the user's code other rank numbers for a while. The runtime's collectives use the group's."""
+        """Override ``rank`` and ``local_rank`` inside the block. The runtime's collectives still use the real rank."""
         own = self.rank, self.local_rank
         self.rank, self.local_rank = rank, local_rank
         try:

@@ -47,10 +47,10 @@ class Pace(NamedTuple):
 
 
 class NoteHeader(NamedTuple):
-    """The fixed header of a packed note.
+    """The fixed fields of a packed ``ShardNote``: the loss, counts and flags sent for one logical shard.
 
-    It is followed by the divisors of a representative part, the rank's ``Pace``, ``_more_evidence``, and the metric
-    sums.
+    They are followed by the divisors of a representative micro-batch, the rank's ``Pace``, ``_more_evidence``, and the
+    metric sums.
     """
 
     step: float
@@ -97,7 +97,7 @@ class StepTotals:
     save_request: int = 0
     """The newest request for a checkpoint that each rank is ready to handle after this step."""
     any_busy: bool = False
-    """Whether a rank was still writing an earlier shard."""
+    """Whether any rank was still writing an earlier checkpoint."""
     agree: bool = True
     """Whether all ranks sent the same parameter fingerprint, or none was needed."""
     data_wait_s: float = 0.0
@@ -108,7 +108,7 @@ class StepTotals:
     evidence: Evidence = Evidence()
     """A summary of how the losses of the batch's parts were averaged and weighted."""
     part: Share = Share(0, 0.0)
-    """A representative part, for comparing workers that step independently."""
+    """The loss description of a representative micro-batch, for comparing workers that step independently."""
     losses: tuple[float, ...] = ()
     """Each shard's loss, multiplied by its count."""
     balance: int = 0
@@ -164,7 +164,7 @@ class ShardNote:
 
 @dataclass
 class RankFacts:
-    """The values that a rank sends with each of its notes."""
+    """The rank-wide values that are sent with the ``ShardNote`` of each of the rank's shards."""
 
     step: int
     flags: int
@@ -194,7 +194,10 @@ def size_of(note: ShardNote) -> int:
 
 
 def _more_evidence(shard: Evidence) -> tuple[Any, ...]:
-    """Return the remaining evidence fields, or none in older jobs, whose ranks may run an earlier release."""
+    """Return the ``Evidence`` fields that ``NoteHeader`` omits.
+
+    Older jobs send none, since their ranks may run an earlier release.
+    """
     if not arithmetic_flags.compares_losses():
         return ()
     return shard.part.is_keyword, *shard[_FIXED_EVIDENCE:]

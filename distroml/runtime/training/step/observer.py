@@ -29,7 +29,7 @@ class AttemptObserver:
         """Called before anything is computed. What is pushed to ``undo`` runs if the attempt is rolled back."""
 
     def annotate(self, notes: Sequence[ShardNote]) -> None:
-        """Add values to the notes of this rank's shards, which reach all ranks with the gradients."""
+        """Add values to the ``ShardNote`` of each of this rank's shards. These reach all ranks with the gradients."""
 
     def before_shard(self, index: int) -> None:
         """Called before each logical shard of this rank, counted from 0. It must not use collectives."""
@@ -79,11 +79,11 @@ class StepObserver(AttemptObserver):
         """Called when a step that was not skipped is complete and reported."""
 
     def wants_meeting(self, step: int) -> bool:
-        """Return whether ranks that run ahead of each other should meet after ``step``, for ``between_steps``."""
+        """Return whether asynchronous ranks should synchronize after ``step``, so that ``between_steps`` runs."""
         return False
 
     def between_steps(self) -> None:
-        """Called whenever the ranks have met after a step, under any strategy, before they evaluate."""
+        """Called whenever the ranks have synchronized after a step, under any strategy, before they evaluate."""
 
     def before_handing_on(self) -> None:
         """Called, possibly repeatedly, before the state becomes a checkpoint, the next generation's, or the result."""

@@ -114,7 +114,10 @@ def _current() -> OptimizerWatch | None:
 
 
 class _GlobalHooks:
-    """One pair of torch's hooks for all watches: torch fails a step during which another thread adds or removes one."""
+    """A single pair of global optimizer hooks that all ``OptimizerWatch`` objects share.
+
+    Torch fails an optimizer step during which another thread adds or removes a global hook.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

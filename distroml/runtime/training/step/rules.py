@@ -94,7 +94,10 @@ class StepRules:
         readback.then(note)
 
     def normalize(self, parameters: Iterable[nn.Parameter], excess: float) -> None:
-        """Divide the summed gradients by ``excess`` (``weighting.units``). May wait for other ranks."""
+        """Divide the summed gradients by ``excess``, the ratio of the batch's actual loss count to the assumed one.
+
+        See ``weighting.units``. An override may wait for other ranks.
+        """
         for parameter in parameters if excess != 1 else ():
             if parameter.grad is not None:
                 parameter.grad.div_(excess)

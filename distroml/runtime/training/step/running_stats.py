@@ -55,7 +55,7 @@ class Peers:
     group: RankGroup
     shards: LogicalShards
     collectives: Callable[[], int]
-    """Returns how many collectives the user's steps have called so far."""
+    """A callback that returns how many collectives the user's steps have called so far."""
 
     def gather(self, messages: list[bytes]) -> list[bytes]:
         """Send a message for each of this rank's shards, and return those of all shards in order."""
@@ -168,7 +168,8 @@ class RunningStatistics:
         self._second.begin_step()
         self._collectives_before = self._collectives()
         self._remembered, self._parts, self._all_before = self._shared, [], None
-        # A cache is not shrunk again: the attribute that has its length would not follow.
+        # Caches are not restored to their old size, since an attribute that stores their length would not be restored
+        # with them.
         self._forms_before = [
             (entry, _in_present_form(entry))
             for entry in self._not_caches
@@ -221,7 +222,7 @@ class RunningStatistics:
         _put([(entry, part.clone().view(entry.form.dtype)) for entry, part in pairs])
 
     def begin_part(self, samples: int, *, adding: bool) -> None:
-        """Prepare for a part of a shard, resetting the values that do not carry over between parts.
+        """Prepare for a micro-batch, resetting the values that do not carry over between micro-batches.
 
         Args:
             adding: whether an earlier part of this shard has been computed.
@@ -248,7 +249,7 @@ class RunningStatistics:
         self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
 
     def end_part(self) -> None:
-        """Capture the results of a part's forward pass, before the backward pass can recompute any of it."""
+        """Capture the values after a micro-batch's forward pass, before the backward pass can recompute any of it."""
         if self._first_changes is not None:
             self._first_changes.report()
         if self._has_second_round and self._is_split:
@@ -325,7 +326,7 @@ class RunningStatistics:
             if of_several_steps and entry.rule.accumulates:
                 rows = packed
             elif of_several_steps and entry.rule is Rule.ONCE:
-                rows = held[:1]  # a shard that has sat a step out has not counted it
+                rows = held[:1]  # a shard that had no samples has missed a count
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
             part = rows[:, at : at + entry.nbytes].clone(memory_format=torch.contiguous_format)
             part, at = part.view(entry.form.dtype), at + entry.nbytes

@@ -1,9 +1,9 @@
 """Requests to leave the training loop before its last step, from the agent or from the user's code.
 
-``evaluate`` requests that on all ranks at once. ``train_step`` may request it on one rank only,
-when the others are already in the next step. So the request travels in that step's note, which all
-ranks have before the parameters change: they abandon the step, and the run ends where it was
-requested. If the rank is lost before it passes the request on, the request is lost too.
+A request from ``evaluate`` reaches all ranks at once. ``train_step`` may make one on a single rank, when the others are
+already in the next step. So the request is sent with that step's flags, which all ranks receive before the parameters
+change. They abandon the step, and the run ends where the request was made. If the rank is lost before it sends the
+request, the request is lost too.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ EARLY_STOP = 16
 
 
 class StepWithdrawn(BaseException):
-    """Raised to leave ``train_step`` in a step that does not count, because the run was over before it."""
+    """Raised to leave ``train_step`` and roll the step back, for example because the run had ended before it."""
 
 
 def take_stop(returned: Any) -> tuple[Any, bool]:
-    """Split what user code returned into its metrics and whether it asks to stop.
+    """Split the result of ``train_step`` or ``evaluate`` into its metrics and whether it asks to stop.
 
-    A number under that name is a metric.
+    Only a boolean under the key ``stop`` is a request. A number under that key is an ordinary metric.
     """
     if not isinstance(returned, Mapping) or not _is_bool(returned.get(STOP_NAME)):
         return returned, False

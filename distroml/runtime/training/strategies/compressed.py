@@ -1,6 +1,7 @@
-"""``data_parallel`` with ``compression``. With error feedback, piece i is what logical shard i has not sent yet.
+"""``data_parallel`` with gradient compression.
 
-A buddy cannot repeat that, so it gets a copy every ``copy_every_n_steps``, and a recovery replays the steps since.
+With error feedback, piece i of the state is the compression error of logical shard i. Another rank cannot recompute
+that, so a redundant holder gets a copy every ``copy_every_n_steps``, and a recovery replays the steps since then.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class WithErrorFeedback(Compressed):
             self.adapter.keep_first_values(state)
         return state
 
-    # --- the state at rest -------------------------------------------------------------------------------------
+    # --- saving and restoring the state ------------------------------------------------------------------------
 
     def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
         if piece == COMMON:
@@ -101,9 +102,9 @@ class WithErrorFeedback(Compressed):
         self._feedback.loss_scale = own * scale_of(loss)
 
     def commit(self, state: TrainState) -> None:
-        """Send the error feedback to the buddies before the update, if it is copied in every step.
+        """Send the error feedback to its redundant holders before the update, if it is copied in every step.
 
-        Once any rank has made the update, all holders therefore have the step's pieces.
+        Once any rank has applied the update, all holders therefore have the step's error feedback.
         """
         if self._copy_every > 1:
             return

@@ -8,5 +8,6 @@ from distroml.runtime.training.loop.strategy import Strategy
 class DataParallel(Strategy):
     """The strategy in which every rank holds the whole state, and applies the same update.
 
-    It has no pieces and needs no vote, since after a failure the most advanced rank has everything.
+    Nothing is sharded, and the ranks need not vote on an update, since after a failure the most advanced rank has
+    everything.
     """

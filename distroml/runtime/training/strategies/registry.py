@@ -34,7 +34,7 @@ _STEPPERS = {
     "diloco": "asynchronous.local_sgd.stepper.LocalStepper",
     "parameter_server": "asynchronous.parameter_server.stepper.ServerStepper",
 }
-"""The steppers of the strategies whose ranks do not meet in every step."""
+"""The steppers of the strategies whose ranks do not synchronize in every step."""
 
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:

@@ -1,7 +1,8 @@
-"""``zero``: each rank computes with the whole model, but keeps optimizer state for a part of it only.
+"""``zero``: each rank computes with the whole model, but stores optimizer state for only a part of it.
 
-In stage 2 gradients are added up at the owner of each piece, which passes the sums on to its buddies. In stage 1 all ranks get
-all sums, as with ``data_parallel``. Either way the holders update their parts, and the others fetch them before the next step.
+In stage 2, gradients are summed on the owner of each piece of the state, which forwards the sums to the redundant
+holders. In stage 1, all ranks get all sums, as with ``data_parallel``. Either way the holders update their shards, and
+the other ranks gather them before the next step.
 """
 
 from __future__ import annotations

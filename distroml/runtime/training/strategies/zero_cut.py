@@ -1,4 +1,4 @@
-"""Cuts a model into the pieces of ``zero``. Scripts use it too, without importing the step loop of adapters."""
+"""Partitions a model's parameters for ``zero``. Scripts use this too, without importing the adapters' training loop."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapt
         has_datasets: whether the job has pinned registered datasets.
 
     Raises:
-        InvalidSpec: the module, the class or a method of it is missing; the message names which.
+        InvalidSpec: the entrypoint's module, its class or a required method is missing.
     """
     before = frozenset(sys.modules if spec.entrypoint else ())  # copies many pages after a fork
     adapter_class: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter

@@ -87,8 +87,7 @@ class CNN(nn.Module):
 class Block(nn.Module):
     """A pre-norm transformer block: causal self-attention and a two-layer MLP, each with a residual.
 
-    Args:
-        is_last: no later layer needs the positions.
+    The last block (``is_last``) drops the token positions from its output, since no later layer needs them.
     """
 
     def __init__(self, width: int, heads: int, dropout: float, *, is_last: bool) -> None:

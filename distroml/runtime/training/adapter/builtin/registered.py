@@ -41,7 +41,7 @@ def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[
     This reads the first sample.
 
     Raises:
-        InvalidDataset: the model cannot read it; the message has advice.
+        InvalidDataset: the samples do not suit the model, or a required dataset option is missing.
     """
     first = _fields(dataset[0])
     if spec.model == "transformer":

@@ -1,12 +1,12 @@
-"""Connects the ranks of one generation: a Gloo group without any global state.
+"""Connects the ranks of one generation through a Gloo group that has no global state.
 
-Each generation has its own ``RankGroup``; nothing of c10d's globals is used, so nothing has to be cleaned up
-before the next one can exist in the same process.
+Each generation has its own ``RankGroup``. It uses none of c10d's globals, so the next group can be created in the same
+process without any cleanup.
 
-``abort``, from any thread, ends a generation for this rank: whoever waits for addresses, for the constructor or
-for a collective gets ``CollectiveBroken`` at once, and so do the ranks at the other ends, whatever Gloo is doing
-at the moment. Three things are needed for that. The store's waits end; the future of each running collective, on
-which callers wait, is set by hand; and the group's sockets are shut down, which makes Gloo's threads give up.
+Any thread may call ``abort`` to end the generation for this rank. Threads that wait for the rendezvous or a collective
+then get ``CollectiveBroken`` immediately, on this rank and on its peers. To achieve that, ``abort`` interrupts the
+store's waits, completes the future of each running collective, and shuts down the group's sockets, which unblocks
+Gloo's threads.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ COLLECTIVE_TIMEOUT_S = 600.0
 SLOWEST_TIMEOUT_S = 7 * 24 * 3600.0
 """The timeout of ``wait_for_slowest``, for ranks that take many steps between synchronizations."""
 DRAIN_TIMEOUT_S = 10.0
-"""How long a device may take to end the exchanges of an aborted generation."""
+"""How long a GPU may take to finish the queued collectives of an aborted generation."""
 DEVICE_POLL_S = 0.0001
 GLOO_THREADS = 2
 OPEN_FILES_PER_RANK = 4
@@ -113,7 +113,7 @@ class RankGroup(Group):
         """Exchange addresses with the other ranks, and connect to each of them.
 
         Raises:
-            CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
+            CollectiveBroken: a rank did not join in time or disconnected, or the group was aborted.
         """
         self.check()
         if self.world_size == 1:
@@ -341,7 +341,7 @@ class RankGroup(Group):
         self.check()
         works: list[c10d.Work] = []
         try:
-            for values, rank in receives:  # first: see ``duplex``
+            for values, rank in receives:  # post receives first; see ``duplex``
                 works.append(self._group.recv([values], rank, route.number))
             for values, rank in sends:
                 works.append(self._group.send([values], rank, route.number))
@@ -423,9 +423,9 @@ class RankGroup(Group):
 
 
 class _Reaper:
-    """Keeps a backend alive until its handle is gone, so that no thread that uses the handle runs the backend's destructor.
+    """Runs a Gloo backend's destructor in a background thread, once its process group is dropped.
 
-    The destructor joins Gloo's threads, and one whose message was cut off halfway stays until its timeout.
+    The destructor joins Gloo's threads, and a thread whose message was interrupted blocks until its timeout.
     """
 
     def __init__(

@@ -77,7 +77,8 @@ class DeviceGroup(Group):
     """The group that exchanges GPU tensors among the ranks of ``group``, of which there must be at least two.
 
     Args:
-        on_stuck: ends this process, given the reason. Called in any thread if an abort leaves the GPU waiting for ever.
+        on_stuck: a callback that exits this process, given the reason. It is called from a background thread if the GPU
+            is still blocked after an abort.
     """
 
     def __init__(
@@ -96,8 +97,8 @@ class DeviceGroup(Group):
         """Connect to the GPU of each other rank.
 
         Raises:
-            CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
-            InvalidSpec: such GPUs cannot be connected.
+            CollectiveBroken: a rank did not join in time or disconnected, or the group was aborted.
+            InvalidSpec: torch has no collective library for this vendor's GPUs.
         """
         torch_compat.require(torch_compat.Part.GPUS)
         built = threading.Event()
@@ -212,13 +213,13 @@ class DeviceGroup(Group):
         handle, self._handle = self._line, None
         if is_idle:
             self._calling.release()  # later calls find the group broken
-        with suppress(RuntimeError):  # what counts is whether the exchanges end
+        with suppress(RuntimeError):  # only whether the exchanges finish matters
             handle.abort()
 
     @contextmanager
     def _launching(self, operation: str) -> Iterator[None]:
         """Serialize a call into NCCL, which is not thread-safe, and record events before and after its work."""
-        self._make_room()  # not under the lock, which an abort wants
+        self._make_room()  # outside the lock, which an abort needs
         with self._calling, paused():
             self.check()
             try:
@@ -265,7 +266,7 @@ class DeviceGroup(Group):
     def _put_messages(self, operation: str, sends: Messages, receives: Messages) -> None:
         with self._launching(operation):
             for work in self._batch(sends, receives):
-                if work is not None:  # else it is on the present stream
+                if work is not None:  # None means that it runs on the current stream
                     work.wait()
 
     def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work | None]:
@@ -280,7 +281,8 @@ class DeviceGroup(Group):
             ]
             works += [line.send([tensor], rank, 0) for tensor, rank in sends]
         finally:
-            # NCCL counts open batches by thread, and would launch no later call of this one, on any communicator.
+            # Always close the batch. NCCL counts open batches per thread, and would otherwise launch none of this
+            # thread's later calls, on any communicator.
             if coalesces:
                 works = [torch_compat.end_coalescing(line, self._device)]
         return works
@@ -370,14 +372,14 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
             f"Torch cannot connect several of {maker.name}'s GPUs. Set resources.workers to 1.",
             field="resources.workers",
         )
-    torch.accelerator.set_device_index(device)  # each thread has its own
+    torch.accelerator.set_device_index(device)  # the current device is per thread
     renamed.empty_cache(device)  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
     plugin = torch_compat.backend_plugin(c10d.get_default_backend_for_device(device))
     kind: Any = plugin or getattr(c10d, f"ProcessGroup{maker.collectives}")
     if not plugin and maker.collectives == "XCCL" and "Options" not in vars(kind):  # torch 2.8
         backend = kind(store, group.rank, group.world_size)
-    elif not hasattr(kind, "Options"):  # all that torch asks of a plugin
+    elif not hasattr(kind, "Options"):  # plugins need only this signature
         backend = kind(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
     else:
         options = torch_compat.backend_options(kind, group.timeout_s)

@@ -51,7 +51,10 @@ class HostLine:
         _lines.pop(group, None)
 
     def open_early(self) -> None:
-        """Set up shared memory at the next exchange, for a strategy whose first step has enough exchanges to repay it."""
+        """Set up shared memory at the next exchange, instead of after ``OPEN_AFTER`` exchanges.
+
+        This pays off for strategies that perform many exchanges in their first step.
+        """
         self._calls = max(self._calls, OPEN_AFTER - 1)
 
     def barrier(self) -> None:
@@ -67,7 +70,7 @@ class HostLine:
         if pipes is None or size_bytes > SLOT_BYTES:
             group.all_gather_into(output, copies)
             return
-        # A slot is written again only behind the next barrier, before which all have read it.
+        # The two slots alternate. A slot is reused only after the next barrier, by which time all ranks have read it.
         turn, self._gathers = self._gathers % 2, self._gathers + 1
         self._sizes[group.rank][turn] = size_bytes
         self._slots[group.rank][turn][:size_bytes].copy_(copies.view(-1)[:size_bytes])
@@ -155,7 +158,7 @@ def _connect(group: RankGroup) -> _Pipes | None:
             for pid, number in places:
                 others.append(os.open(f"/proc/{pid}/fd/{number}", os.O_WRONLY | os.O_NONBLOCK))
                 opened.callback(os.close, others[-1])
-        # Nothing is written before this shows that each rank still had its pipe under that number.
+        # Write nothing until this all-gather proves that every rank's descriptor still referred to its pipe.
         if not group.all_gather(torch.tensor([len(others) == len(places)])).all():
             return None
         opened.pop_all()

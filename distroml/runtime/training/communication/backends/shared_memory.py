@@ -1,9 +1,8 @@
-"""Memory that the ranks of one host share, so that their gradients need not go through the network stack.
+"""Memory that the ranks of one host share, so that their gradients bypass the network stack.
 
-Each rank makes a piece of anonymous memory and tells the others its process and descriptor; they
-find it under ``/proc``. It has no name in any file system, so nothing is left behind, however a
-rank ends. Ranks that cannot see each other's, since they are on other hosts or in other containers,
-go through the network as usual.
+Each rank creates an anonymous memory file and sends its pid and descriptor to the others, which open it through
+``/proc``. The file has no name in any file system, so nothing is left behind, however a rank exits. Ranks on different
+hosts or in different containers cannot open each other's files, and use the network instead.
 """
 
 from __future__ import annotations
@@ -37,7 +36,8 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     """
     token = secrets.token_bytes(TOKEN_BYTES)
     descriptor = _make(token, size_bytes)
-    # A rank that has shared before most likely will again, and has the time: it waits for a new one below.
+    # If sharing has worked before, it will probably work again. Allocate huge pages early then, while this rank would
+    # otherwise only wait for a new rank.
     is_early = _has_shared.is_set()
     try:
         if is_early and descriptor is not None:
@@ -76,8 +76,9 @@ def _make(token: bytes, size_bytes: int) -> int | None:
 
 
 def _open(address: list[int], size_bytes: int) -> Tensor | None:
-    """Map the memory that a rank announced; None if this process cannot see it, or finds something
-    else in its place."""
+    """Map the segment at ``address`` (pid, descriptor, token), or return None if it is inaccessible or has another
+    token.
+    """
     pid, number, *token = address
     path = f"/proc/{pid}/fd/{number}"
     with suppress(OSError, RuntimeError):

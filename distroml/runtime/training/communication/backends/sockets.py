@@ -28,11 +28,10 @@ def open_sockets() -> dict[str, int]:
 
 
 def shut_down(names: frozenset[str] | None, but_for: frozenset[str] = frozenset()) -> int:
-    """Shut the TCP connections called ``names`` (None: all) down, except ``but_for``, and return
-    their number.
+    """Shut down the TCP connections in ``names`` (all, if None) except ``but_for``, and return their number.
 
-    Never a listening socket: Gloo's failing ``accept`` would end the process. Descriptors stay open; they are Gloo's
-    to close.
+    Listening sockets are skipped, since a failing ``accept`` in Gloo would terminate the process. The descriptors stay
+    open for Gloo to close.
     """
     count = 0
     for connection in _duplicates(names, but_for):
@@ -44,9 +43,9 @@ def shut_down(names: frozenset[str] | None, but_for: frozenset[str] = frozenset(
 
 @contextlib.contextmanager
 def reading_ended(names: frozenset[str] | None, but_for: frozenset[str]) -> Iterator[None]:
-    """End these TCP connections for this process alone, which closes them within the block.
+    """Shut down the reading side of TCP connections, so that Gloo can close them inside the block.
 
-    For the other ends they stay open until the process has ended. The arguments are those of ``shut_down``.
+    Peers see the connections as open until this process exits. The arguments are those of ``shut_down``.
     """
     connections = list(_duplicates(names, but_for))
     for connection in connections:

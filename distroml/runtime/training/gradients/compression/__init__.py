@@ -1,5 +1,6 @@
 """Gradient compression: the codecs, and the error feedback that compensates for what they drop.
 
-A codec works on each logical shard by itself, and sums are added in shard order, so the result is bitwise identical for any number of ranks.
-Exact sums belong to ``gradients``, and keeping the feedback through failures to ``strategies`` and ``elastic``.
+A codec compresses each logical shard separately, and sums run in shard order, so the result is bitwise identical for
+any number of ranks. Exact sums belong to ``gradients``. Preserving the error feedback across failures belongs to
+``strategies`` and ``recovery``.
 """

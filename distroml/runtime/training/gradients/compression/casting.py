@@ -1,7 +1,7 @@
-"""``bf16`` and ``fp16``: gradients travel in half precision. Nothing is kept between steps.
+"""The stateless ``bf16`` and ``fp16`` codecs, which send gradients in half precision.
 
-All strategies round identically: the gradient of each logical shard, whether it travels or not, and then their sum, which is added up in
-single precision.
+All strategies round identically. They round each logical shard's gradient, even if it is not sent, add the shards in
+single precision, and round the sum.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``ErrorFeedback``: what a codec has left out of each shard's gradients is added to the next ones.
+"""Error feedback, which adds the residual of compressing a shard's gradients to its next gradients.
 
-An exchange or a step that does not count leaves no trace in it. Its tensors are replaced and never changed in place, so an older
-version costs no copy.
+A discarded exchange or step leaves the residuals unchanged. Tensors are replaced and never modified in place, so
+retaining an older version needs no copy.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ErrorFeedback:
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """Undo all changes if the block raises."""
+        """Restore the stored compression errors and bases if the block raises."""
         before = dict(self._tensors)
         try:
             yield

@@ -1,4 +1,4 @@
-"""Sums of buckets that go through a codec; they take the place of the exact sum."""
+"""Compressed replacements for the exact sum of gradient buckets."""
 
 from __future__ import annotations
 

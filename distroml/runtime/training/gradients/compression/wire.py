@@ -1,4 +1,4 @@
-"""``Wire``: the two exchanges that codecs are made of, between logical shards wherever they are computed."""
+"""The sum and gather over logical shards that compression codecs use to communicate."""
 
 from __future__ import annotations
 

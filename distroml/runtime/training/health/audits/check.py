@@ -59,7 +59,7 @@ FINITE = "finite"
 
 
 class TrialObstacles(NamedTuple):
-    """The conditions that rule out trials on other ranks. Each applies if any rank reports it."""
+    """The conditions that rule out recomputing shards on other ranks. Each applies if any rank reports it."""
 
     have_ended: bool = False
     exchanges: bool = False
@@ -87,9 +87,9 @@ class Audit:
     passes: dict[int, list[Pass]] = field(default_factory=lambda: defaultdict(list))
     """The passes so far for each call of ``dist.backward``, numbered from 1."""
     repeats: Counter[int] = field(default_factory=Counter)
-    """The number of times that the step was withdrawn in each call."""
+    """The number of times that the step was undone and repeated, by call of ``dist.backward``."""
     is_due: bool = True
-    """Whether the first call needs another trial."""
+    """Whether the first ``dist.backward`` must be recomputed on other ranks before the next local pass."""
     doubted: tuple[Error, Hashable] | None = None
     """An error that the user's code may have caused, with the correct value."""
     has_doubted: bool = False
@@ -128,7 +128,7 @@ class Audits(RecordingCheck):
         """The latest step whose non-finite result was accepted as the model's own."""
         self._audit: Audit | None = None
         self._is_given_up = False
-        """Whether the present step cannot be withdrawn."""
+        """Whether the current step's audit was abandoned because the step cannot safely be repeated."""
         self._standing: TrialObstacles | None = None
         self._marked: set[Suspect] = set()
         self._unexplained = 0
@@ -145,7 +145,8 @@ class Audits(RecordingCheck):
         context.strategy.probe.is_on = self._spec.health.repeat_not_finite
         context.requests.audit = self._on_request
         if self._every:
-            # Unless all are audited, not the first: a recovery ends with it, and it may set up what later ones use.
+            # Skip the generation's first step unless every step is audited. It completes a recovery, and may initialize
+            # things that later steps use.
             first = context.run.state.step + 1 + (self._every > 1)
             self._next_audited = next_audited(first, self._every, self._spec.seed)
 
@@ -253,7 +254,7 @@ class Audits(RecordingCheck):
         self._stop_recording()
 
     def _is_harmless(self, audit: Audit, call: int) -> bool:
-        """Return whether the present pass may be computed again."""
+        """Return whether the current pass can safely be repeated. If a sampled audit cannot, clear ``is_auditing``."""
         results = audit.passes[call][-1].results
         may_be_overflow = not audit.is_whole and all(
             math.isfinite(shard_result.loss) for shard_result in results
@@ -278,7 +279,7 @@ class Audits(RecordingCheck):
             self._agree()
         if not audit.has_compared_holders and self._has_trouble(audit):
             audit.has_compared_holders = True
-            context.requests.compare_holders()  # a damaged weight would look like a host that errs in every pass
+            context.requests.compare_holders()  # or corrupt weights would look like a faulty host
         backup = context.backups.plan(shards)
         if self._effects is not None and self._is_asked_for:
             backup.restore_variables = self._effects.keep_attributes(context)
@@ -329,7 +330,7 @@ class Audits(RecordingCheck):
     # --- decisions ---------------------------------------------------------------------------------------------
 
     def _decide(self, audit: Audit, call: int) -> None:
-        """Withdraw the pass, or report what the passes have shown."""
+        """Compare the passes so far, and then repeat the step, report their errors or end audits, as needed."""
         verdict = self._judge(audit, call)
         if verdict.outcome is not Outcome.OPEN and (error := self._doubtful(audit, verdict)):
             audit.doubted, audit.has_doubted = (error, verdict.sound[error.shard]), True
@@ -395,7 +396,7 @@ class Audits(RecordingCheck):
         return (result.loss, result.gradients) if self._compares_bits else FINITE
 
     def _has_trouble(self, audit: Audit) -> bool:
-        """Return whether the step was withdrawn for a suspected fault, rather than for a routine second pass."""
+        """Return whether the step was repeated for a suspected fault, rather than for a routine second pass."""
         for call in audit.repeats:
             passes = audit.passes[call]
             if len(passes) > 1 or not passes[0].is_recorded:
@@ -413,9 +414,9 @@ class Audits(RecordingCheck):
         is_finite = any(error.is_finite for error in verdict.errors)
         is_scaled = scales_loss(self._adapter, context.run.state)
         if not self._compares_bits and (is_finite or is_scaled):
-            return  # where bits differ, so may an overflow
+            return  # nondeterministic kernels may overflow in only some passes
         if is_persistent and is_finite and not self._every:
-            self._end(findings.DEPENDS_ON_RANK)  # nobody has asked for equal bits
+            self._end(findings.DEPENDS_ON_RANK)  # no bitwise audits are scheduled
             return
         ranks = {self._culprit(passes, verdict, error) for error in verdict.errors} - {None}
         units = {self._unit_of(rank) for rank in range(context.group.world_size)}
@@ -436,14 +437,14 @@ class Audits(RecordingCheck):
         self._marked.update(fault.suspects)
         # A collective spreads one host's error to all.
         self._unexplained += is_finite and not fault.suspects and not standing.exchanges
-        # An acquittal comes first, since the log takes only one of a step's anomalies that are alike.
+        # Report an acquittal first, since the replicated log keeps only one of a step's similar anomalies.
         if finding.ends_audits or self._unexplained >= findings.MAX_UNEXPLAINED:
             self._end(finding.ends_audits or findings.NOW_AND_THEN)
         if finding.anomaly is not None:
             context.report(finding.anomaly)
 
     def _culprit(self, passes: Sequence[Pass], verdict: Verdict, error: Error) -> int | None:
-        """Return the rank that caused ``error``, or None if it came from a team that was not recorded."""
+        """Return the rank that caused ``error``, or None if several ranks computed the shard in an unrecorded pass."""
         wrong = passes[error.number]
         if not wrong.is_recorded and not wrong.results[error.shard].stages:
             return None if self.context.strategy.teams else error.rank
@@ -519,6 +520,6 @@ class Audits(RecordingCheck):
         return frozenset(self._unit_of(rank) for rank, _ in result.work)
 
     def _unit_of(self, rank: int) -> Hashable:
-        """Return the unit that is blamed for a rank's errors: its node, or the rank itself on GPUs or a single node."""
+        """Return the fault domain blamed for a rank's errors: its node, or the rank itself on GPUs or a single node."""
         nodes = self.context.strategy.rank_context.layout.nodes
         return rank if self._spec.backend == "nccl" or len(set(nodes)) == 1 else nodes[rank]

@@ -10,7 +10,7 @@ from distroml.model.jobs.health import Anomaly, Remedy, RunHealth, Suspect
 from distroml.model.jobs.incidents import FailureKind
 
 PERSISTENT: Final = b"persistent"
-"""The evidence of an error that came in every pass."""
+"""The ``Anomaly.evidence`` of a miscalculation that occurred in every pass."""
 MAX_BLAMED_NODES: Final = 2
 NEAR_STEPS: Final = 5000
 """The window in which ``MAX_BLAMED_NODES`` other blamed nodes point to nondeterministic code instead."""

@@ -23,7 +23,7 @@ class Result(NamedTuple):
 
     rank: int
     unit: Hashable
-    """The unit that fails as a whole: the rank's node or GPU."""
+    """The fault domain that computed the result: the nodes or GPUs of the ranks involved."""
     value: Hashable | None
     """A value that is equal for identical results, or None if too little was recorded."""
 
@@ -103,9 +103,9 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
 
 
 def correct_value(results: Sequence[Result]) -> Hashable | None:
-    """Return a shard's correct value, or None if it is undecided.
+    """Return a shard's correct value by majority vote, or None if it is undecided.
 
-    The correct value has occurred at least twice, and comes from more units than any other.
+    The correct value has occurred at least twice, and no other repeated value comes from more nodes or GPUs.
     """
     known = [result for result in results if result.value is not None]
     if len({result.value for result in known}) == 1:
@@ -123,13 +123,16 @@ def correct_value(results: Sequence[Result]) -> Hashable | None:
         best = [value for value in best if counts[value] == max(map(counts.__getitem__, best))]
     if len(best) != 1:
         return None
-    # A lone voter may repeat its own error, until those who differ have failed to repeat theirs.
+    # A single voter may be repeating its own error, so it wins only once every voter has had a second try.
     tries = Counter(voter for voter, _ in votes)
     return best[0] if len(voters[best[0]]) > 1 or min(tries.values()) > 1 else None
 
 
 def may_blame(erring: set[Hashable], units: set[Hashable]) -> bool:
-    """Return whether the ``erring`` units can be blamed. If most hosts fail at once, the code is the cause."""
+    """Return whether the ``erring`` nodes or GPUs are few enough to blame: one, or at most half of ``units``.
+
+    If most of them fail at once, the cause is taken to be the code.
+    """
     return len(erring) == 1 or 0 < 2 * len(erring) <= len(units)
 
 

@@ -33,7 +33,7 @@ class Divergence(Check):
         super().__init__(context)
         self._responder = Responder(context)
         self._losses: list[tuple[float, float] | None] = []
-        """The loss and sample count of each ``dist.backward`` in this pass, or None if it counted nothing."""
+        """The loss and sample count of each ``dist.backward`` in this pass, or None for a loss without targets."""
         self._spike: Spike | None = None
 
     def begin(self) -> None:

@@ -25,7 +25,7 @@ Near zero, a single hard sample can multiply the loss without doing harm.
 
 
 class History(Struct, frozen=True, omit_defaults=True):
-    """The losses that a run has trained on."""
+    """The recent training losses of a run, against which spikes are detected."""
 
     losses: tuple[float, ...] = ()
     """The most recent losses, up to ``health.spike_window``."""
@@ -72,7 +72,7 @@ def finding_in(
 ) -> str:
     """Describe a step's loss spike or non-finite gradients, or return an empty string.
 
-    A loss that counted nothing is ignored.
+    The loss is ignored unless ``has_counted``, that is, unless it averages over at least one sample or target.
     """
     if has_counted and (spike := spike_in(history, loss, samples, rule)):
         return spike

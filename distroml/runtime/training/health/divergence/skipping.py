@@ -1,4 +1,4 @@
-"""A **skipped** step keeps its number and uses up its batch, but trains nothing: the ``continue`` of a plain loop."""
+"""Skipped steps, which keep their number and consume their batch but train nothing, like ``continue`` in a loop."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ class Skips:
     """The set of steps that a run skips. New entries apply only from the start of this generation.
 
     Args:
-        given: ``health.skip_steps``.
-        logged: ``RunHealth.skips``.
+        given: the steps that the user listed in ``health.skip_steps``.
+        logged: the steps that the replicated log marks as skipped (``RunHealth.skips``).
+        say: a callback that writes a message to the job's log.
     """
 
     def __init__(self, run: Run, given: Ranges, logged: Ranges, say: Callable[[str], None]) -> None:
@@ -70,7 +71,10 @@ class Skips:
 
 
 def pass_over(source: BatchSource, step: int, ranks: Ranks) -> SkippedBatch:
-    """Use up the batch that follows ``step`` steps. Samples that have an index are not read, since they may be unreadable."""
+    """Consume the batch after ``step`` completed steps, and return its position in the data.
+
+    Indexed samples are not read, since they may be unreadable.
+    """
     if source.has_ids and source.batches_per_epoch:
         cursor = source.cursor(step)
         return SkippedBatch(cursor.epoch, cursor.batch == source.batches_per_epoch - 1)
@@ -79,7 +83,10 @@ def pass_over(source: BatchSource, step: int, ranks: Ranks) -> SkippedBatch:
 
 
 def exchange_requests(group: RankGroup, flags: int, ready: int | None) -> Requests:
-    """Combine the requests of all ranks, which a trained step would send with its gradients."""
+    """Combine the stop and checkpoint requests of all ranks, which a trained step would send with its gradients.
+
+    ``ready`` is the number of this rank's checkpoint request, or None if the rank is still busy saving.
+    """
     rows = group.all_gather(torch.tensor([flags, ready or 0, ready is None], device="cpu")).tolist()
     for rank_flags, _, _ in rows:
         flags |= rank_flags

@@ -1,1 +1,1 @@
-"""Ranks that hold the same weights or optimizer state compare them, and find out whose were corrupt."""
+"""Detects corrupt weights or optimizer state by comparing the copies that several ranks hold."""

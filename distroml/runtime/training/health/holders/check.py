@@ -49,13 +49,19 @@ from distroml.runtime.training.step.notes import ShardNote, StepTotals
 from distroml.runtime.training.step.observer import StepRepeated
 
 WATCHFUL_STEPS = 200
-"""The number of steps for which ranks stay watchful after each difference but a run's first."""
+"""The number of steps for which ranks also compare before every update, after each difference but a run's first."""
 MAX_REPAIRS = 8
 """The most repairs within one step."""
 FIRST_COMPARED_STEP = 2
-"""The first comparison after ranks have copied a survivor's state: early, but not so as to delay the recovery."""
+"""The number of steps between copying a survivor's state and the first comparison.
+
+It is small, but not so small that the comparison delays the recovery.
+"""
 LEAST_OWN_STEPS = 4
-"""The number of steps with different weights but equal final states that shows intent, as with weight noise."""
+"""The fewest steps after which a difference in weights that vanishes between steps counts as deliberate.
+
+Weight noise causes such differences.
+"""
 
 
 def can_compare(context: CheckContext) -> bool:
@@ -96,9 +102,9 @@ class HoldersCompare(Check):
         self._idle_until = 0
         """The first step at which anything can be due. Checking in each step would use half a short step's budget."""
         self._is_unbalanced = False
-        """Whether the notes of a step have shown that traces differ."""
+        """Whether the checksums exchanged in a step have shown that ranks computed with different weights."""
         self._balance = 0
-        """The checksum that travels with the next step's notes; see ``Holders.balance``."""
+        """The weight checksum that is sent with the next step's losses; see ``Holders.balance``."""
         context.requests.compare_holders = self.compare_now
 
     @property
@@ -115,7 +121,7 @@ class HoldersCompare(Check):
         keep_coming = record.differences > 1 and self._step < record.last_step + WATCHFUL_STEPS
         return keep_coming or self.context.health.audits_all
 
-    # --- when ---------------------------------------------------------------------------------------------------
+    # --- when to compare ---------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         self._verdicts.begin()
@@ -223,7 +229,7 @@ class HoldersCompare(Check):
         shared = [entry for entry in held if entry.piece in self._holders.pieces]
         late = late_buffers.names_in(state)
         shared = [entry for entry in shared if entry.name not in late]
-        if self._is_mixed:  # all else may be derived from what ranks that round differently hold
+        if self._is_mixed:  # other tensors may derive from ranks that round differently
             shared = self._weights_and_slots(shared)
         named, trace = self._fingerprints(shared, self.context.run.trace)
         first_step, first_ns = self._timed or (self._step, began_ns)
@@ -258,7 +264,7 @@ class HoldersCompare(Check):
         ]
 
     def _is_meant(self, compared: Compared) -> bool:
-        """Return whether every step of this generation used different weights, which the code must intend."""
+        """Return whether the ranks' weights differed in every step of this generation, often enough to be deliberate."""
         steps = {step_of(difference.name) for difference in compared.trace}
         in_all = steps.issuperset(range(self._began_step + 1, self._step + 1))
         return in_all and len(steps) >= LEAST_OWN_STEPS
@@ -277,7 +283,7 @@ class HoldersCompare(Check):
             self._guarded_step = self._step
 
     def _conclude_replay(self, moment: ComparisonPoint) -> None:
-        """Finish the replay if it has passed the point at which the difference was found."""
+        """Finish the replay after a rollback, once it has passed the point at which the difference was found."""
         if (replay := self._verdicts.replay) is not None:
             is_there = (self._step, moment) == (replay.step, replay.moment)
             if self._step > replay.step or (is_there and moment is not ComparisonPoint.LATER):
@@ -320,7 +326,7 @@ class HoldersCompare(Check):
                 self._at_onset = by_piece.get(onset.piece)
             for piece, value in by_piece.items():
                 run.trace.setdefault(piece, {})[name] = value
-            if dist.device == CPU:  # elsewhere it would cost a wait
+            if dist.device == CPU:  # a GPU would have to be synchronized
                 self._balance = self._holders.balance(by_piece)
 
     def _follow_weights(self) -> None:
@@ -341,10 +347,10 @@ class HoldersCompare(Check):
                 del entries[name]
 
     def _guard(self, step: int) -> bool:
-        """Compare before the update, and return whether that was possible.
+        """Compare the ranks' copies of the state before the update, and return whether they were verified.
 
         Raises:
-            StepRepeated: a copy was corrupt, and is repaired.
+            StepRepeated: a corrupt copy has been repaired, so the step must run again.
         """
         self._guarded_step = None
         if self.context.attempt.has_changed_weights:

@@ -12,9 +12,12 @@ from distroml.runtime.training.health.holders.evidence import CONTROLS, MAX_ELEM
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 LEAST_JUMP = 0.01
-"""The smallest jump, relative to an element's magnitude or to the tensor's mean magnitude if that is larger."""
+"""The smallest difference that counts as corruption rather than rounding.
+
+It is relative to the element's magnitude, or to the tensor's mean magnitude if that is larger.
+"""
 LEAST_UNITS = 16
-"""The smallest jump, as a multiple of both the dtype's epsilon and the other elements' largest difference."""
+"""The factor by which corruption must exceed both the dtype's epsilon and the other elements' largest difference."""
 PART_ELEMENTS = 2**22
 """The number of elements compared at once, which bounds the memory needed."""
 
@@ -73,7 +76,7 @@ def _jumped(own: Tensor, theirs: Tensor, share: float, allowance: float) -> list
 
 
 def with_controls(indices: Sequence[int], tensor: Tensor) -> tuple[int, ...]:
-    """Return ``indices``, followed by control indices spread evenly over ``tensor``."""
+    """Return ``indices``, followed by evenly spaced indices of ``tensor`` that serve as a baseline for noise."""
     spread = dict.fromkeys(tensor.numel() * at // CONTROLS for at in range(CONTROLS))
     return (*indices, *(index for index in spread if index not in indices))
 

@@ -35,7 +35,7 @@ class ComparisonPoint(IntEnum):
 
 
 class Difference(Struct, frozen=True):
-    """A tensor, or an entry of the trace, of which holders have different fingerprints."""
+    """A tensor, or the weights used in one step, whose fingerprint differs between the ranks that hold it."""
 
     piece: int
     name: str
@@ -44,7 +44,7 @@ class Difference(Struct, frozen=True):
 
 
 class Side(Struct, frozen=True, array_like=True):
-    """Holders that agreed with each other."""
+    """A group of ranks whose copies of a tensor agreed with each other."""
 
     holders: tuple[Suspect, ...]
     fingerprint: int | None
@@ -53,7 +53,7 @@ class Side(Struct, frozen=True, array_like=True):
 
 
 class Clue(Struct, frozen=True, array_like=True):
-    """Some elements of a tensor that differed."""
+    """Sampled elements of a tensor that differed between ranks, stored for comparison with a replay."""
 
     piece: int
     name_crc: int
@@ -68,7 +68,7 @@ class Clue(Struct, frozen=True, array_like=True):
 
 
 class Onset(Struct, frozen=True, array_like=True):
-    """The first entry of the trace that differed."""
+    """The first traced step at which ranks computed with different weights."""
 
     piece: int
     step: int
@@ -110,14 +110,18 @@ def witnesses(ranks: Sequence[int], piece: int, copied: Set[tuple[int, int]]) ->
 def majority(
     difference: Difference, copied: Set[tuple[int, int]] = frozenset()
 ) -> list[int] | None:
-    """Return the ranks of the side with more than half of the witnesses, or None."""
+    """Return the group of agreeing ranks that has more than half of the votes, or None.
+
+    ``copied`` has the (piece, rank) pairs that were just received from another rank. They add no vote; see
+    ``witnesses``.
+    """
     sides = list(difference.sides.values())
     votes = [len(witnesses(side, difference.piece, copied)) for side in sides]
     return next((side for side, n in zip(sides, votes, strict=True) if 2 * n > sum(votes)), None)
 
 
 def outvoted(differences: Iterable[Difference], copied: Set[tuple[int, int]]) -> list[int]:
-    """Return the ranks that a majority contradicts."""
+    """Return the ranks that a ``majority`` contradicts in any of ``differences``."""
     ranks: set[int] = set()
     for difference in differences:
         if (right := majority(difference, copied)) is not None:
@@ -169,11 +173,11 @@ def follows_the_rank(record: HolderRecord, suspects: Sequence[Suspect]) -> bool:
 def wrong_by_replay(
     evidence: Evidence, samples: Mapping[int, Sequence[Sample]], traced: Sequence[int]
 ) -> tuple[Suspect, ...]:
-    """Return the holders that the replay contradicts, or none if it is inconclusive.
+    """Return the ranks whose earlier copies the replay contradicts, or none if it is inconclusive.
 
     Args:
-        samples: the samples of all holders, by clue index.
-        traced: the holders' trace entries at the onset.
+        samples: each holder's replayed values, keyed by index in ``evidence.clues``.
+        traced: each holder's replayed weight fingerprint at the first step that had differed.
     """
     verdicts = [_by_clue(clue, samples.get(at, ())) for at, clue in enumerate(evidence.clues)]
     wrong = {suspect for verdict in verdicts for suspect in verdict}

@@ -24,7 +24,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 Named = Mapping[int, Mapping[str, int]]
 """Fingerprints by piece and name."""
 BALANCE_MODULUS = 2**31 - 1
-"""A prime, so small that a float adds up the balances of all ranks exactly."""
+"""A prime that is small enough for a float to sum the checksums of all ranks exactly."""
 _STATE, _TRACE = 0, 1
 _KINDS = (_STATE, _TRACE)
 

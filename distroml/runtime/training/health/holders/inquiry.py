@@ -45,7 +45,7 @@ MAX_NAME_CHARACTERS = 80
 
 
 class Jump(Struct, frozen=True, array_like=True):
-    """Elements that a rank was about to replace in an alignment, and that differed by more than rounding."""
+    """Elements that differed by more than rounding when a rank's tensor was replaced by another rank's copy."""
 
     name: str
     source: int
@@ -79,7 +79,7 @@ class Inquiry:
             onset = Onset(
                 first.piece, step_of(first.name), step_of(first.name) - trace_every, sides
             )
-        # A difference begins in the optimizer's state if that has one, but fades there.
+        # List optimizer state last. A difference may start there, but it also decays there.
         state = sorted(
             compared.state, key=lambda difference: difference.name.startswith(OPTIMIZER_PREFIX)
         )
@@ -112,7 +112,10 @@ class Inquiry:
         return Side(self.suspects(ranks), value, values)
 
     def _clue(self, difference: Difference, own: Tensor | None) -> tuple[Clue, bool]:
-        """Return a clue from the two largest sides of ``difference``, and whether many elements differ."""
+        """Sample the differing tensor on the two largest groups of agreeing ranks. All ranks call this.
+
+        The second result is False if the difference was narrowed down to a few elements.
+        """
         largest, other = _largest(difference)
         clue, is_broad = None, True
         source, target = difference.sides[largest][0], difference.sides[other][0]
@@ -165,7 +168,7 @@ class Inquiry:
         )
 
     def evidence_of(self, own: Sequence[Jump]) -> Evidence | None:
-        """Gather the jumps that all ranks have seen and return them as evidence, or None if there are none."""
+        """Gather each rank's ``jump_in`` results and return them as evidence, or None if there are none."""
         by_name: dict[str, list[Jump]] = defaultdict(list)
         for some in gather_values(self._group, list(own[:MAX_CLUES]), list[Jump]):
             for jump in some:
@@ -194,10 +197,11 @@ class Inquiry:
     def wrong_in(
         self, evidence: Evidence, held: Iterable[Held], traced: int | None
     ) -> tuple[Suspect, ...]:
-        """Return the holders that this replay contradicts. Call this at the step of ``evidence``.
+        """Return the ranks whose earlier copies this replay contradicts. Call this at the step of ``evidence``.
 
         Args:
-            traced: this rank's entry of the trace at the onset.
+            held: this rank's state tensors.
+            traced: this rank's weight fingerprint at the first step that had differed.
         """
         tensors = {(entry.piece, _crc(entry.name)): entry.tensor for entry in held}
         own_samples = {

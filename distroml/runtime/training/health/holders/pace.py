@@ -1,4 +1,4 @@
-"""Chooses how often holders compare and trace, to keep the overhead within a fixed share of step time."""
+"""Chooses how often ranks fingerprint and compare their state, to keep the overhead near a fixed share of step time."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def next_compared(step: int, every: int, saves_every: int | None) -> int:
 
 
 def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0) -> CheckIntervals:
-    """Choose the comparison and trace intervals from the ranks' timings.
+    """Choose the intervals of state comparisons and of weight fingerprints from the ranks' timings.
 
     Args:
         asked: the comparison interval, if the job sets one.
-        lost_steps: the extra cost of a comparison in steps, if ranks that run ahead must meet for it.
+        lost_steps: the extra cost of a comparison in steps, if asynchronous ranks must synchronize for it.
     """
     step_ns = max(1, min(timing.step_ns for timing in timings))
     trace_ns = max(timing.trace_ns for timing in timings)

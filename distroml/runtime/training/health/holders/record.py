@@ -1,4 +1,4 @@
-"""``HolderRecord``: what a run remembers of differences between holders."""
+"""A run's history of differences between the ranks' copies of the state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Scope(StrEnum):
     TRACE = "trace"
     """The bits of the weights that steps computed with."""
     ALIGNMENT = "alignment"
-    """Values, among ranks that round differently."""
+    """Approximate values, compared when ranks that round differently make their copies identical."""
 
 
 class HolderRecord(Struct, frozen=True, omit_defaults=True):

@@ -1,7 +1,8 @@
-"""The **trace**: a fingerprint of the weights that each step computed with, kept until the next comparison.
+"""The **trace**: a fingerprint of the weights that each step used, stored until the ranks next compare their state.
 
-It shows a difference that is gone by then, having spoiled gradients: a lowest bit that rounding has removed, or a copy that the
-next gather has overwritten. And up to its first difference all other holders were sound, so a replay gives exactly their bits.
+The trace reveals corruption that affected the gradients but has since disappeared, such as a low bit that rounding
+removed or a copy that the next gather overwrote. All other holders were still correct at the trace's first difference,
+so a replay reproduces their weights exactly.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The extra copies that a health check needs to repeat a step without changing its result.
 
-A step's own undo log is enough for a recovery, which reads its batches again and may lose what a worker keeps for
-itself. A step that is repeated on healthy ranks must get those back too.
+A step's own undo log is enough for a recovery, which reads its batches again and may lose worker-local values. A step
+that is repeated on healthy ranks must restore the batches and those values too.
 """
 
 from __future__ import annotations
@@ -124,7 +124,8 @@ class StepBackup:
         # If the copy would exhaust the device, the first step that updates early is recovered like a failure.
         if may_update_early and has_room(self._device, _size_bytes(state)):
             self._restore_weights = copy_state(adapter, state)
-        # An accelerator has no room for this. There, a step that changes weights has shown so before, and copies them itself.
+        # An accelerator has no memory to spare for this copy. After the first step there, a step that changes weights
+        # is known to do so, and copies them itself.
         keeps_weights = strategy.keeps_whole_model and (on_cpu or not context.has_stepped)
         if keeps_weights:
             context.follow_the_model()

@@ -1,7 +1,8 @@
-"""Observes the **side effects** of a pass over a step: what it changes that withdrawing it would not undo.
+"""Detects the **side effects** of computing a step: changes that rolling the step back would not undo.
 
-Variables are compared with a baseline from before the pass. An old baseline can only show too many changes, so it is renewed
-rarely while nothing changes. Weights and files are compared only in the steps that are watched: the first ones, and audits.
+Variables are compared with a baseline from before the pass. A stale baseline can only show too many changes, so it is
+rarely renewed while nothing changes. Weights and files are compared only in *watched* steps: the first ones, occasional
+later ones, and audited ones.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class SideEffects:
         self.carries_over = False
         """Whether a pass has changed weights or attributes that a rank's next shard would begin with."""
         self._lasting = ""
-        """An effect that may recur unseen."""
+        """A side effect that could recur undetected, and so rules out all later repeats."""
         self._baseline: Marks | None = None
         self._dataset: Marks | None = None
         self._attributes: set[Path] = set()
@@ -74,7 +75,7 @@ class SideEffects:
         """A description of the current pass's changes up to this ``dist.backward``, or None until compared."""
 
     def begin_step(self, context: RankView, *, is_audited: bool) -> None:
-        """Renew the baseline if that is due, and begin to watch the step if it is its turn."""
+        """Prepare for a step: renew the variables' baseline, and start monitoring weights and files, if either is due."""
         self.close()
         self._first_hook = RemovableHandle.next_id
         self._steps = steps = self._steps + 1
@@ -115,13 +116,13 @@ class SideEffects:
         self._files = self._weights = None
 
     def of_pass(self, context: RankView) -> str:
-        """Return why withdrawing the present pass may leave a trace, or an empty string."""
+        """Return why rolling back the current pass may leave side effects, or an empty string."""
         if self._compared is None and not self.of_any_pass():
             self._compare(context)
         return self.of_any_pass() or self._compared or ""
 
     def of_any_pass(self) -> str:
-        """Return why no pass of this process can be withdrawn without a trace, or an empty string."""
+        """Return why rolling back any pass of this process may leave side effects, or an empty string."""
         if self._baseline is not None and self._baseline.unreadable:
             return f"the job's code holds {self._baseline.unreadable}"
         if self._moved_weights > 1:  # a single one may be a flipped bit
@@ -144,7 +145,7 @@ class SideEffects:
         return reason or self._lasting
 
     def data_digest(self) -> int:
-        """Return a number that is equal on ranks which hold the same arrays, tables, long containers and changing attributes."""
+        """Return a checksum of the user's arrays, tables, long containers and changing attributes, to compare ranks."""
         marks = self._baseline or Marks()
         paths = {*marks.data, *self._attributes}
         return sum(zlib.crc32(repr((path, marks.by_path.get(path))).encode()) for path in paths)
@@ -162,7 +163,7 @@ class SideEffects:
         return found
 
     def remove_new_hooks(self, context: RankView) -> None:
-        """Remove the hooks of a withdrawn pass, which may not have got as far as removing them itself."""
+        """Remove the hooks that a rolled-back pass registered and may not have removed itself."""
         remove_hooks(context.run.state.model, self._first_hook)
 
     @contextmanager
@@ -192,7 +193,8 @@ class SideEffects:
                 changed = [*filter(_is_attribute, changed)]
                 innermost = set(_innermost(changed, changed))
                 values = (variable.value for variable in found if variable.path in innermost)
-                # A flag or a new object may stand for what cannot be undone, such as a hook, and the data may belong to that.
+                # A flag or a new object may record something irreversible, such as a registered hook, and the changed
+                # data may belong to it.
                 if all(contents.is_data(value) and type(value) is not bool for value in values):
                     kept.put_back_variables(changed)
 
@@ -206,7 +208,7 @@ class SideEffects:
             self._attributes = set(filter(_is_attribute, _innermost(changed, changed)))
             self.carries_over |= bool(self._attributes)
             left = [path for path in changed if not _is_within(path, restored, found)]
-            # An owner's mark changes with its keys, and its members tell whether that matters.
+            # A container's fingerprint changes with its keys. Its members show whether that matters.
             left = _innermost(left, changed)
             self._compared = _changes(left[0]) if left else ""
             if changed and self._steps > 1:

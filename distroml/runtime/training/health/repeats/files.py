@@ -1,4 +1,4 @@
-"""Notices state that a step keeps in files: one that it reads, and then changes or removes."""
+"""Detects state that a step stores in files, by finding files that it reads and then changes or removes."""
 
 from __future__ import annotations
 

@@ -43,10 +43,10 @@ _LIMITS = Limits(MAX_VALUES, MAX_VALUES, contents.MAX_MEMBERS, enters=_is_part_o
 
 
 class ValueBackup:
-    """Copies of values, from which they can be restored any number of times.
+    """Copies of values, from which they can be restored in place any number of times.
 
     Args:
-        device: tensors elsewhere are left out, since a step gets copies of them.
+        device: the training device. Tensors on other devices are skipped, since a step only gets copies of them.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -54,7 +54,7 @@ class ValueBackup:
         self._undo: list[tuple[Path, Callable[[], object]]] = []
         self._members: dict[Path, tuple[object, dict[Any, Any]]] = {}
         self.has_iterator = False
-        """Whether a value holds something that is used up, and cannot be restored."""
+        """Whether a value contains an iterator, queue or connection, which cannot be restored."""
 
     def add(self, values: Iterable[Any]) -> None:
         """Copy ``values`` and everything that they contain, except for models and code."""
@@ -98,7 +98,7 @@ class ValueBackup:
         """Copy an attribute, and return whether that was possible."""
         table = place.table
         value = table[place.name] if place.name in table else _ABSENT  # noqa: SIM401 (TorchScript's has no get)
-        # What a process sets up for itself, such as a file or a hook, stays.
+        # Leave per-process resources, such as files and hooks, in place.
         if place.guards or not (value is _ABSENT or contents.is_data(value)):
             return False
         self._undo.append(((), partial(_put_entry, table, place.name, value)))
@@ -110,7 +110,7 @@ class ValueBackup:
             undo()
 
     def put_back_variables(self, paths: Iterable[Path]) -> None:
-        """Restore only these variables of ``add_found``."""
+        """Restore only the variables at ``paths``, from the copies that ``add_found`` made."""
         contents_at = dict(self._undo)
         for path in paths:
             owner, before = self._members.get(path[:-1], ((), {}))

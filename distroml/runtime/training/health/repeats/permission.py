@@ -1,6 +1,7 @@
-"""Decides whether a check may repeat a step, try a rank's shards elsewhere, or move a rank.
+"""Decides whether a health check may repeat a step, compute a rank's shards elsewhere, or move a rank.
 
-It may if the job has asked for it, or if no rank has seen a side effect. All ranks call these functions together.
+In general it may if the job has requested the check, or if no rank has seen a side effect. Unless a function concerns
+only this rank, all ranks must call it together.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ MAX_REASON_CHARS = 300
 
 
 def effects_of(context: CheckContext) -> SideEffects | None:
-    """Return this process's observer, or None if the job has no user code to observe. It needs no other rank."""
+    """Return this process's side-effect tracker, or None if the job's code is not tracked. Uses no collective."""
     is_observed = users_adapter(context.strategy.adapter) is not None
     return context.effects if is_observed and arithmetic_flags.checks_spare_state() else None
 
@@ -48,17 +49,18 @@ def pins_shards(context: CheckContext) -> bool:
 
 
 def why_not_repeatable(context: CheckContext, *, overflowed_shards: int = 0) -> str:
-    """Return why the present pass must not be withdrawn and computed again, or an empty string.
+    """Return why the current pass must not be rolled back and repeated, or an empty string. All ranks call this.
 
     Args:
-        overflowed_shards: how many have gradients that are not finite, if that is the only cause for a repeat.
+        overflowed_shards: the number of shards with non-finite gradients, if those are the only reason to repeat.
     """
     effects, adapter = effects_of(context), context.strategy.adapter
     if effects is None:
         return ""
     is_asked_for, backup = adapter.spec.health.audit_every_n_steps, context.backups.current
     is_overflow = overflowed_shards > 0 and is_loss_scaled(context)
-    # Asking for audits is not asking to repeat overflows, and a user's step may scale its loss in a way that cannot be told.
+    # Requesting audits does not allow repeating overflows, and a user's step may scale its loss in a way that cannot be
+    # detected.
     may_be_overflow = is_overflow or (overflowed_shards > 0 and has_own_step(adapter))
     if is_overflow and (overflowed_shards == context.dist.shards.count > 1 or effects.seen):
         own = OVERFLOW
@@ -89,7 +91,11 @@ def why_not_confirmed(context: CheckContext) -> str:
 
 
 def why_shards_stay(context: CheckContext, *, is_asked_for: bool) -> str:
-    """Return why another rank may get another result for a shard, or be changed by it; else an empty string."""
+    """Return why shards must not be computed on other ranks, or an empty string. All ranks call this.
+
+    Another rank might get a different result, or be changed by the shard. Fewer reasons apply if the job has explicitly
+    requested the check (``is_asked_for``).
+    """
     effects = effects_of(context)
     if effects is None or context.dist.shards.count == 1:
         return ""
@@ -102,7 +108,11 @@ def why_shards_stay(context: CheckContext, *, is_asked_for: bool) -> str:
 
 
 def why_bound(context: CheckContext, *, is_asked_for: bool) -> str:
-    """Return why shards must not be timed on other ranks before the next step, nor ranks be moved; else an empty string."""
+    """Return why a slow rank must be neither tested nor moved, or an empty string. All ranks call this.
+
+    The test times its shards on other ranks. Fewer reasons apply if the job sets ``health.slow_ranks``
+    (``is_asked_for``).
+    """
     is_tied = context.dist.has_exchanged or pins_shards(context)
     if any(gather_values(context.group, is_tied, bool)):
         return TIED
@@ -125,7 +135,10 @@ def why_bound(context: CheckContext, *, is_asked_for: bool) -> str:
 
 
 def own_state(context: CheckContext) -> str:
-    """Return what this rank's results may depend on beside the common state, or an empty string. It needs no other rank."""
+    """Describe the rank-local state that this rank's results may depend on, or return an empty string.
+
+    This uses no collective.
+    """
     effects = effects_of(context)
     if effects is None:
         return ""
@@ -140,7 +153,7 @@ def own_state(context: CheckContext) -> str:
 
 
 def _differing_attribute(context: CheckContext) -> str:
-    """Name an attribute that steps change and on which the ranks were seen to differ, whatever its source suggests."""
+    """Describe an attribute that steps change and that was observed to differ between ranks, or return an empty string."""
     variables, places = context.run.variables, places_of(context.run.state.model)
     for address in sorted(variables.differing):
         place = places and places.get(variables.tracker.inventory.owner_of(address), address.name)
@@ -150,19 +163,19 @@ def _differing_attribute(context: CheckContext) -> str:
 
 
 def is_loss_scaled(context: CheckContext) -> bool:
-    """Return whether this rank's newest loss was scaled, by the runtime or by the user's step. It needs no other rank."""
+    """Return whether the runtime or the user's step scaled this rank's latest loss. Uses no collective."""
     adapter = context.strategy.adapter
     is_by_step = has_own_step(adapter) and context.step_context.scaling.is_scaled
     return is_by_step or scales_loss(adapter, context.run.state)
 
 
 def first_reason(context: CheckContext, own: str) -> str:
-    """Return the reason of the lowest rank that has one."""
+    """Gather each rank's ``own`` reason, and return the first non-empty one in rank order, or an empty string."""
     return next(filter(None, gather_short(context.group, own[:MAX_REASON_CHARS], str)), "")
 
 
 def log_pinned_shards(context: CheckContext, reason: str) -> None:
-    """Log once that there will be no trials on other ranks."""
+    """Log once that health checks will not compute shards on other ranks, and why."""
     _tell(
         context,
         "trials",

@@ -1,4 +1,4 @@
-"""Finds the variables of an adapter that the runtime does not restore when it withdraws a pass."""
+"""Finds the variables of an adapter that the runtime does not restore when it rolls back a step."""
 
 from __future__ import annotations
 
@@ -46,11 +46,14 @@ def users_adapter(adapter: FrameworkAdapter) -> object | None:
 def unrestored_variables(
     adapter: FrameworkAdapter, state: TrainState, merged: Set[tuple[int, str]], first_hook: int
 ) -> Found:
-    """Search the adapter, the model and its hooks, with the globals, classes and closures to which they lead.
+    """Return the user's variables that rolling back a step does not restore.
+
+    The search covers the adapter, the model and its hooks, and the globals, classes and closures reachable from them.
 
     Args:
-        merged: ``RunningStatistics.restorable``.
-        first_hook: hooks from this id on belong to the present pass, and are left to ``remove_hooks``.
+        merged: the (owner id, name) pairs of values that the step merges across ranks and can restore
+            (``RunningStatistics.restorable``).
+        first_hook: the id of the current pass's first hook. Hooks from this id on are left to ``remove_hooks``.
     """
     user = users_adapter(adapter)
     roots: dict[str, Any] = {"self": user}
@@ -66,7 +69,10 @@ def unrestored_variables(
 
 
 def dataset_variables(source: BatchSource) -> Found:
-    """Search an indexed dataset and its transforms. Streams and loaders have none: a new process reads them up to its position."""
+    """Return the variables of an indexed dataset and its transforms.
+
+    Streams and loaders have none to report, since a new process replays them up to the current position.
+    """
     if not isinstance(source, IndexedBatches):
         return Found()
 
@@ -86,7 +92,7 @@ def _is_seeded(value: object) -> bool:
 
 
 class _Restored:
-    """Knows what a step's undo log restores, and what is the same at the start of each pass anyway."""
+    """A filter for variables that a step's undo log restores, or that are reset before each pass anyway."""
 
     def __init__(self, state: TrainState, merged: Set[tuple[int, str]]) -> None:
         places = places_of(state.model)
@@ -135,7 +141,7 @@ def _may_hold_state(variable: Variable) -> bool:
 
 
 def remove_hooks(model: nn.Module, first_hook: int) -> None:
-    """Remove the hooks that the user's code has registered from this id on."""
+    """Remove the layer and parameter hooks with ids from ``first_hook`` on, except for DistroML's own."""
     for _, table, key in _hooks(model):
         if key >= first_hook:
             del table[key]

@@ -1,1 +1,1 @@
-"""Slow ranks: who keeps the others waiting, and whether its host or its data is the cause."""
+"""Straggler detection: finds ranks that keep the others waiting, and whether the host or the data is the cause."""

@@ -1,4 +1,4 @@
-"""``SlowRanks``: measures this rank's steps, and examines the ranks that keep the others waiting."""
+"""The health check that times this rank's steps and diagnoses stragglers."""
 
 from __future__ import annotations
 
@@ -65,12 +65,12 @@ class SlowRanks(Check):
         self._step = 0
         self._last_pace = Pace()
         self._is_telling = False
-        """Whether the times in the next notes are of a step in which no rank also wrote a checkpoint."""
+        """Whether the timings exchanged in the next step are from a step in which no rank was writing a checkpoint."""
         self._examination: Examination | None = None
         self._unpaired: Sequence[int] = ()
-        """Suspects for which the examination had no partner left."""
+        """The suspected stragglers for which no healthy rank was left to compare with."""
         self._has_tried = False
-        """Whether the present step has had its round of an examination."""
+        """Whether the current step has already run its round of timing trials."""
 
     def after_reading(self, seconds: float) -> None:
         self._read_s, self._has_tried = seconds, False
@@ -129,7 +129,9 @@ class SlowRanks(Check):
         return time.perf_counter() - self._queue.waited_s()
 
     def _examine(self, suspects: Sequence[int], clock: Clock) -> None:
-        """Report the suspects that can be diagnosed without a trial, and start an examination of the rest."""
+        """Report the suspected stragglers that are slow at reading or updating, and start timing trials for slow
+        compute.
+        """
         partners = verdicts.partners(suspects, self._watch.punctual(), self._seats)
         pairs = [self._pair(*ranks) for ranks in partners.items()]
         computing = [
@@ -171,7 +173,7 @@ class SlowRanks(Check):
         places: Sequence[int],
         clock: Clock,
     ) -> list[ShardResult]:
-        """Make a trial. If shards are swapped, suspects run under their aliases and so leave out their extra work."""
+        """Run a timing trial. If shards are swapped, suspects pose as another rank, to leave out rank-specific work."""
         dist, nodes = self._users_dist, context.strategy.rank_context.layout.nodes
         alias = next((pair.alias for pair in pairs if pair.suspect.rank == dist.rank), None)
         if alias is None or list(places) == sorted(places):

@@ -1,4 +1,4 @@
-"""Times the shards of suspects and of their partners on both ranks, over a few steps."""
+"""Timing trials that show whether a straggler's host or its data makes it slow."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Trial = Callable[[CheckContext, Sequence[LocalBatch], Sequence[int], Clock], lis
 
 
 class Examination:
-    """Times the shards of suspects and their partners on both ranks, over several rounds.
+    """Timing trials that compare each suspected straggler with a healthy partner rank, over several rounds.
 
     A round is two trials of the same step: one without moving shards, and one with each pair's shards swapped.
     """
@@ -35,7 +35,7 @@ class Examination:
         """The shortest time measured, by shard and rank."""
 
     def take_round(self, shards: Sequence[LocalBatch]) -> bool:
-        """Run one round, and return whether the examination is finished. All ranks call this before a step."""
+        """Run one round of timing trials, and return whether it was the last. All ranks call this before a step."""
         places = list(range(self._context.dist.shards.count))
         is_asked_for = self._context.strategy.spec.health.slow_ranks is not None
         is_bound = not self._rounds and why_bound(self._context, is_asked_for=is_asked_for)
@@ -70,7 +70,7 @@ class Examination:
         return results
 
     def _time(self, shards: Sequence[LocalBatch], places: Sequence[int]) -> bool:
-        """Make a trial, and return whether it counts."""
+        """Run one timing trial, record the shortest times so far, and return whether it produced results."""
         took_s: dict[tuple[int, int], float] = defaultdict(float)
         for result in self._trial(self._context, shards, places, self._clock):
             for rank, seconds in result.work:
@@ -80,7 +80,10 @@ class Examination:
         return bool(took_s)
 
     def _swap(self, places: list[int], *two: int) -> bool:
-        """Let two shards change places, in a mesh with their whole teams, unless one of them goes elsewhere already."""
+        """Swap two shards in ``places`` unless one has already moved, and return whether they are now swapped.
+
+        In a mesh, the shards' whole teams are swapped.
+        """
         teams = self._context.strategy.teams
         ours, theirs = (next((team for team in teams if shard in team), [shard]) for shard in two)
         if (places[ours[0]], places[theirs[0]]) == (ours[0], theirs[0]):

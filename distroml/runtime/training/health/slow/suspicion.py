@@ -1,4 +1,4 @@
-"""Finds the ranks that keep others waiting, from the timings in step notes. All ranks get the same result."""
+"""Finds the ranks that keep others waiting, from the timings exchanged in each step. All ranks get the same result."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ WINDOW_STEPS: Final = 9
 LATE_STEPS: Final = 8
 """The number of late steps in the window that makes a rank a suspect."""
 FIRST_PAUSE_STEPS: Final = 16
-"""The pause after an inconclusive examination of a rank. It grows by ``PAUSE_FACTOR`` each time."""
+"""The steps before a rank is tested again after an inconclusive test. It grows by ``PAUSE_FACTOR`` each time."""
 PAUSE_FACTOR: Final = 4
 MAX_PAUSE_STEPS: Final = 4096
-"""The longest pause between examinations, which also applies after a finding."""
+"""The most steps between two straggler tests of a rank. This pause also follows a successful diagnosis."""
 
 
 class RankWorkload(NamedTuple):
@@ -62,7 +62,7 @@ def _usual_s(paces: Sequence[Pace], seats: Sequence[RankWorkload]) -> float:
 
 
 class Watch:
-    """Tracks late ranks over a sliding window of steps, and when each may be examined next."""
+    """Tracks late ranks over a sliding window of steps, and when each may next be tested as a straggler."""
 
     def __init__(self, seats: Sequence[RankWorkload]) -> None:
         self._seats = seats
@@ -73,7 +73,9 @@ class Watch:
         self._paused_until: dict[int, int] = {}
 
     def add(self, paces: Sequence[Pace]) -> list[int]:
-        """Take the ranks' times of one more step, and return the suspects that are due, the slowest first."""
+        """Record each rank's timings for one step, and return the consistently late ranks due for a test, slowest
+        first.
+        """
         late = late_ranks(paces, self._seats)
         self._window.append((paces, late))
         self._steps += 1
@@ -88,7 +90,7 @@ class Watch:
         return sorted(due, key=lambda rank: -self.typical(rank).own_s)
 
     def pause(self, rank: int, *, is_explained: bool) -> None:
-        """Postpone the next examination of ``rank``, which has just been examined."""
+        """Postpone the next straggler test of ``rank``: by the maximum if the cause was found, else with a backoff."""
         steps = MAX_PAUSE_STEPS if is_explained else self._pauses.get(rank, FIRST_PAUSE_STEPS)
         self._paused_until[rank] = self._steps + steps
         self._pauses[rank] = min(MAX_PAUSE_STEPS, PAUSE_FACTOR * steps)

@@ -41,7 +41,7 @@ class Reason(StrEnum):
 
 
 class Pair(NamedTuple):
-    """A suspect, and the punctual rank that it is compared with."""
+    """A suspected straggler, and the healthy rank that it is compared with."""
 
     suspect: Suspect
     partner: Suspect
@@ -92,7 +92,10 @@ def is_longer(seconds: float, than_s: float) -> bool:
 def partners(
     suspects: Sequence[int], punctual: Sequence[int], seats: Sequence[RankWorkload]
 ) -> dict[int, int]:
-    """Pair each suspect with a distinct punctual rank of the same role, on another node if there is one."""
+    """Pair suspected stragglers with distinct on-time ranks of the same role, on another node if there is one.
+
+    ``seats`` has each rank's node and role. Suspects for which no partner remains are left out.
+    """
     free, partner_of = list(punctual), {}
     for rank in suspects[:MAX_FINDINGS]:
         same_role = {
@@ -110,7 +113,7 @@ def partners(
 
 
 def alias_for(partner: int, punctual: Sequence[int]) -> int | None:
-    """Return a punctual rank for a suspect to pose as. It is never rank 0, which would log and save."""
+    """Return the number of an on-time rank for a straggler to pose as, or None. Never 0, which would log and save."""
     return next((candidate for candidate in (partner, *punctual) if candidate != 0), None)
 
 

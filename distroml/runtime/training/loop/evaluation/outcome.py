@@ -16,9 +16,10 @@ from distroml.spec import JobSpec
 def judge(
     spec: JobSpec, run: Run, dist: Dist, found: dict[str, float], *, stop: bool
 ) -> tuple[early_stopping.Progress, str]:
-    """Return the early-stopping progress, and the reason to end the run or an empty string.
+    """Return the early-stopping progress after an evaluation, and the reason to end the run or an empty string.
 
-    All ranks must call this together, and all get the same result.
+    ``found`` has the evaluation's metrics, and ``stop`` says whether ``evaluate`` asked to stop on this rank. All ranks
+    must call this together, and all get the same result.
     """
     rule, so_far, step = spec.early_stopping, run.control.stopping, run.state.step
     value = None if rule is None else found.get(rule.metric)
@@ -36,10 +37,13 @@ def judge(
 
 
 def best_after(spec: JobSpec, run: Run, dist: Dist, found: dict[str, float]) -> tuple[Score, ...]:
-    """Return the run's best evaluations after this one. All ranks follow rank 0, whose values a checkpoint records.
+    """Return the run's best scores after an evaluation with the metrics ``found``. All ranks call this.
+
+    All ranks use rank 0's value, which is the one that a checkpoint records.
 
     Raises:
-        InvalidSpec: a fine-tune lacks the metric that its arguments name, as when its labels make it a regression.
+        InvalidSpec: a Hugging Face job's ``metric_for_best_model`` is missing, for example because its labels make it a
+            regression.
     """
     policy = spec.checkpointing
     if spec.huggingface and spec.huggingface.args.keeps_best and policy.best_metric not in found:
@@ -59,7 +63,10 @@ def best_after(spec: JobSpec, run: Run, dist: Dist, found: dict[str, float]) -> 
 
 
 def warn_of_best_metric(spec: JobSpec, reported: dict[str, float], step: int) -> None:
-    """Log a doubtful choice of the best checkpoint. A missing metric is not an error, since a later step may report it."""
+    """Warn if ``checkpointing.best_metric`` looks misconfigured.
+
+    A missing metric is not an error, since a later step may report it.
+    """
     if advice := best_checkpoints.advice(spec.checkpointing, reported, step):
         say(advice)
 

@@ -1,8 +1,8 @@
-"""Makes all copies of a tensor bitwise identical again, where ranks round differently.
+"""Makes all ranks' copies of a tensor bitwise identical again ("alignment"), when ranks round differently.
 
-Replicas and buddies get the same sums and repeat the same update, so on unlike platforms their copies drift apart by rounding.
-Each copy is as good as any other. The ranks compare hashes, and where these differ the copy of the owner, or of rank 0, replaces
-the others. An alignment that is cut short therefore leaves a valid state.
+All holders of a tensor get the same gradient sums and apply the same update, but on different platforms their copies
+drift apart through rounding. Every copy is equally valid. The ranks compare hashes, and where those differ, the copy of
+the owner or of rank 0 replaces the others. An interrupted alignment therefore still leaves a valid state.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ HASH_BYTES = 8
 USER_PREFIX = f"{VALUES_PREFIX}values"
 """The name prefix of tensors in ``state.values``. They are not aligned, since ranks may keep private sums there."""
 PLAIN_STATE = ("optimizer", "optimizers", "scheduler", "schedulers")
-"""The values of a blob that may be computed from weights."""
+"""The keys of the non-tensor values in a serialized state that may be derived from weights."""
 MAX_ROUNDING = 0.05
 """The largest relative difference between copies that rounding can explain."""
 
@@ -58,7 +58,7 @@ class Inventory(Struct, frozen=True, array_like=True):
 
 
 class Shipment(NamedTuple):
-    """A tensor, and the ranks whose copies it replaces."""
+    """A planned transfer of one tensor from a source rank to the ranks whose copies differ."""
 
     key: str
     size_bytes: int
@@ -158,7 +158,7 @@ def shipments(held: Sequence[Mapping[str, Copy]]) -> list[Shipment]:
 
 
 def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) -> str:
-    """Describe the first difference between ranks that round identically, or return an empty string."""
+    """Describe the first trained tensor that differs between ranks that round identically, or return an empty string."""
     first: dict[tuple[str, str], int] = {}
     for rank, rounding in enumerate(roundings):
         for key, copy in held[rank].items():

@@ -1,4 +1,4 @@
-"""Sends the notes of a step between ranks, together with the model's running statistics."""
+"""Exchanges each shard's note (loss, counts and flags) and the model's running statistics between ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.runtime.training.step.running_stats import RunningStatistics
 
 
 class NoteExchange:
-    """Packs, sends and combines one row of bytes for each logical shard: its note, then its running statistics."""
+    """Packs, sends and combines one row of bytes per logical shard: its ``ShardNote``, then its running statistics."""
 
     def __init__(
         self,

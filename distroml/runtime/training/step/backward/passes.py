@@ -53,7 +53,7 @@ class StepRequests:
 
 @dataclass
 class BatchPart:
-    """The share of a batch that one call of ``train_step`` gets."""
+    """A micro-batch: the samples that one call of ``train_step`` receives."""
 
     batch: Any
     samples: int
@@ -78,7 +78,7 @@ class BatchPart:
 
 
 class BackwardPasses:
-    """The backward passes of one attempt at a step, and the notes that they send to the other ranks."""
+    """The backward passes of one attempt at a step, and the losses, counts and flags ("notes") that they exchange."""
 
     def __init__(
         self,
@@ -184,7 +184,9 @@ class BackwardPasses:
     def _sum_gradients(
         self, part: BatchPart, loss: Tensor | None, share: QueuedShare, scale: LossScale | None
     ) -> Tensor | None:
-        """Add a part's gradients to the sum. The rank's last part exchanges it, and returns all shards' notes."""
+        """Add a micro-batch's gradients to the sum. The rank's last one exchanges it, and returns all shards' packed
+        notes.
+        """
         context, sync, notes = self._context, self._context.sync, self._context.notes
         if isinstance(share.is_void, Tensor) and sync is None and scale is not None:
             return self._backward_unless_void(loss, share, scale)
@@ -269,11 +271,12 @@ class BackwardPasses:
     def _add_to_note(
         self, part: BatchPart, loss: Tensor | float, metrics: Mapping[str, Any], share: QueuedShare
     ) -> QueuedShare:
-        """Weight a part, and add it to its shard's note as soon as its numbers have reached the host."""
+        """Weight a micro-batch, and add its loss and metrics to its ``ShardNote`` once they have reached the host."""
         context, has_exchanged = self._context, self.used_collective
         if context.weightings.is_new(part.call_index):
             self._agree_on_weighting(share)
-        # A whole batch needs no weight, but a metric of 0 must not pass for an empty loss.
+        # An unsplit batch needs no weight, but a ``count=0`` that is really a metric must not make the loss count as
+        # empty.
         is_compared = context.has_parts or share.is_keyword
         weighting = context.weightings.of_call(part.call_index) if is_compared else Weighting()
         loss = context.readback.request_numbers({"loss": loss})["loss"]
@@ -314,7 +317,7 @@ class BackwardPasses:
         self._context.weightings.agree(share.read())
 
     def _combine_notes(self, rows: Tensor | None) -> StepTotals:
-        """Compute the step's totals from the notes of all shards, and check that the ranks did the same."""
+        """Compute the step's totals from all shards' packed notes, and check that the ranks ran the step consistently."""
         assert rows is not None  # the rank's last part provides them
         self._context.group.check()
         totals = self._context.notes.combine(rows, self.notes[0], self._facts.step)

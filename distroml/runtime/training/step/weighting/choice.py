@@ -1,8 +1,10 @@
-"""Chooses whether the parts of a batch are weighted by their counts or by their samples.
+"""Chooses whether the parts (micro-batches) of a batch are weighted by their counts or by their samples.
 
-One graph cannot tell ``0.5 * mean``, which needs its count, from ``fraction * mean``, which the user has weighted already. Two parts
-with different counts can, but a part needs its weight before the others are known. So each part is compared with a **reference**:
-a part of the step before, or in the first step the first part of the batch. The first batch with uneven counts settles the choice.
+A part's *count* is the number of items, such as tokens, that its loss averages over. One autograd graph cannot
+distinguish ``0.5 * mean``, which must be weighted by its count, from ``fraction * mean``, which the user has weighted
+already. Two parts with different counts can, but a part needs its weight before the others are known. So each part is
+compared with a **reference**: a part of the previous step or, in the first step, the first part of the batch. The first
+batch with uneven counts settles the choice.
 """
 
 from __future__ import annotations
@@ -51,14 +53,17 @@ class Verdict(Enum):
 
 
 class Form(NamedTuple):
-    """The numbers by which the losses of two parts are compared. Those typed ``Any`` may be tensors of an accelerator."""
+    """The count, factor and divisors by which the losses of two micro-batches are compared.
+
+    Fields typed ``Any`` may be accelerator tensors.
+    """
 
     samples: float = 1.0
     counted: Any = 0.0
     factor: Any = 1.0
     least: Any = 0.0
     most: Any = 0.0
-    """The smallest and the largest divisor of its terms; 0 if none was read."""
+    """The largest divisor among the loss's terms, as ``least`` is the smallest. Both are 0 if none was read."""
 
     @classmethod
     def of(cls, share: Share) -> Form:
@@ -75,7 +80,7 @@ class Weighting(NamedTuple):
 
     @classmethod
     def first(cls, share: Share) -> Weighting:
-        """Return the weighting of a run that begins with this part."""
+        """Return a run's initial weighting, given the loss of its first micro-batch."""
         if not arithmetic_flags.compares_losses():
             return cls(Unit.of(share))
         if share.is_keyword and not is_count(share.counted):
@@ -107,15 +112,18 @@ class Weighting(NamedTuple):
         return Keyword(keyword, is_checked=self.is_undecided)
 
     def usual_count(self, samples: float) -> float:
-        """Return the count that weights a part by its samples."""
+        """Return the expected loss count of a micro-batch with ``samples``. Using it weights the batch by its samples."""
         usual = self.reference if self.reference.counted else self.unit
         return float(samples * usual.counted / usual.samples)
 
     def overrules(self, form: Form, *, is_keyword: bool, has_exchanged: bool) -> Any:
-        """Return whether a part gets the usual count in place of its own, as a bool or as a tensor of the form's device.
+        """Return whether a micro-batch is weighted by ``usual_count`` instead of its own count.
+
+        The result is a bool, or a tensor on the device of ``form``.
 
         Args:
-            has_exchanged: the step has used a collective, so it may know the count of the whole batch.
+            is_keyword: whether the count came from ``dist.backward(count=)``.
+            has_exchanged: whether the step has used a collective, and so may know the count of the whole batch.
         """
         if is_keyword:
             return self.mode is Mode.COUNT_IS_METRIC or self._is_metric(form)
@@ -140,7 +148,9 @@ class Weighting(NamedTuple):
         return (form.most > 0) & (has_other_terms | is_weighted)
 
     def _is_metric(self, form: Form) -> Any:
-        """Return whether ``count=`` has changed although the loss is the same mean as the reference's, or is no count at all."""
+        """Return whether ``count=`` is only a metric: it is not a valid count, or it changed while the loss's divisors
+        did not.
+        """
         usual = self.reference
         is_invalid = is_count(form.counted) ^ True
         if not usual.least:
@@ -177,7 +187,9 @@ class Weighting(NamedTuple):
         return Verdict.NOTHING
 
     def _is_over_samples(self, batch: Evidence) -> bool:
-        """Return whether the parts that have a loss divide it by something that the empty ones belong to as well."""
+        """Return whether the non-empty micro-batches appear to divide their loss by a total that covers the empty ones
+        too.
+        """
         part = batch.part
         if batch.has_exchanged and (part.factor != 1 or part.has(Kind.DIVIDED)):
             return True
@@ -221,7 +233,10 @@ def _reference(share: Share) -> Form | None:
 
 
 def _is_fraction(form: Form) -> Any:
-    """Return whether the factor may be the share of the samples that the loss is over. A half is more often a constant."""
+    """Return whether the loss's factor looks like the fraction of samples that the loss covers.
+
+    Only fractions below one half qualify, since 0.5 is more often a constant.
+    """
     if form.samples <= MIN_TELLING_SAMPLES:
         return False
     chosen = (form.factor * form.samples + 0.5) // 1

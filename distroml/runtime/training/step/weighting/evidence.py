@@ -52,7 +52,7 @@ class Evidence(NamedTuple):
 
 
 def combined(summaries: Sequence[Evidence], *, is_first_step: bool) -> Evidence:
-    """Return the evidence of all these parts of one batch together."""
+    """Merge the summaries of several micro-batches or shards of one batch."""
     if len(summaries) == 1:
         return summaries[0]
     parts = [summary.part for summary in summaries]

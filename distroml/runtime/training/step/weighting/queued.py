@@ -45,9 +45,9 @@ class QueuedShare(NamedTuple):
     counted: float | Tensor
     is_void: bool | Tensor
     read: Callable[[], Share]
-    """Returns the full ``Share``. Call it only after the readback has waited."""
+    """A callback that returns the full ``Share``. Call it only after the readback has waited."""
     form: Callable[[], Form] | None = None
-    """Computes the loss's ``Form`` on the device. It is None if the count was declared."""
+    """A callback that computes the loss's ``Form`` on the device, or None if the count was declared."""
     is_keyword: bool = False
 
     @classmethod

@@ -1,7 +1,7 @@
-"""A part's share of the loss of its batch, and whether the parts of a batch can be added up by their shares.
+"""Describes how each part (micro-batch) of a batch averages its loss, and whether the parts can be combined.
 
-The loss of a batch is ``sum(count * loss) / sum(count)`` over its parts. That is the loss of the whole batch in one piece if each
-term of the loss is divided by something proportional to ``count``.
+The loss of a batch is ``sum(count * loss) / sum(count)`` over its parts. That equals the loss of the unsplit batch if
+each term of the loss is divided by something proportional to ``count``.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ class Share(NamedTuple):
 
     @property
     def is_keyword(self) -> bool:
-        """Whether ``counted`` is the value of a ``Keyword``."""
+        """Whether ``counted`` came from ``dist.backward(count=)``."""
         return self.remark == FROM_KEYWORD
 
     @property
     def is_read(self) -> bool:
-        """Whether ``counted`` was read from terms that are not all empty."""
+        """Whether ``counted`` was inferred from the loss's autograd graph, and some term counted anything."""
         return not self.is_keyword and max(self.divisors) > 0
 
     def has(self, kind: Kind) -> bool:
@@ -66,11 +66,11 @@ class Share(NamedTuple):
 
 
 class Keyword(NamedTuple):
-    """The ``count=`` of ``dist.backward``, by which programs of release 39b54a0f mean a metric and later ones a weight."""
+    """The ``count=`` argument of ``dist.backward``: a weight, or a metric in programs written for release 39b54a0f."""
 
     value: object
     is_checked: bool
-    """Whether the loss is read too, to tell the two apart."""
+    """Whether to inspect the loss's graph too, to decide between weight and metric."""
 
 
 def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
@@ -99,7 +99,10 @@ def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
 
 
 def declared_by(adapter: Any, batch: Any) -> object:
-    """Return the result of the adapter's ``loss_count``. Adapters that are older than that method may use its name otherwise."""
+    """Return the adapter's ``loss_count(batch)``, or None if that attribute is not a function of one batch.
+
+    Adapters that predate the method may use its name for something else.
+    """
     method = adapter.loss_count
     if not callable(method):
         return None
@@ -134,12 +137,12 @@ def by_samples(samples: int) -> Share:
 
 
 def is_count(number: Any) -> Any:
-    """Return whether a number, or a tensor of one element, can be a weight."""
+    """Return whether a number or single-element tensor is finite and non-negative, and so usable as a weight."""
     return (number >= 0) & (number < math.inf)
 
 
 def plain_terms(terms: list[Term] | None) -> list[Term]:
-    """Return the terms if all of them show what they count, and else none."""
+    """Return the loss's terms if each is a plain mean with a visible divisor, or else an empty list."""
     if not terms or not all(map(shows_its_count, terms)):
         return []
     # A divisor of 1 or less may only guard against dividing by zero.
@@ -184,7 +187,11 @@ def share_by_terms(terms: list[Term] | None, value: float, samples: int, batch: 
 
 
 def with_padding(terms: list[Term], batch: Any) -> list[Term]:
-    """Make the counts of unreadable terms vary with the batch's padding, since what they divide by may do so."""
+    """Multiply the count of each term of unknown kind by the batch's number of ignored targets, if there are any.
+
+    The real divisor of such a term may depend on the padding, so batches with different padding must not look
+    identical.
+    """
     if all(term.kind is not Kind.UNKNOWN for term in terms):
         return terms
     ignored = sum(_ignored_in(batch)) or 1
@@ -258,7 +265,10 @@ def representative(shares: Sequence[Share]) -> Share:
 
 
 def are_even(shares: Sequence[Share]) -> bool:
-    """Return whether the parts that are not empty count the same per sample. Beside ``count=``, a readable loss decides."""
+    """Return whether all non-empty micro-batches have the same count per sample.
+
+    For one with ``count=``, the divisor read from its loss takes precedence.
+    """
     sizes = [
         (
             max(share.divisors) if share.is_keyword and max(share.divisors) > 0 else share.counted,

@@ -1,7 +1,7 @@
-"""The terms that a loss adds up, and what each of them is a mean over, read from its autograd graph.
+"""Reads a loss's autograd graph to find the terms that it adds up, and the count that each term averages over.
 
-A mean is a sum divided by a count, and the graph keeps the count for the backward pass. So it is known for the user's own losses
-too, such as those that models of Hugging Face return.
+A mean is a sum divided by a count, and the graph stores that count for the backward pass. So this also works for the
+user's own losses, and for those that Hugging Face models return.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Term(NamedTuple):
     is_masked_out: bool = False
     """Whether it is a mean of no elements, or a sum of nothing that was divided by 1 or less."""
     node: Node | None = None
-    """The operation that reduces it, unless a loop does."""
+    """The autograd node of the reduction, or None if a Python loop does the reducing."""
 
 
 class _Scaling(NamedTuple):
@@ -358,7 +358,8 @@ def _is_penalty(node: Node) -> bool:
     while waiting:
         operation = waiting.pop()
         inputs = _inputs(operation)
-        # An operand without gradient may be of the batch, but Python's sum begins with a zero.
+        # An operand without a gradient may come from the batch. Additions are exempt, since Python's ``sum`` starts
+        # with a zero.
         has_operand = len(inputs) < len(operation.next_functions) and _name(operation) != "Add"
         if _name(operation) not in _OF_PENALTIES or has_operand:
             return False

@@ -1,8 +1,8 @@
-"""The weight of a part before the counts of the others are known.
+"""Weights a micro-batch before the loss counts (such as target tokens) of the others are known.
 
-Gradients are added up while they are computed, so a part is weighted before the total is there: as if each sample of the batch had
-the usual count, the **unit**. The sum is then divided by how far that was off, the **excess**. Where each sample does have that
-count, the weights are exactly those by samples, and nothing is divided.
+Gradients are summed while they are computed, so each micro-batch is weighted as if every sample had an assumed count,
+the **unit**. The sum is then divided by the ratio of the actual total to the assumed total, the **excess**. If every
+sample does have the assumed count, the weights are exactly those by samples, and no division is needed.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from distroml.runtime.training.step.weighting.shares import Share
 from distroml.spec import JobSpec
 
 MAX_EXCESS = 8.0
-"""Beyond this factor the unit is changed, so that gradients keep a size that half precision can hold."""
+"""The factor by which a batch's count may be above or below the assumed one before the assumption is updated.
+
+This keeps gradients within the range of half precision.
+"""
 
 
 class Unit(NamedTuple):
-    """The usual count per sample, stored as numerator and denominator to avoid rounding."""
+    """The assumed loss count (such as target tokens) per sample, stored as a fraction to avoid rounding."""
 
     samples: float = 1.0
     counted: float = 1.0
@@ -39,13 +42,20 @@ class Unit(NamedTuple):
         return self.as_samples(counted) / samples if counted else 1.0
 
     def after(self, counted: float, samples: float) -> Unit:
-        """Return the unit for the following steps, which changes only if this batch exceeds ``MAX_EXCESS``."""
+        """Return the count per sample to assume after a batch with ``counted`` targets in ``samples`` samples.
+
+        The batch's own ratio is adopted only if it is more than ``MAX_EXCESS`` times larger or smaller than the current
+        one. A batch without targets changes nothing.
+        """
         fits = 1 / MAX_EXCESS <= self.excess(counted, samples) <= MAX_EXCESS
         return self if fits else Unit(samples, counted)
 
 
 def weighted(loss: Tensor, counted: float | Tensor, unit: Unit, batch_samples: int) -> Tensor:
-    """Return ``loss`` multiplied by its part's weight. ``counted`` may be a device tensor."""
+    """Return a micro-batch's ``loss``, multiplied by its share of the batch's assumed total count.
+
+    ``counted`` is the number of items that the loss averages over, and may be a device tensor.
+    """
     if not isinstance(counted, Tensor):
         return loss * (unit.as_samples(counted) / batch_samples)
     # A GPU divides by a host scalar by multiplying with its reciprocal, which rounds twice.

@@ -18,7 +18,7 @@ from distroml.runtime.training.step.weighting.terms import Kind
 MAX_WEIGHTINGS = 16
 """The most calls of ``dist.backward`` per step with their own weighting. Later calls share the last one."""
 BEFORE_FIRST_STEP = Weighting(mode=Mode.FIRST_STEP)
-"""Decides how a loss is read until the ranks have agreed on a reference."""
+"""The weighting that applies until the ranks have agreed on a reference micro-batch."""
 
 _DECLARE = (
     "Declare the weight with dist.backward(loss, count=n), or with 'def loss_count(self, batch): return n' in the adapter: "
@@ -66,7 +66,7 @@ class LossWeightings:
         self._now, self._next = [Weighting.from_numbers(numbers) for numbers in stored], {}
 
     def is_new(self, call: int) -> bool:
-        """Return whether the run makes this call for the first time, so that the ranks must ``agree``."""
+        """Return whether ``dist.backward`` call number ``call`` has no weighting yet, so that the ranks must ``agree``."""
         return _index(call) >= len(self._now)
 
     def agree(self, share: Share) -> None:
@@ -96,7 +96,10 @@ def _index(call: int) -> int:
 
 
 def first_weighting(share: Share, group: RankGroup, shards: LogicalShards) -> Weighting:
-    """Return the weighting that the first part of shard 0 gives. All ranks call this once in a run, each with its first part."""
+    """Return the initial weighting, derived from the first micro-batch of shard 0.
+
+    All ranks call this together, each with the ``share`` of its own first micro-batch.
+    """
     own = Weighting.first(share)
     if group.world_size == 1 or not arithmetic_flags.weights_loss_by_count():
         return own
@@ -105,7 +108,10 @@ def first_weighting(share: Share, group: RankGroup, shards: LogicalShards) -> We
 
 
 def judge_together(shares: Sequence[Share], *, is_first_step: bool) -> tuple[Verdict, Evidence]:
-    """Judge parts that are weighted only after all of them are known. If a worker has fallen back to samples, all do."""
+    """Decide how to weight losses whose counts are all known, and return the verdict with their combined summary.
+
+    If any worker has fallen back to weighting by samples, all do.
+    """
     weighting = Weighting.first(shares[0])
     parts = [Evidence.of(share, weighting.weight_of(share)) for share in shares]
     batch = combined(parts, is_first_step=is_first_step)
@@ -114,10 +120,10 @@ def judge_together(shares: Sequence[Share], *, is_first_step: bool) -> tuple[Ver
 
 
 def announce(verdict: Verdict, batch: Evidence, *, is_logged: bool) -> None:
-    """Log once how the parts are weighted, if that makes a difference.
+    """Log once how micro-batches are weighted, if that makes a difference.
 
     Args:
-        is_logged: false on all ranks but one.
+        is_logged: whether this rank writes the message. Only one rank should.
 
     Raises:
         DistroMLError: the weighting is a fallback, and the job is strict.

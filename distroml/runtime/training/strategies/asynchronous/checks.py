@@ -103,7 +103,7 @@ class DecoupledChecks(Check):
             self._alone.backups.clear()
         self._audits, self._slow = {}, None
 
-    # --- by itself ---------------------------------------------------------------------------------------------
+    # --- on this rank alone ------------------------------------------------------------------------------------
 
     def observers_of(self, shard: int) -> list[StepObserver]:
         """Return the observers for the next step of a logical shard."""
@@ -127,7 +127,7 @@ class DecoupledChecks(Check):
         own.evaluated = run.evaluated
         return self._alone
 
-    # --- with the others ---------------------------------------------------------------------------------------
+    # --- on all ranks together ---------------------------------------------------------------------------------
 
     def accept(self, step: int, shards: Sequence[ShardReport], *, any_busy: bool) -> None:
         """Pass an accepted step to the spike and slow-rank checks. All ranks call this in the same order."""
@@ -137,7 +137,7 @@ class DecoupledChecks(Check):
             self._slow.accept(step, [report.pace for report in shards])
 
     def count_step(self) -> None:
-        """Record a step that all ranks skip together at a meeting. Trained steps go through ``accept``."""
+        """Record a step that all ranks skip together at a synchronization point. Trained steps go through ``accept``."""
         if self.spikes:
             self.spikes.accept_skipped(self.context.run.state.step)
 
@@ -146,7 +146,9 @@ class DecoupledChecks(Check):
         return self._slow is not None and self._slow.has_suspects
 
     def meet(self, batches: Sequence[LocalBatch]) -> None:
-        """Examine suspected slow ranks. All ranks must have the same weights, and ``batches`` of the same step."""
+        """Run timing trials for suspected stragglers. All ranks must have the same weights, and ``batches`` of one
+        step.
+        """
         if self._slow:
             self._slow.meet(batches)
 
@@ -176,7 +178,7 @@ class DecoupledChecks(Check):
 
 @guarded("slow_ranks", ("meet",))
 class _SlowWorkers(SlowRanks):
-    """Slow-rank detection for asynchronous workers, which runs all rounds of an examination at one meeting."""
+    """Straggler detection for asynchronous workers. All timing trials run at one synchronization point."""
 
     @property
     def has_suspects(self) -> bool:

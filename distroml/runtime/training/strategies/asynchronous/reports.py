@@ -41,7 +41,7 @@ class ShardReport(Struct, frozen=True, array_like=True):
 
 
 class Requests(Struct, frozen=True, array_like=True):
-    """The requests of one rank, or of all combined, for the step boundary at which the ranks meet."""
+    """The stop and checkpoint requests of one rank, or of all combined, for the next synchronization point."""
 
     flags: int = 0
     save_request: int = 0
@@ -49,9 +49,9 @@ class Requests(Struct, frozen=True, array_like=True):
     busy: bool = False
     """Whether an earlier checkpoint is still being written."""
     waited_s: float = 0.0
-    """The wait per step at the previous meeting; when combined, the shortest of all ranks."""
+    """The wait per step at the previous synchronization point. When combined, the shortest of all ranks."""
     meeting: bool = False
-    """Whether a health check needs the ranks to meet."""
+    """Whether a health check needs the ranks to synchronize."""
 
 
 def combined(requests: Sequence[Requests]) -> Requests:

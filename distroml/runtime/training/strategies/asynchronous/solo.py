@@ -60,7 +60,7 @@ class OwnGradients:
         last: bool,
         notes: Tensor | None = None,
     ) -> Tensor | None:
-        # Between parts the sums are out of the reach of zero_grad.
+        # Between micro-batches the sums are stored here, where zero_grad cannot clear them.
         for parameter, gradient in self._sums.items():
             parameter.grad = gradient
         self._sums = {}
@@ -75,7 +75,8 @@ class OwnGradients:
             for parameter in self._sums:
                 parameter.grad = None
         elif self._probe.is_on:
-            # A GPU has been waited for before the backward pass. Its gradients would cost a second wait.
+            # Check only CPU gradients. The GPU was synchronized before the backward pass, and its gradients would cost
+            # a second wait.
             self._probe.look_alone(
                 (parameter for parameter in self._trained.all if parameter.is_cpu), Readback()
             )
@@ -138,7 +139,8 @@ class SoloRunner(StepRunner):
         """A hash of the optimizers' options at the start of the last completed step."""
         self._shard = 0
         self._first_digest: int | None = None
-        """The options' hash in the step's first attempt, which is the only one on other ranks."""
+        """The hash of the optimizers' options in the step's first attempt, which is what ranks without a repeat report.
+        """
 
     def select_shard(self, shard: int) -> None:
         """Set the logical shard that the next attempts compute, and are seeded by."""

@@ -35,10 +35,11 @@ class SpikeFound(Exception):
 
 
 class TentativeSpikes:
-    """Detects and handles loss spikes in the tentative steps of one generation.
+    """Detects and handles loss spikes in steps that are computed but not yet part of the run.
 
     Args:
-        confirms: a spike counts only once it has been computed twice, so that a host's error is not taken for bad data.
+        confirms: whether a spike must recur in a second computation, so that a host's error is not mistaken for bad
+            data.
     """
 
     def __init__(self, context: CheckContext, *, confirms: bool) -> None:

@@ -1,7 +1,7 @@
 """The base stepper for strategies in which a rank computes steps before it has the other ranks' results.
 
-A step that a rank has computed is **tentative** until the reports of all shards have arrived. Only then does it enter
-the run: its metrics, its samples in the ledger, the end of an epoch. The ranks evaluate, save and stop at **meetings**,
+A step that a rank has computed is **tentative** until the reports of all shards have arrived. Only then does the run
+record its metrics, its consumed samples and the end of an epoch. The ranks evaluate, save and stop at **meetings**,
 synchronization points at which no step is tentative. When a generation fails, each rank discards its tentative steps.
 """
 
@@ -65,7 +65,7 @@ class Tentative:
 
 
 class DecoupledStepper(Stepper):
-    """Base of the steppers whose ranks compute tentative steps alone between their meetings."""
+    """The base class of steppers whose ranks compute steps independently between synchronization points."""
 
     def __init__(self, training: Training) -> None:
         super().__init__(training)
@@ -108,15 +108,17 @@ class DecoupledStepper(Stepper):
 
     @abstractmethod
     def _train_until_meeting(self) -> tuple[Requests, Requests]:
-        """Train up to the next meeting, and return what this rank and all ranks request there.
+        """Train up to the next synchronization point, and return this rank's requests and those of all ranks combined.
+
+        After either error, the run is at the last step that it has accepted.
 
         Raises:
-            CollectiveBroken: a rank is gone; the run is at its last step that is not tentative.
-            SpikeFound: likewise, on all ranks.
+            CollectiveBroken: a rank was lost.
+            SpikeFound: a step had a loss spike. All ranks raise this.
         """
 
     def _screen(self) -> Screen:
-        """Return the spike check for the steps up to the next meeting."""
+        """Return the loss-spike check for the steps up to the next synchronization point."""
         return self._spikes.screen() if self._spikes else lambda step, shards: None
 
     def _requests(self) -> Requests:
@@ -124,7 +126,7 @@ class DecoupledStepper(Stepper):
         ready = self.training.ready_to_save()
         return Requests(self.training.flags(), ready or 0, ready is None, self._waited_s, meeting)
 
-    # --- by itself ---------------------------------------------------------------------------------------------
+    # --- on this rank alone ------------------------------------------------------------------------------------
 
     def _readers(self) -> Ranks:
         if (

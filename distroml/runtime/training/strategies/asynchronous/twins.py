@@ -1,4 +1,4 @@
-"""The parameters and optimizers with which a server updates, while the step loop computes with the model's own."""
+"""Copies ("twins") of parameters and optimizers, which a server updates while the training loop uses the originals."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from distroml.runtime.training.strategies.sharding.optimizers.nested import Copy
 
 
 def twin_of(parameter: nn.Parameter) -> nn.Parameter:
-    """Return an uninitialized twin of ``parameter`` for a server to update. It gets its values from the pieces."""
+    """Return an uninitialized counterpart of ``parameter`` for a server to update. Loading the state fills it."""
     twin = nn.Parameter(torch.empty_like(parameter))
     vars(twin).update(vars(parameter), **{ORIGINAL: parameter})
     return twin
 
 
 def take_over(optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> Optimizer:
-    """Return a copy of ``optimizer`` for the twins, and move its state there. Hooks and the scheduler's wrapper stay."""
+    """Return a copy of ``optimizer`` that updates the ``twins`` of its parameters, and move its state to the copy.
+
+    Hooks and the scheduler's wrapper of ``step`` are not copied.
+    """
     other = object.__new__(type(optimizer))
     copied = {id(parameter): twin for parameter, twin in twins.items()}
     for name, value in vars(optimizer).items():

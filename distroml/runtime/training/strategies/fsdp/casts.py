@@ -1,8 +1,9 @@
-"""``Casts``: frees autocast's half-precision copies of a unit's weights together with the weights.
+"""Frees autocast's half-precision copies of an FSDP unit's weights together with the weights.
 
-Autocast caches each copy until its region ends, and autograd saves it for the backward pass, so a rank would hold half of the whole
-model. Emptying the cache frees nothing that autograd has saved, and changes how the gradient of a weight that is used twice is
-rounded. So the copies stay the same tensors, and only their memory comes and goes.
+Autocast caches each copy until its region ends, and autograd saves it for the backward pass, so a rank would hold the
+whole model in half precision. Clearing the cache frees nothing that autograd has saved, and changes how the gradient of
+a weight that is used twice is rounded. So the copies stay the same tensor objects, and only their storage is freed and
+reallocated.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MIN_ELEMENTS = 65_536
 
 
 class Casts:
-    """Tracks autocast's copies of one unit's parameters, for as long as autocast or autograd refers to them."""
+    """Tracks autocast's copies of one FSDP unit's parameters, for as long as autocast or autograd refers to them."""
 
     def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
         self._parameters = {
@@ -38,7 +39,7 @@ class Casts:
         """The memory of each copy, with its parameter's name and its form on the meta device."""
 
     def find(self) -> None:
-        """Note the copies that a forward pass has just made."""
+        """Start tracking the half-precision copies that autocast cached in the forward pass that has just run."""
         for name, parameter in self._parameters.items():
             if (cast := _cached_cast(parameter)) is not None:
                 with DisableTorchDispatch():
@@ -58,11 +59,11 @@ class Casts:
             storage.resize_(0)
 
     def refill(self, weights: Mapping[str, Tensor]) -> None:
-        """Round the gathered ``weights`` into the copies that were freed."""
+        """Reallocate the freed half-precision copies, and fill them from the gathered ``weights``."""
         for storage, (name, form) in self._known.items():
             if not storage.nbytes():
                 allocate(storage, form.nbytes)
-                # Through another tensor, or autograd would take it for a change of what it has saved.
+                # Write through an alias, or autograd would detect a change to a saved tensor.
                 alias = torch.empty(0, dtype=form.dtype, device=storage.device)
                 alias.set_(storage, 0, form.shape, form.stride()).copy_(weights[name])
 
@@ -83,10 +84,10 @@ class _Intercept(TorchDispatchMode):
 
 
 def _cached_cast(parameter: nn.Parameter) -> Tensor | None:
-    """Return autocast's cached copy of a parameter, if it has one.
+    """Return autocast's cached copy of a parameter, or None.
 
-    Torch has no call for that. So this begins a product and stops it at its first operator, which is either the product of the
-    cached copy or a new cast of the parameter itself.
+    Torch has no API for this. So the function starts a matrix product and intercepts its first operator, whose operand
+    is either the cached copy or, for a new cast, the parameter itself.
     """
     is_cacheable = parameter.requires_grad and parameter.dtype == torch.float32
     if not (is_cacheable and torch.is_autocast_enabled(parameter.device.type)):

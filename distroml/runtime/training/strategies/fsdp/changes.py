@@ -21,10 +21,10 @@ class ChangeCheck:
         self._differs: dict[str, Tensor] = {}
 
     def compare(self, name: str, now: Tensor, held: Tensor) -> None:
-        """Compare a part of a gathered parameter with the piece's.
+        """Check that a slice of a gathered parameter (``now``) still equals this rank's stored shard (``held``).
 
         Raises:
-            DistroMLError: they differ, and are on the host.
+            DistroMLError: CPU tensors differ. For GPU tensors, ``conclude`` raises instead.
         """
         if not now.is_cpu:
             differs, before = _bits(now).ne(_bits(held)).any(), self._differs.get(name)

@@ -1,7 +1,8 @@
-"""Adds up the gradients of a fully sharded model, between the exchanges that gather its units.
+"""Sums the gradients of a fully sharded model, interleaved with the gathers of its FSDP units.
 
-With replicas, a sum passes from one replica to the next, and each adds its shards to it. That is the order of the shards, and
-only sums travel between replicas. With compression each replica rounds the sum that it passes on.
+With several replicas, a running sum passes from one replica to the next, and each adds its logical shards. This
+preserves the shard order, and only sums are sent between replicas. With compression, each replica rounds the sum that
+it forwards.
 """
 
 from __future__ import annotations
@@ -143,7 +144,8 @@ class UnitExchange(ReduceScatter):
         """Yield the deliveries of one piece's gradient: one per replica, then one from the last to the other holders."""
         sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
         sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
-        # Data parallel rounds the sum for a parameter in half precision once, so that cannot be passed on halfway.
+        # ``data_parallel`` rounds the sum for a half-precision parameter only once, so no partial sum of it may be
+        # forwarded.
         own = sums.pieces.forms[name].dtype
         width = count if summing_dtype(own) != own else len(sums.layout.holders)
         adder: tuple[int, ...] = ()

@@ -1,4 +1,4 @@
-"""``ExchangeQueue``: keeps a rank's gathers and sums in one order, and on a CPU runs them beside the computation."""
+"""Keeps a rank's FSDP gathers and sums in a single order, and can overlap them with computation on a CPU."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ExchangeQueue:
 
     @contextmanager
     def in_background(self) -> Iterator[None]:
-        """Run the exchanges that the block starts in the thread. However the block ends, none is under way after it."""
+        """Run the exchanges that the block starts in the background thread, and wait for all of them on exit."""
         thread = self._thread = self._thread or ReductionThread(lambda: None)
         self.is_in_background = True
         try:

@@ -1,4 +1,4 @@
-"""The memory of one unit, which comes and goes while the tensors in it stay the same objects.
+"""The storage of one FSDP unit, which is freed and reallocated while its tensors stay the same objects.
 
 Autograd keeps views of the weights from the forward pass. They are valid again once their storage has been refilled.
 """
@@ -24,9 +24,9 @@ MAX_SPARES = 2
 class Pool:
     """A small pool of host memory that FSDP units reuse, one after the other.
 
-    On the host, freeing it would cost either time or memory. If it goes back to the system, each page is faulted in again. If it
-    stays on the heap, activations chip at the hole, the next unit no longer fits, and the process grows by the whole model.
-    Older releases of torch cannot move memory between storages, so there it is freed all the same.
+    Freeing host memory would cost either time or space. If it returns to the system, each page must be faulted in
+    again. If it stays on the heap, activations fragment it, the next unit no longer fits, and the process grows by the
+    size of the whole model. Older releases of torch cannot move memory between storages, so there it is freed anyway.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -1,8 +1,8 @@
-"""Fetches the parameters of a unit from the holders of their pieces to the ranks that ask for them.
+"""Gathers the parameters of an FSDP unit from the ranks that hold its shards to the ranks that need it.
 
-Ranks do not always need the same units: some have more logical shards or more batches to evaluate, and a model may skip layers.
-So each exchange begins with all ranks announcing which unit they want, and one that wants none serves the others. That is between
-the hosts, and waits for no GPU.
+Ranks do not always need the same units: some have more logical shards or more batches to evaluate, and a model may skip
+layers. So each exchange starts with all ranks announcing which unit they need, and a rank that needs none serves the
+others. Announcements go through host memory and do not wait for a GPU.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class Gathering:
     """Gathers the parameters of FSDP units in one generation. Methods raise ``CollectiveBroken`` if a rank is lost.
 
     Args:
-        units: the parameters of each unit on the meta device, in the types in which they are gathered.
-        line: connects the GPUs, if they may gather a unit in one launch.
+        units: the parameters of each unit on the meta device, in the dtypes in which they are gathered.
+        line: the GPUs' group, if a unit may be gathered in a single kernel launch.
     """
 
     def __init__(
@@ -63,7 +63,10 @@ class Gathering:
 
     @property
     def suits_background(self) -> bool:
-        """Whether a thread should run the exchanges of a step. In shared memory they are work for the cores that compute."""
+        """Whether a background thread should run a step's exchanges.
+
+        This helps only over sockets. Exchanges through shared memory would compete with the computation for CPU cores.
+        """
         return self._transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
 
     def fetch(self, unit: int, targets: Targets) -> Join:

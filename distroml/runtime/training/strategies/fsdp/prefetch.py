@@ -1,6 +1,6 @@
-"""``Prefetcher``: has the next unit gathered while the present one computes.
+"""Gathers the next FSDP unit while the current one computes.
 
-The next one is the one that followed last time. A wrong guess costs one gather and changes no result.
+The next unit is predicted from the order in the previous pass. A wrong guess costs one gather and changes no result.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Prefetcher:
 
     @contextmanager
     def active(self, *, fetches: bool) -> Iterator[None]:
-        """Wrap the passes of a step. Unless it ``fetches``, it only learns their order."""
+        """Record the order in which FSDP units are used inside the block, and prefetch them if ``fetches`` is set."""
         self._is_active, self._fetches = True, fetches
         try:
             self._move_to(None)

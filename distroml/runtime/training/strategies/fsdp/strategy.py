@@ -1,7 +1,7 @@
 """``fsdp`` and ``hsdp``: parameters, gradients and optimizer state are all sharded, in one replica or in several.
 
-Between steps the model is hollow and the pieces are all there is. A step that is cut short anywhere in its forward or backward
-pass has only read them, so there is nothing to undo.
+Between steps the model's parameters hold no data, and only the sharded pieces exist. A step that is interrupted in its
+forward or backward pass has only read those, so there is nothing to undo.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ from distroml.runtime.training.strategies.sharding.optimizers.kinds import sensi
 from distroml.runtime.training.torch_compat import Part, before_autograd_grad
 
 GPU_ROUNDS_PER_UNIT = 3
-"""Into how many rounds the largest unit's ordered sum is cut. Fewer would save launches, and need more scratch memory."""
+"""The number of rounds for summing the largest FSDP unit's gradients. Fewer save launches but need more scratch memory.
+"""
 
 
 class Fsdp(ShardedStrategy):
@@ -54,7 +55,10 @@ class Fsdp(ShardedStrategy):
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)
         self._forms: dict[nn.Module, dict[str, Tensor]] = {}
-        """The parameters of each unit, as they are gathered. The first is the model itself, with those that are left over."""
+        """The parameters of each FSDP unit on the meta device, in their gathered dtypes.
+
+        The first unit is the model itself, with the parameters that belong to no other unit.
+        """
         self._units: list[Unit] = []
         self._computation = ExitStack()
         self._changes, self._prefetcher = ChangeCheck(), Prefetcher()
@@ -130,7 +134,7 @@ class Fsdp(ShardedStrategy):
 
     @contextmanager
     def stepping(self, attempt: StepAttempt) -> Iterator[None]:
-        if self.transport.on_gpu:  # whose allocator can give that memory to activations meanwhile
+        if self.transport.on_gpu:  # the GPU's allocator can reuse this memory for activations
             self.pieces.gradient_memory.clear()
         with super().stepping(attempt), self._computing(attempt.dist, is_step=True):
             yield
@@ -143,7 +147,7 @@ class Fsdp(ShardedStrategy):
         self.gradients_summed(used, on_buddies=on_buddies)
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
-        # What an evaluation notes of its results is never undone, so it must not see garbage.
+        # An evaluation's results are never rolled back, so it must not compute on the garbage of an aborted gather.
         with self._computing(dist, is_step=False):
             try:
                 returned = super().evaluate(state, dist)
@@ -155,7 +159,7 @@ class Fsdp(ShardedStrategy):
         return returned
 
     def _prepare_grad(self, outputs: Iterable[object]) -> None:
-        if not in_backward():  # whose thread may number its nodes by itself
+        if not in_backward():  # the backward thread may number autograd nodes separately
             hook_partial_pass(outputs, (call for unit in self._units for call in unit.calls))
 
     @contextmanager

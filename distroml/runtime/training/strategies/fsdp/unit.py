@@ -1,6 +1,7 @@
-"""``Unit``: parameters that are gathered and freed together.
+"""FSDP units: groups of parameters that are gathered and freed together.
 
-They stay the objects that ``build_model`` made, with their hooks and flags. Only their memory comes and goes.
+The parameters remain the objects that ``build_model`` created, with their hooks and flags. Only their storage is freed
+and reallocated.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ class Unit:
 
 
 class ModuleUnit(Unit):
-    """The parameters of a module, which are whole only during its forward and its backward pass."""
+    """An FSDP unit for one module, whose parameters are normally gathered only for its forward and backward passes."""
 
     def __init__(
         self,
@@ -200,7 +201,7 @@ class ModuleUnit(Unit):
                     self._free()
         if call.numbers:
             call.gather_for(_tensors_in(outputs))
-            if not in_backward():  # whose thread may have numbers of its own
+            if not in_backward():  # the backward thread may number nodes separately
                 self.calls.append(call)
         return outputs
 
@@ -255,7 +256,7 @@ class ModuleUnit(Unit):
             self._mark_absent()
             self._casts.free()
         self._is_in_use = False
-        if self._prefetcher.expected is not self:  # as the last unit is, for backward
+        if self._prefetcher.expected is not self:  # backward needs the last unit again
             self.drop_prefetched()
 
     def _mark_absent(self) -> None:
@@ -279,7 +280,7 @@ def _hollow_as(values: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 class _Absent(nn.Parameter):
-    """The class of a unit's parameters while they are hollow: whatever needs their values gathers them."""
+    """The class of an FSDP unit's parameters while they are freed. Any use of their values gathers the unit."""
 
     unit: ClassVar[ModuleUnit]
 

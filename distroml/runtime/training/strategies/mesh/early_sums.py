@@ -1,7 +1,7 @@
-"""Sends a mesh's gradients to their holders in buckets, while the step's last backward pass computes the next ones.
+"""Sends a mesh's gradients to their holders in buckets, overlapping the step's last backward pass.
 
-Bucket n has the n-th part of the weights of every pipeline position, from the last layer backwards, so all links are used at once.
-All ranks start the same buckets in the same order, within the last turn of the timetable.
+Bucket n has the n-th share of the weights of every pipeline position, counted from the last layer, so all links are
+used at once. All ranks start the same buckets in the same order, during the last time slot of the pipeline schedule.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ class EarlySums:
     It writes only to its own memory, so an interrupted step can simply drop it.
 
     Args:
-        terms: gives this rank's complete gradients of some parameters.
-        thread: carries out the exchanges on a CPU. A GPU has its side stream instead.
+        terms: a function that takes parameter names, and returns a reader for this rank's finished gradients of them.
+        thread: the thread that runs the exchanges on a CPU. A GPU uses its side stream instead.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class EarlySums:
             bucket.to_buddies.start(lambda key, _: results[key], results.__getitem__)
 
     def wait(self) -> None:
-        """Wait for the buckets; on a GPU only the current stream does.
+        """Wait for the buckets that were started. On a GPU only the current stream waits, not the host.
 
         Raises:
             CollectiveBroken: a rank is gone.
@@ -105,7 +105,7 @@ class EarlySums:
         self._results.clear()
 
     def assign(self) -> None:
-        """Make the sums the gradients of the held tensors."""
+        """Set the finished sums as the gradients of this rank's parameter shards."""
         while self._results:
             (piece, name), gradient = self._results.popitem()
             self._sums.pieces.held[piece][name].grad = gradient

@@ -1,7 +1,8 @@
-"""Lets each rank call the model in ``evaluate``, as often as it likes, although none has all of it.
+"""Lets each rank call a partitioned model in ``evaluate`` any number of times.
 
-Calls are computed in rounds, which all ranks join: each contributes one call or none, and the calls go through the pipeline one
-behind the other. A rank that is about to wait for others, or has finished, joins rounds until no rank has a call.
+Calls are computed in rounds that all ranks join. Each rank contributes at most one call to a round, and the calls pass
+through the pipeline in sequence. A rank that has finished, or is about to wait in a collective, keeps joining rounds
+until no rank has a call.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from distroml.runtime.training.strategies.mesh.teams import Team
 
 @dataclass
 class Call:
-    """The arguments of the next stage, and the circumstances on the rank that called the model."""
+    """A model call in transit: the next stage's arguments, and the caller's random state, modes and buffers."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]

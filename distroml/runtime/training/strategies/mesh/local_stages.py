@@ -1,7 +1,7 @@
-"""``LocalStages``: the stages and slices that one rank computes in one generation, with their weights.
+"""The pipeline stages and tensor slices that one rank computes in one generation, with their weights.
 
-A weight that is one held tensor is used as it is. Others are gathered from their pieces once in each step, not for each
-micro-batch.
+A weight that this rank stores as a single tensor is used directly. Other weights are gathered from their shards once
+per step, not once per micro-batch.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class LocalStages:
         }
 
     def teams_at(self, stage: int) -> list[Team]:
-        """Return the teams for which this rank computes ``stage``, or slices of it."""
+        """Return the teams (copies of the model) for which this rank computes ``stage``, or slices of it."""
         return [team for team in self.teams if self.group.rank in team.ranks_of(stage)]
 
     @cached_property
@@ -121,7 +121,7 @@ class LocalStages:
     # --- weights -----------------------------------------------------------------------------------------------
 
     def gather(self) -> None:
-        """Bring the weights up to date with the pieces. All ranks call it together."""
+        """Gather the weights whose stored shards have changed. All ranks must call this together."""
         if changed := self._pieces.changed:
             self.transport.planned(self._plan, frozenset(changed)).run(
                 lambda key, _: self._pieces.held[key[1]][key[0].name],

@@ -48,7 +48,7 @@ from distroml.runtime.training.strategies.mesh.teams import Team
 
 @dataclass
 class MicroBatch:
-    """One part of a logical shard."""
+    """One micro-batch of a logical shard, as it is sent to the ranks that compute it."""
 
     batch: Any
     samples: int
@@ -92,7 +92,7 @@ class _Pass:
 
 
 class Passes:
-    """Runs this rank's forward and backward passes of one step, in the order of the pipeline's timetable."""
+    """Runs this rank's forward and backward passes of one step, in the order of the pipeline schedule."""
 
     def __init__(
         self,
@@ -139,13 +139,13 @@ class Passes:
         check_stages(self._state.model, self._split.stages, train_step, self._dist.device)
 
     def run(self, recorder: StageRecorder | None, *, wants_outputs: bool) -> list[Report]:
-        """Add up this rank's gradients, and return the reports on its own micro-batches, in order.
+        """Run all passes, accumulate this rank's gradients, and return the reports on its own micro-batches in order.
 
         Args:
-            wants_outputs: the last report is to have the model's outputs.
+            wants_outputs: whether the last report must include the model's outputs.
 
         Raises:
-            CollectiveBroken: a rank is gone.
+            CollectiveBroken: a rank was lost.
         """
         self._recorder = recorder
         reports = self._run(wants_outputs)
@@ -190,7 +190,7 @@ class Passes:
     def _take_turn(self, turn: int, actions: Sequence[Action]) -> None:
         work = [(team, action) for action in actions for team in self._local.teams_at(action.stage)]
         for number, (team, action) in enumerate(work, 1):
-            # Turns do not last equally long, so this waits only for ranks that are far behind.
+            # The schedule's time slots vary in length, so wait only for ranks that are far behind.
             self._mail.flush(turn - len(self._split.stages))
             self._act(team, action, is_last=(turn, number) == (self._last_turn, len(work)))
         if turn == self._last_turn:
@@ -228,7 +228,9 @@ class Passes:
         return next(team for team in self._local.teams if shard in team.readers)
 
     def _send_micro_batches(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
-        """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
+        """Send this rank's micro-batches to the ranks that compute them, and return (shard, part, reporting rank) for
+        each.
+        """
         awaited = []
         for shard, local in zip(self._dist.shards.mine, self._shards, strict=True):
             team, parts = self._team_of(shard), self._parts(local)
@@ -258,7 +260,7 @@ class Passes:
                 team, action.stage, shard, part, samples, ends_shard, micro_batch.of_shard
             )
             self._forward(stage_pass, action, micro_batch)
-            if stage_pass.samples:  # a stand-in is computed for the names of its metrics alone
+            if stage_pass.samples:  # an empty batch runs only to learn the metrics' names
                 self._open[key] = stage_pass
         elif key in self._open and self._back(self._open[key], action, is_last=is_last):
             del self._open[key]
@@ -423,7 +425,7 @@ class Passes:
                 gradients = self._receive(team, action, stage + 1)
             stage_pass.backward = Backward(stage_pass.outputs, gradients)
         is_half = action.kind is Kind.BACKWARD_INPUT and not self._sums.is_awaited(stage)
-        # Activation checkpoints repeat the forward pass, whose changes have been counted.
+        # Activation checkpointing repeats the forward pass, whose buffer changes are already recorded.
         with (
             self._recorded(stage_pass, is_forward=False),
             self._local.computing(team, stage) as leaves,
@@ -458,7 +460,7 @@ class Passes:
     def _note_taken(
         self, taken: list[tuple[int | None, Tensor | None]], weight: Weight, leaf: Tensor
     ) -> None:
-        """Keep a number for the recorder that is finite if the gradient is."""
+        """Append a scalar to ``taken`` that shows the recorder whether a gradient is finite, before it is freed."""
         if self._recorder is not None and (total := total_of(leaf.grad)) is not None:
             taken.append((weight.tensor_slice, total))
 

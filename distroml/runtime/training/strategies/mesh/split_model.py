@@ -1,4 +1,4 @@
-"""How a mesh divides a model: into stages, their parameters into slices, and those into pieces. The same on any ranks."""
+"""Partitions a model into a mesh's stages, tensor slices and stored pieces, independently of the number of ranks."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ class Weight:
 
 
 class SplitModel:
-    """A job's model, partitioned into the stages, tensor slices and pieces of its mesh.
+    """A job's model, partitioned into the stages, tensor slices and stored pieces of its mesh.
 
     Args:
-        whole: names of parameters that their optimizer needs in one piece.
+        whole: the names of the parameters that their optimizer cannot update in shards.
 
     Raises:
-        DistroMLError: the model cannot be divided so.
+        DistroMLError: the model does not fit the mesh.
     """
 
     def __init__(self, adapter: FrameworkAdapter, model: nn.Module, whole: Collection[str]) -> None:
@@ -72,7 +72,7 @@ class SplitModel:
         self.weights = list(self._weights(whole))
 
     def last_turn(self, stage: int, micro_batch: int) -> int:
-        """Return the turn in which ``stage`` finishes ``micro_batch``."""
+        """Return the time slot of the pipeline schedule in which ``stage`` finishes ``micro_batch``."""
         return max(self.timetable.get(Action(kind, stage, micro_batch), 0) for kind in Kind)
 
     def cut(self) -> Cut:

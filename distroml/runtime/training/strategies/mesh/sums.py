@@ -1,7 +1,9 @@
-"""Adds up a mesh's gradients in an order that the mesh alone decides: parts of a shard, shards of a team, then teams.
+"""Sums a mesh's gradients in an order that depends only on the mesh.
 
-With one team that is the order of ``data_parallel``, provided that the uses of a tied weight are added first. So its gradient
-then goes to its first stage with each micro-batch. Otherwise each stage has a sum of its own, which travels once.
+The order is the micro-batches of a logical shard, then the shards of a team (one copy of the model), then the teams.
+With one team this matches ``data_parallel``, provided that the uses of a tied weight are summed first. Its gradient is
+therefore sent to its first stage with each micro-batch. Otherwise each stage accumulates its own sum, which is sent
+once.
 """
 
 from __future__ import annotations
@@ -114,7 +116,10 @@ class GradientSums:
     def _pass_back(
         self, weight: Weight, team: Team, action: Action, own: Tensor | None
     ) -> Tensor | None:
-        """Add up the uses of a tied weight from the last to the first, as autograd does. Only the first stage gets a sum."""
+        """Sum a tied weight's gradients from its last stage to its first, as autograd does.
+
+        Return the sum on the first stage, and None on the others.
+        """
         mail, at = self._local.mail, weight.stages.index(action.stage)
         subject = "tied", weight.name, action.micro_batch
         if at + 1 < len(weight.stages):
@@ -127,7 +132,7 @@ class GradientSums:
         mail.hand_over((*subject, at - 1), own, team.ranks_of(earlier), due)
         return None
 
-    # --- sums that start within the last turn ------------------------------------------------------------------
+    # --- sums that overlap the last backward pass --------------------------------------------------------------
 
     @property
     def starts_early(self) -> bool:
@@ -135,7 +140,7 @@ class GradientSums:
         return bool(self._buckets)
 
     def start(self, unfinished: Mapping[Weight, Tensor]) -> None:
-        """Start the sums that can do without the ``unfinished`` gradients; this rank has added all others."""
+        """Start the buckets that need none of the ``unfinished`` gradients. All other gradients must have been added."""
         if self._buckets:
             if self._thread is None and not self._sums.transport.on_gpu:
                 self._thread = ReductionThread(lambda: None)
@@ -151,7 +156,10 @@ class GradientSums:
         leaves: dict[Weight, Tensor],
         note: Callable[[Weight, Tensor], None],
     ) -> Iterator[None]:
-        """Wrap this rank's last backward pass: ``note`` and ``add`` each gradient once it exists, and remove it from ``leaves``."""
+        """Start summing gradients as they become ready during the enclosed pass, this rank's last backward pass.
+
+        Each gradient that is taken early is passed to ``note`` and ``add``, and its weight is removed from ``leaves``.
+        """
         unfinished = {
             weight: leaf for weight, leaf in leaves.items() if weight.name in self._expected
         }
@@ -203,7 +211,8 @@ class GradientSums:
 
     def _early_groups(self, used: frozenset[str]) -> list[frozenset[str]]:
         transport, split = self._sums.transport, self._local.split
-        # Sums in shared memory are computation themselves. NCCL would run them in one queue with the exchanges between slices.
+        # Sums in shared memory compete with the computation for CPUs. NCCL would queue them with the exchanges between
+        # tensor slices.
         can_overlap = split.mesh.tensor == 1 if transport.on_gpu else transport.uses_sockets
         if not (can_overlap and arithmetic_flags.overlaps_mesh_exchanges()):
             return []
@@ -268,12 +277,14 @@ class GradientSums:
         return [(team, stage) for team in self._local.teams for stage in stages]
 
     def _reader(self, names: frozenset[str]) -> Read:
-        """Complete this rank's terms of these parameters, and return what reads them."""
+        """Finalize this rank's accumulated gradients of the parameters ``names``, and return a function that reads
+        them.
+        """
         for terms in self._terms.values():
             for weight, term in terms.items():
                 is_short = term.shards < len(self._local.teams[0].readers)
                 if is_short and term.total is not None and weight.name in names:
-                    term.total.add_(0.0)  # as the other shards' zeros would, to a -0.0
+                    term.total.add_(0.0)  # turns -0.0 into 0.0, as the missing shards' zeros would
         return self._read
 
     def _read(self, key: tuple[Weight, int], number: int) -> Tensor | None:

@@ -1,7 +1,8 @@
 """Teams: the positions of a mesh that compute one copy of the model together.
 
-Those of a team differ along ``pipeline`` and ``tensor`` only, so a mesh has ``replica * shard`` teams. A team's micro-batches
-are the logical shards of its positions. Teams are the same on any number of ranks; a rank may be in several.
+A team's positions differ only along the ``pipeline`` and ``tensor`` axes, so a mesh has ``replica * shard`` teams. A
+team's micro-batches come from the logical shards of its positions. Teams do not depend on the number of ranks, and a
+rank may be in several.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Concludes a step whose passes have run, so that notes, statistics and the vote are those of any other strategy."""
+"""Finishes a mesh step after its passes, through the same ``dist.backward`` and optimizer path as other strategies."""
 
 from __future__ import annotations
 

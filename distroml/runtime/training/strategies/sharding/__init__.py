@@ -1,5 +1,6 @@
-"""Parameters and optimizer state in pieces: how they are cut, held and updated, and how gradients and weights reach them.
+"""Sharded parameters and optimizer state: partitioning, storage, updates, and the exchange of gradients and weights.
 
-Each holder of a piece gets its summed gradients and repeats the same update with the user's own optimizer. Nothing here knows
-an adapter; ``base`` puts it together for them.
+The state is split into a fixed set of **pieces**. Each piece has several **holders**: one **owner**, and any
+**buddies** for redundancy. Every holder receives the piece's summed gradients and applies the same update with the
+user's optimizer. Only ``base`` depends on adapters.
 """

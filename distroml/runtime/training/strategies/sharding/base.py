@@ -89,13 +89,13 @@ class ShardedStrategy(Strategy, ABC):
         self._generation = ExitStack()
         """Cleanup callbacks that run when this rank leaves the generation."""
         self.has_first_weights = True
-        """Whether ``initial`` can make pieces."""
+        """Whether the model's initial weights are still available, so that ``initial`` can be called."""
 
     # --- for subclasses ----------------------------------------------------------------------------------------
 
     @abstractmethod
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
-        """Return the regions of each parameter by piece. Parameters named in ``whole`` must not be split."""
+        """Partition the parameters, and return each one's regions by state piece. Those in ``whole`` must not be split."""
 
     @property
     def exchanges_layers(self) -> bool:
@@ -103,11 +103,11 @@ class ShardedStrategy(Strategy, ABC):
         return self.rank_context.line is not None and arithmetic_flags.exchanges_by_layer()
 
     def gpu_round_bytes(self) -> int:
-        """Return how large a round between GPUs should be for this model; 0 leaves it to the transport."""
+        """Return the preferred size of one transfer round between GPUs, or 0 for the transport's default."""
         return 0
 
     def gradients_summed(self, used: frozenset[str] | None = None, *, on_buddies: bool) -> None:
-        """Record which parameters have summed gradients, and send the sums to the buddies if they lack them.
+        """Record which parameters have summed gradients, and forward the sums to the redundant holders if needed.
 
         All ranks call this at the end of their last backward pass.
 
@@ -193,7 +193,7 @@ class ShardedStrategy(Strategy, ABC):
         self._generation.close()
 
     def drop_first_weights(self) -> None:
-        """Free the weights that the model was built with, to have memory for pieces from elsewhere."""
+        """Free the model's initial weights to make room for recovered state, unless ranks keep the whole model."""
         if self.keeps_whole_model:
             return
         for parameter in self.pieces.parameters.values():
@@ -206,7 +206,7 @@ class ShardedStrategy(Strategy, ABC):
         self.kept.clear()
         self._pieces_of(state).take({})
 
-    # --- the state at rest -------------------------------------------------------------------------------------
+    # --- saving and restoring the state ------------------------------------------------------------------------
 
     def serialize_state(self, state: TrainState) -> StateBlob:
         pieces = self._pieces_of(state)

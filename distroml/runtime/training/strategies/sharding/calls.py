@@ -1,8 +1,9 @@
-"""Gathers the parameters of a unit again for exactly those nodes of the autograd graph that its forward pass made.
+"""Gathers an FSDP unit again during the backward pass, for exactly the autograd nodes that its forward pass created.
 
-Autograd numbers its nodes as it makes them, so a call of a unit is a range of numbers. Hooks on the inputs and outputs of a module
-would miss what leaves it in other ways: an auxiliary loss in an attribute, a tensor within a distribution. And no node is added,
-so gradients are added up in the order that they have without sharding.
+Autograd numbers its nodes in creation order, so each forward call corresponds to a range of numbers. Hooks on a
+module's inputs and outputs would miss tensors that leave it in other ways, such as an auxiliary loss in an attribute or
+a tensor inside a distribution. No node is added to the graph, so gradients accumulate in the same order as without
+sharding.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from distroml.runtime.training.torch_compat import base_of, current_backward_id,
 
 @dataclass
 class Call:
-    """One forward pass of a unit."""
+    """One forward call of an FSDP unit: the numbers of its autograd nodes, and callbacks to gather and free the unit."""
 
     numbers: range
     gather: Callable[..., None]
@@ -27,7 +28,10 @@ class Call:
     _waiting: int = 0
 
     def gather_for(self, outputs: Iterable[Tensor]) -> None:
-        """Gather when a backward pass reaches these outputs, for passes that nothing prepares, such as a reentrant checkpoint's."""
+        """Register hooks that gather the FSDP unit when a backward pass reaches ``outputs``.
+
+        This covers passes that ``hook_graph`` does not see, such as that of a reentrant checkpoint.
+        """
         for output in outputs:
             # A view that is changed in place loses its own node.
             base = base_of(output)
@@ -49,7 +53,7 @@ class Call:
 
 
 def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
-    """Hook the graph of ``loss`` so that each unit is gathered while its own nodes run."""
+    """Hook the graph of ``loss`` so that each FSDP unit is gathered while its own autograd nodes run."""
     for call, nodes in _nodes_by_call([loss], calls):
         call.surround(nodes)
 
@@ -78,7 +82,7 @@ def in_backward() -> bool:
 
 
 def nodes_behind(*outputs: Tensor) -> set[Node]:
-    """Return the graph of a backward pass from ``outputs``."""
+    """Return all autograd nodes that are reachable from ``outputs``."""
     visited: set[Node] = set()
     waiting = [output.grad_fn for output in outputs]
     while waiting:

@@ -1,4 +1,4 @@
-"""Decides which region of each parameter belongs to which piece. The number of ranks has no part in it."""
+"""Partitions the parameters into the pieces of a sharded state, independently of the number of ranks."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def split_rows(region: Region, count: int) -> list[Region]:
 
 
 def balanced(parameters: Mapping[str, Tensor], pieces: int, whole: Collection[str] = ()) -> Cut:
-    """Distribute parameters evenly over pieces: split large ones, and assign each part to the lightest piece.
+    """Distribute parameters evenly over ``pieces`` partitions: split large ones, and assign parts to the least loaded.
 
     Args:
-        whole: names of those that must not be split.
+        whole: the names of the parameters that must not be split.
     """
-    # Frozen parameters have no optimizer state, so they are no counterweight to trained ones.
+    # Balance frozen and trained parameters separately, since only trained ones have optimizer state.
     loads_bytes = {True: [0] * pieces, False: [0] * pieces}
     cut: Cut = {name: {} for name in parameters}
     for name, parameter in sorted(parameters.items(), key=lambda item: -item[1].numel()):
@@ -74,7 +74,10 @@ def balanced(parameters: Mapping[str, Tensor], pieces: int, whole: Collection[st
 
 
 def _most_parts(parameter: Tensor) -> int:
-    """Fused optimizers need parts without gaps in memory, which the rows of a transposed tensor are not."""
+    """Return the maximum number of row ranges into which a parameter may be split.
+
+    Fused optimizers need dense memory, so a transposed tensor is never split.
+    """
     if parameter.numel() < MIN_PART_ELEMENTS:
         return 1
     strides = torch.empty_like(parameter, device="meta").stride()

@@ -76,7 +76,7 @@ class Pieces:
         """The gradient buffers of the held tensors. They outlive generations, so a recovery does not reallocate them.
         """
         self.changed: set[str] = set()
-        """Parameters that have changed in their pieces, equal on all ranks. Whoever derives weights from them clears it."""
+        """The parameters whose shards have changed since the last gather, which clears this set. Equal on all ranks."""
         self.before_update: Callable[[], None] = lambda: None
         self.after_update: Callable[[set[str]], None] = lambda names: None
         """A callback that runs after each optimizer step, as ``before_update`` runs before it."""
@@ -94,10 +94,10 @@ class Pieces:
     # --- following the user's code -----------------------------------------------------------------------------
 
     def follow(self, model: nn.Module, optimizers: Mapping[str, Optimizer]) -> None:
-        """Take note of parameters and optimizers that have been replaced.
+        """Track parameters and optimizers that the user's code has replaced.
 
         Raises:
-            DistroMLError: the new ones do not fit the pieces.
+            DistroMLError: a replacement does not fit the existing partitioning.
         """
         self._model = model
         if self._in_model or not self.parameters:
@@ -152,7 +152,7 @@ class Pieces:
         self.changed |= names
         self.after_update(names)
 
-    # --- pieces at rest ----------------------------------------------------------------------------------------
+    # --- saving and loading pieces -----------------------------------------------------------------------------
 
     def parameter_of(self, saved_name: str) -> str | None:
         """Return the sharded parameter that a checkpoint tensor belongs to, or None if it is common to all ranks."""
@@ -197,10 +197,10 @@ class Pieces:
         return blobs
 
     def take(self, pieces: Mapping[int, StateBlob]) -> None:
-        """Hold these pieces and no others. Their tensors are kept without a copy where possible.
+        """Replace this rank's weight shards and optimizer state with ``pieces``, without copying where possible.
 
         Raises:
-            DistroMLError: they are of another model.
+            DistroMLError: the pieces belong to a different model.
         """
         self._follow_memory()
         self.held = {piece: self._weights_from(piece, pieces[piece]) for piece in sorted(pieces)}
@@ -263,7 +263,7 @@ class Pieces:
                 strides = torch.empty_like(form[region.index]).stride()
                 values = laid_out(saved.to(self.device, form.dtype), strides)
             held[name] = values.detach()
-            vars(held[name]).update(vars(parameter))  # optimizers may read marks of the user's
+            vars(held[name]).update(vars(parameter))  # optimizers may read custom attributes
         return held
 
     # --- the common part ---------------------------------------------------------------------------------------

@@ -1,8 +1,9 @@
-"""Adds up the gradients of all logical shards, in their order, at the owner of each piece.
+"""Sums the gradients of all logical shards, in shard order, on the rank that owns each piece of the state.
 
-The gradients of some neighbouring parameters are sent as soon as backward has made them, and then dropped. So a rank that
-computes one part of each batch never has the gradients of the whole model, except in a first backward pass that has to count them.
-Under ``reduction: fast`` that holds for any number of parts, since each one is sent; see ``packed.fast_sums``.
+Gradients are sent in buckets as soon as the backward pass has produced them, and then freed. So a rank with one
+micro-batch per step never holds the gradients of the whole model, except in a first backward pass that must count their
+arrivals. Under ``reduction: fast`` that holds for any number of micro-batches, since each one is sent; see
+``packed.fast_sums``.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Bucket:
     size_bytes: int = 0
     shipment: Shipment | None = None
     copies: Shipment | None = None
-    """The shipment that sends the sums from their owners to the buddies."""
+    """The planned transfer of the sums from their owners to the redundant holders."""
     fast_sums: list[PackedSum] = field(default_factory=list)
 
 
@@ -70,11 +71,11 @@ class _Pass:
 
 
 class ReduceScatter:
-    """A ``GradientExchange`` that sums each gradient at the owners of its pieces, and sets no ``grad`` on the model.
+    """A ``GradientExchange`` that sums each gradient on the owners of its shards, and sets no ``grad`` on the model.
 
     Args:
         summed: called once the owners have their sums, with the names of the parameters that had a gradient.
-        advice: ends errors about models that need whole gradients.
+        advice: the hint appended to errors about models that need full gradients.
         bucket_bytes: the size at which a bucket is full, if that is more than ``BUCKET_BYTES``.
     """
 
@@ -93,7 +94,9 @@ class ReduceScatter:
         self._summed, self._advice, self._probe = summed, advice, probe
         self.waited_s, self.in_step = 0.0, False
         self.carries_notes = not sums.transport.on_gpu
-        """Whether notes travel with the gradients. On a GPU, reading their loss would force a wait before backward."""
+        """Whether each shard's loss and flags are sent with the gradients. On a GPU that would force a wait before
+        backward.
+        """
         self._thread = ReductionThread(lambda: None)
         """The thread that sums buckets on the CPU. A GPU uses the side stream instead."""
         self._in_flight: deque[tuple[Callable[[], None], int]] = deque()
@@ -258,7 +261,9 @@ class ReduceScatter:
         self._passes_sent += 1
 
     def _finish(self, current: _Pass, notes: Tensor | None) -> Tensor | None:
-        """Send what is left, and return the notes of all shards if it carries them."""
+        """Send the remaining buckets and wait for all sums. If ``notes`` are passed, gather and return those of all
+        shards.
+        """
         while self._fast and self._passes_sent < self._fast.passes - 1:
             self._send_rest(current)  # other ranks may have more micro-batches
         self._wait_for_thread()
@@ -310,7 +315,7 @@ class ReduceScatter:
         self._in_flight.append((self._launch(ship), bucket.size_bytes))
 
     def _make_room(self, most_bytes: int) -> None:
-        """Have backward wait for the oldest buckets, which frees their gradients."""
+        """Wait for the oldest buckets, freeing their gradients, until none or less than ``most_bytes`` are in flight."""
         in_flight = self._in_flight
         while in_flight and sum(size_bytes for _, size_bytes in in_flight) >= most_bytes:
             join, _ = in_flight.popleft()
@@ -329,7 +334,7 @@ class ReduceScatter:
 
     @property
     def _reaches_buddies(self) -> bool:
-        """Whether each bucket's sums go on to the buddies at once, which hides a slow link behind the backward pass."""
+        """Whether each bucket's sums are forwarded to the redundant holders immediately, overlapping the backward pass."""
         return self._sums.transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
 
     def _ship(self, bucket: Bucket, read: Read) -> Ticket:

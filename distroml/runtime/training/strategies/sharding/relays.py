@@ -1,8 +1,8 @@
-"""Routes deliveries so that each crosses from one host to another as seldom as the order of its terms allows.
+"""Routes copies and sums so that they cross between hosts as rarely as the summation order allows.
 
-A copy goes to one rank of each host, which hands it to the others there. A sum passes from host to host, and each adds its terms
-to it, which is the order that it has anyway. Then the network carries no more than it would for a ring. All ranks work out the
-same hops.
+A copy goes to one rank of each host, which forwards it to the others there. A running sum passes from host to host, and
+each host adds its terms in their original order. The network then carries no more than it would for a ring. All ranks
+compute the same hops.
 """
 
 from __future__ import annotations

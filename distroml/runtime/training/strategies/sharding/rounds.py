@@ -18,13 +18,16 @@ BLOCK_BYTES = 1024 * 1024
 """The size of the row blocks in which large tensors are sent, which stay in the CPU cache while they are summed."""
 ALIGNMENT_BYTES = 16
 ALL_RANKS = -1
-"""The receiver of what a rank writes into memory that all can read."""
+"""The pseudo receiver rank of data that is written to shared memory."""
 MAX_ROUTES = 2048
 """The size of the route cache. Every gradient bucket uses the same routes."""
 
 
 class Delivery(NamedTuple):
-    """One tensor that each of ``targets`` is to get: the sum of one term from each of ``sources``, in that order."""
+    """A tensor to deliver to each of the ranks ``targets``: the ordered sum of one term from each of ``sources``.
+
+    With a single source, it is a plain copy.
+    """
 
     key: Any
     shape: tuple[int, ...]
@@ -35,7 +38,7 @@ class Delivery(NamedTuple):
 
 
 class Block(NamedTuple):
-    """Some rows of a delivery."""
+    """A range of rows of the tensor that a ``Delivery`` describes."""
 
     delivery: Delivery
     rows: slice | None
@@ -117,8 +120,9 @@ def rounds_of(
     """Split deliveries into rounds in which no buffer exceeds ``limit_bytes``, unless single rows need more.
 
     Args:
-        shared: ranks read each other's memory, so a term is written once for all targets.
-        on_gpu: each block costs a launch, so blocks are as large as a round allows.
+        shared: whether ranks can read each other's memory, so that a term is written once for all targets.
+        on_gpu: whether the tensors are on GPUs. Each block then costs a launch, so blocks are as large as a round
+            allows.
     """
     rounds: list[Round] = []
     planner = None

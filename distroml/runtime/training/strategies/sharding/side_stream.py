@@ -1,8 +1,8 @@
-"""``SideStream``: exchanges that run on a GPU while it computes something else.
+"""Runs exchanges on a separate GPU stream, overlapping the computation.
 
-Torch hands freed memory to the next tensor of the stream that allocated it, whatever other streams still do with it. So work is
-kept, with the tensors that it refers to, until the computing stream has been told to wait for it. ``record_stream`` would free
-them at a time that depends on how far the host is ahead, and so put no bound on memory.
+Torch reuses freed memory for the next tensor of the allocating stream, even if another stream still uses it. So each
+piece of work, with the tensors that it references, is kept alive until the compute stream has been made to wait for it.
+``record_stream`` would free them at a time that depends on how far the host is ahead, and so would not bound memory.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ class SideStream:
         self._newest = NO_WORK
 
     def start(self, work: Callable[[], None]) -> Ticket:
-        """Launch ``work`` behind all that is on the current stream. Its tensors must be left alone until ``join``."""
+        """Queue ``work`` after everything on the current stream, and return a ticket for ``join``.
+
+        Its tensors must not be touched until then.
+        """
         if self._stream is None:
             work()
             return NO_WORK
@@ -56,7 +59,7 @@ class SideStream:
         return self._newest
 
     def join(self, ticket: Ticket | None = None) -> None:
-        """Have the current stream, not the host, wait for this work and all before it; by default for all."""
+        """Make the current stream, not the host, wait for all work up to ``ticket``, or for all work by default."""
         while self._started and (ticket is None or self._started[0].ticket <= ticket):
             with paused():
                 torch.accelerator.current_stream().wait_event(self._started[0].end)

@@ -1,4 +1,4 @@
-"""The summed gradients of a step while they exist in pieces only: copies for buddies, norms, and clipping."""
+"""Operations on a step's sharded gradient sums: copies for redundant holders, norms and clipping."""
 
 from __future__ import annotations
 
@@ -79,12 +79,15 @@ class Sums:
         return frozenset(name for name, used in zip(names, anywhere, strict=True) if used)
 
     def send_to_buddies(self) -> None:
-        """Give all holders of each piece the gradients that its owner has. They have been rounded to the type that travels."""
+        """Copy the summed gradients from each piece's owner to its other holders.
+
+        The sums are already rounded to the dtype in which they are sent, so all copies are identical.
+        """
         with self.counted(self.used):
             self.transport.planned(self.plan_copies, self.used).enqueue(self.read, self.target)
 
     def measure(self) -> None:
-        """Find the norm of each gradient."""
+        """Compute and cache the norm of each parameter's full gradient. All ranks must call this together."""
         names = sorted(self.used)
         self._norms = {
             name: norm.to(self.pieces.forms[name].dtype.to_real())
@@ -92,10 +95,10 @@ class Sums:
         }
 
     def _norms_of(self, names: Sequence[str]) -> Tensor:
-        """Have one rank put each gradient together and take its norm.
+        """Return the norm of each gradient, computed by one rank that assembles the full tensor.
 
-        A norm made of the norms of parts would round differently than without
-        sharding, and so would all weights after a clipped step.
+        Combining the norms of shards would round differently than an unsharded job, which would change all weights
+        after a clipped step.
         """
         pieces, rank = self.pieces, self.transport.group.rank
         whole = {
@@ -124,7 +127,7 @@ class Sums:
         return values
 
     def read(self, key: Key, term: int) -> Tensor | None:
-        """Return the gradient of a held tensor, as a shipment asks for it."""
+        """Return the gradient of a held tensor. This is a ``Read`` callback for a ``Shipment``, and ignores ``term``."""
         return self.pieces.held[key[0]][key[1]].grad
 
     def plan_copies(self, names: frozenset[str]) -> Shipment:

@@ -1,10 +1,10 @@
-"""Copies and adds up tensors between the ranks of a generation, with little memory beside them.
+"""Copies and sums tensors between the ranks of a generation, with little extra memory.
 
-Ranks that are all on one host write into memory that the others read, and meet at one barrier in each round. Each has two
-slots and uses them in turns: a slot is written again only behind the next barrier, before which all have read it.
+Ranks on a single host exchange data through shared memory, with one barrier per round. Each rank alternates between two
+slots. A slot is reused only after the next barrier, by which time all ranks have read it.
 
-On GPUs the host only launches rounds. An aborted one leaves garbage and raises nothing, so ``finish`` comes before whatever
-cannot be undone.
+On GPUs the host only queues the rounds. An aborted round leaves garbage without raising an error, so call ``finish``
+before anything irreversible.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ Write = Callable[[Any], Tensor]
 
 @dataclass(frozen=True)
 class Shipment:
-    """A planned set of deliveries that can be run repeatedly.
+    """A planned set of tensor copies and sums between ranks (see ``Delivery``), which can be run repeatedly.
 
     All ranks make the same call together. If it raises ``CollectiveBroken``, some targets may have been written.
     """
@@ -156,11 +156,13 @@ class Transport:
 
     @property
     def uses_sockets(self) -> bool:
-        """Whether the ranks compute on CPUs and have been found to share no memory, which the first ``plan`` tries."""
+        """Whether several CPU ranks communicate over sockets. This is known once the first ``plan`` has tried shared
+        memory.
+        """
         return not self.on_gpu and self.group.world_size > 1 and not self._may_share
 
     def plan(self, deliveries: Iterable[Delivery]) -> Shipment:
-        """Work out the rounds of ``deliveries``. May wait for other ranks."""
+        """Split ``deliveries`` into rounds of bounded size, and return the runnable plan. May wait for other ranks."""
         rank, world_size = self.group.rank, self.group.world_size
         least_bytes = world_size * ROUND_BYTES_PER_RANK
         if self.on_gpu:

@@ -1,4 +1,4 @@
-"""Makes the model's parameters whole again after their holders have updated the parts."""
+"""Gathers the model's full parameters after their shards have been updated."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ class Weights:
         self._pieces, self._transport, self._layout = pieces, transport, layout
 
     def gather(self) -> None:
-        """Send what has changed from its owners to the ranks that do not hold it. All ranks call it together.
+        """Send the changed parameter shards from their owners to the ranks that do not hold them. All ranks call this.
 
         Raises:
-            CollectiveBroken: a rank is gone; the pieces are unharmed.
+            CollectiveBroken: a rank was lost. This rank's own shards are unchanged.
         """
         if changed := self._pieces.changed:
             self._send(frozenset(changed))

@@ -1,7 +1,7 @@
-"""Gives a step the whole weights when it uses them after ``dist.backward``, as a moving average does.
+"""Gathers the full weights for a step that uses them after ``dist.backward``, as a moving average does.
 
-Such a step needs other ranks after its pieces have changed, so the vote alone does not make it safe. It keeps a copy of the
-state, and goes back to that if a rank is lost meanwhile.
+Such a step needs other ranks after its sharded state has changed, so the vote before the update (``recovery.vote``)
+does not make it safe. The step therefore copies the state, and restores it if a rank is lost meanwhile.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from distroml.runtime.training.strategies.sharding.pieces import Pieces
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment, Transport
 
 DONE = -1
-"""Sent by a rank that needs no more weights in this step. Others send how many updates they have made in it."""
+"""The request of a rank that needs no more weights in this step. Other ranks send their number of updates so far."""
 
 
 class PieceHolder(Serializer, Protocol):
@@ -75,7 +75,7 @@ class WholeWeights:
         self._undo: Callable[[], None] | None = None
         self._updates = 0
         self._lent: dict[str, Tensor] = {}
-        """The parameters' own memory, while they have whole copies."""
+        """The parameters' original data, while they point at gathered full copies."""
         self._is_for_all = False
 
     @contextmanager
@@ -134,10 +134,10 @@ class WholeWeights:
         self._updates += 1
 
     def settle(self) -> None:
-        """Free the full copies. What the step has written to them goes to the pieces.
+        """Free the gathered full weights, writing any changes that the step made back to this rank's shards.
 
         Raises:
-            DistroMLError: only some ranks have written.
+            DistroMLError: the step changed a weight although only some ranks had gathered the weights.
         """
         pieces = self._strategy.pieces
         for name in self._lent:
@@ -184,7 +184,7 @@ class WholeWeights:
         return undo
 
     def _exchange(self, wish: int) -> bool:
-        """Send the weights to the ranks that want them; False if none does."""
+        """Gather the full weights on the ranks whose ``wish`` is not ``DONE``, and return whether there were any."""
         strategy, pieces = self._strategy, self._strategy.pieces
         request = torch.tensor([wish, self._updates], device="cpu")
         wishes, updates = strategy.transport.all_gather(request).t().tolist()

@@ -34,7 +34,7 @@ MIN_CHANGE = 1e-30
 
 
 class Outline(Struct, frozen=True, array_like=True):
-    """What a rank reports about its workers' states before their tensors travel."""
+    """A rank's summary of its workers' states, exchanged before their tensors are averaged."""
 
     forms: set[bytes]
     """Hashes of the names, shapes and types of each worker's tensors."""

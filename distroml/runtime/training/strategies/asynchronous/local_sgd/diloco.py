@@ -1,4 +1,4 @@
-"""``diloco``: local steps, whose mean is the gradient for an outer SGD with Nesterov momentum (Douillard et al., 2023)."""
+"""``diloco``: local SGD whose mean weight change drives an outer SGD with Nesterov momentum (Douillard et al., 2023)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state that each local SGD worker keeps when models are averaged. It is saved as that worker's piece."""
+"""The per-worker state of local SGD that is not averaged. It is saved as that worker's piece of the state."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ class PrivateState:
         state.gradients, state.loss_scale = self.gradients, self.loss_scale
 
     def dump(self, state: TrainState, worker: int) -> StateBlob:
-        """Serialize this state as the piece of ``worker``, without copying its tensors.
+        """Serialize this state for ``worker``, without copying its tensors.
 
         Raises:
-            DistroMLError: an optimizer keeps something that cannot be saved; names it.
+            DistroMLError: an optimizer's state contains a value that cannot be saved.
         """
         slots = {}
         for name, optimizer in optimizers_of(state).items():

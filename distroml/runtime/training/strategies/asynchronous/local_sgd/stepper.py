@@ -1,7 +1,7 @@
-"""The stepper for local SGD: workers train independently for a round, and then meet to average their models.
+"""The stepper for local SGD: workers train independently for a round, and then average their models.
 
-Meetings are at fixed steps, so the result does not depend on checkpoints, evaluations or failures. Work that becomes
-due within a round is done at its end.
+Rounds end at fixed steps, so the result does not depend on checkpoints, evaluations or failures. Work that becomes due
+within a round is done at its end.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ROUND_GRACE_S = 2.0
 
 
 class RoundReport(Struct, frozen=True, array_like=True):
-    """What a rank reports at the end of a round."""
+    """A rank's step results and its stop and checkpoint requests, exchanged at the end of a round."""
 
     steps: list[dict[int, ShardReport]]
     """The shard reports of each step. The list is empty if the rank abandoned the round, and ends early at a spike."""
@@ -91,7 +91,10 @@ class LocalStepper(DecoupledStepper):
             self.strategy.end_round(self.state, samples)
 
     def _train_alone(self) -> list[Tentative]:
-        """Train up to the next meeting, and return the tentative steps, or none if the round was abandoned."""
+        """Train to the end of the round or a certain loss spike, and return the tentative steps.
+
+        The list is empty if the rank abandoned the round because it was asked to stop or move.
+        """
         every = self.spec.distributed.sync_every_n_steps
         steps: list[Tentative] = []
         unasked_s = time.monotonic()

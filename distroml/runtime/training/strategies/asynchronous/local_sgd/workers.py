@@ -1,7 +1,8 @@
-"""``LocalWorkers``: the state of workers that each train a model of their own for a round.
+"""The state of local SGD workers, each of which trains its own model for a round.
 
-A worker is a logical shard. At a meeting all have the same model, which is the common part; a worker's piece is its
-``PrivateState``. A rank with several workers has one ``TrainState``, in which they take turns.
+A worker is a logical shard. Between rounds all workers have the same model, which is the state common to all ranks. A
+worker's own piece of the state is its ``PrivateState``. A rank with several workers swaps them in and out of one
+``TrainState``.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state i
 )
 
 BACKGROUND_BYTES = 4 * 1024 * 1024
-"""The model size from which buddy copies are sent during the next round.
+"""The model size from which backups of worker state are sent to other nodes during the next round.
 
 Until they arrive, a failure rolls back further.
 """
@@ -64,7 +65,7 @@ class LocalWorkers(DecoupledStrategy):
     _untrained: PrivateState
     _workers: dict[int, PrivateState]
     _for_others: dict[int, StateBlob]
-    """The pieces that this rank was given as a buddy, until ``begin``."""
+    """The backups of other ranks' workers that this rank received in a recovery, held until ``begin``."""
     _averaging: Averaging
     _round: _Round
     _copying: Future[None] | None = None
@@ -119,7 +120,7 @@ class LocalWorkers(DecoupledStrategy):
         )
 
     def finish_copying(self) -> None:
-        """Wait for the copies that travel in the background."""
+        """Wait for the background transfer of state backups, if any, and raise its error if it failed."""
         if self._copying is not None:
             copying, self._copying = self._copying, None
             copying.result()
@@ -133,20 +134,20 @@ class LocalWorkers(DecoupledStrategy):
             if lasting or not self._copies_in_background(run.state):
                 send_kept(self.kept, step, rank_context.group, rank_context.layout)
                 return
-            # Pieces in host memory need only what any group has.
+            # Sending host tensors needs only the methods that every ``Group`` has.
             channel = cast(RankGroup, rank_context.group.sub(rank_context.group.ranks, "copies"))
             thread = ThreadPoolExecutor(1, "buddy-copies")
             self._copying = thread.submit(send_kept, self.kept, step, channel, rank_context.layout)
             thread.shutdown(wait=False)
 
     def _copies_in_background(self, state: TrainState) -> bool:
-        """Return whether to send buddy copies during the next round. All ranks agree, since they have the same model."""
+        """Return whether to send state backups during the next round. All ranks agree, since they have the same model."""
         size_bytes = sum(weight.nbytes for weight in state.model.parameters())
         is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.rank_context.layout.nodes)) > 1
         return is_slow and arithmetic_flags.copies_during_rounds()
 
     def leave(self) -> None:
-        # The copying ends with the group, and a recovery reads what it changes.
+        # Closing the group ends the transfer. Wait for that, since a recovery reads the copies that it modifies.
         if self._copying is not None:
             wait([self._copying])
             self._copying = None

@@ -16,7 +16,7 @@ _WEIGHTS, _STATISTICS = f"{PULLED_PREFIX}weights.", f"{PULLED_PREFIX}statistics"
 
 
 class Pulled:
-    """The versions of the weights that steps are yet to read. No tensor in it is ever changed."""
+    """The recent versions of the weights that upcoming steps will read. Its tensors are never modified in place."""
 
     def __init__(self, max_staleness: int) -> None:
         self.newest: dict[str, Tensor] = {}

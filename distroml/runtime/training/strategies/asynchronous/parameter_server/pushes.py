@@ -1,7 +1,7 @@
-"""What a worker pushes to the parameter servers: its gradients, and what its ``train_step`` did with them.
+"""Records a worker's push to the parameter servers: its gradients, and the actions of its ``train_step``.
 
-``dist.clip`` and ``optimizer.step()`` change nothing on a worker. They are written down, and the servers carry them out on the
-sum of all gradients. Whatever else would need that sum, or the new weights, is refused.
+``dist.clip`` and ``optimizer.step()`` change nothing on a worker. They are recorded, and the servers apply them to the
+sum of all gradients. Any other operation that would need that sum, or the new weights, raises an error.
 """
 
 from __future__ import annotations

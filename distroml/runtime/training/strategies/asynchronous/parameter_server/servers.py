@@ -1,7 +1,7 @@
-"""``Servers``: one rank's part in holding, updating and handing out the parameters.
+"""One rank's share of storing, updating and distributing the parameters.
 
-It works in a thread beside the step loop, on twins of the model's parameters and optimizers; the loop computes later steps
-meanwhile. Ranks that hold no piece only push and pull.
+The servers run in a background thread, on copies ("twins") of the model's parameters and optimizers, while the training
+loop computes later steps. Ranks that hold no parameters only push and pull.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Servers:
         self._to_owners = lru_cache(MAX_PLANS)(self._plan)
 
     def push(self, pushes: Mapping[int, Push], used: frozenset[str], excess: float) -> None:
-        """Send the sum of all shards' gradients to all holders.
+        """Sum all shards' gradients on the ranks that hold the corresponding parameters.
 
         Args:
             pushes: this rank's pushes, by logical shard.
@@ -120,7 +120,7 @@ class Servers:
             excess: the factor by which the sums are divided.
 
         Raises:
-            CollectiveBroken: a rank is gone; the pieces are as they were.
+            CollectiveBroken: a rank was lost. The servers' state is unchanged.
         """
 
         def read(key: Key, shard: int) -> Tensor | None:

@@ -39,7 +39,7 @@ from distroml.runtime.training.strategies.sharding.side_stream import stream_for
 
 @dataclass(frozen=True)
 class Contribution:
-    """What one rank has computed in one step; the mappings are by logical shard."""
+    """One rank's gradients, reports and statistics for one step. The mappings are keyed by logical shard."""
 
     step: int
     """The number of completed steps, including this one."""
@@ -54,7 +54,7 @@ class Contribution:
 
 
 class PushReport(Struct, frozen=True, array_like=True):
-    """What a rank reports to all others about its contribution."""
+    """The summary of a rank's step that it sends to all others before the gradients are pushed."""
 
     shards: dict[int, ShardReport]
     statistics: dict[int, bytes]
@@ -76,7 +76,7 @@ class Applied:
     """Whether the ranks must synchronize after this step, for a reason that was unknown when they computed it."""
     changed: set[str]
     weights: dict[str, Tensor] = field(default_factory=dict)
-    """The new values of ``changed``, unless the generation broke before they had come."""
+    """The new values of the ``changed`` parameters, or empty if a rank was lost before they arrived."""
     ready: torch.Event | None = None
     """The GPU event after which ``weights`` are valid; None on the CPU."""
 
@@ -87,13 +87,13 @@ class Applied:
 
 
 class Serving:
-    """A background thread that pushes, applies and pulls steps in order, from one meeting of the ranks to the next.
+    """A background thread that pushes, applies and pulls steps in order, between two synchronization points.
 
     No other thread may use the group or the servers meanwhile.
 
     Args:
-        vote: a callback like ``Strategy.vote`` that takes the number of completed steps.
-        screen: a callback that checks each step for a spike before the servers apply it.
+        vote: a callback that votes on an update, given the number of completed steps (``ParameterServer.vote_after``).
+        screen: a callback that checks each step for a loss spike before the servers apply it.
     """
 
     def __init__(
@@ -106,7 +106,10 @@ class Serving:
         self._has_ended = False
 
     def submit(self, own: Contribution) -> Future[Applied | None]:
-        """Queue a step for the servers. The future's result is None if an earlier step failed or required a meeting."""
+        """Queue a step for the servers.
+
+        The future's result is None if an earlier step failed, or required the ranks to synchronize.
+        """
         return self._thread.submit(self._serve, own, self._mark())
 
     def close(self) -> None:
@@ -172,7 +175,7 @@ class Serving:
 
 
 def _take_over(tensors: Iterable[Tensor], ready: torch.Event | None) -> None:
-    """Let the current stream use tensors of another one, which must not get their memory back before this one is done."""
+    """Make the current stream wait for ``ready``, and keep the memory of ``tensors`` from being reused while it runs."""
     if ready is not None:
         stream = torch.accelerator.current_stream()
         stream.wait_event(ready)
@@ -181,7 +184,7 @@ def _take_over(tensors: Iterable[Tensor], ready: torch.Event | None) -> None:
 
 
 def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
-    """Weight this rank's gradients by what their shards counted; so far they are weighted by samples."""
+    """Reweight this rank's gradients from sample counts to loss counts, unless the loss must be weighted by samples."""
     verdict, batch = judge_together([report.part for report in shards], is_first_step=own.step == 1)
     announce(verdict, batch, is_logged=0 in own.pushes)
     if verdict.is_by_samples:

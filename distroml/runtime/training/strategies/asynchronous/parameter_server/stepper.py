@@ -1,7 +1,7 @@
 """The stepper of a worker that pushes to parameter servers.
 
-Step t reads the weights of ``max_staleness`` updates before, whether newer ones have come or not. So a rank waits only when it
-is that far ahead of the slowest one, and timing has no part in the result.
+Each step reads the weights from ``max_staleness`` updates earlier, even if newer ones have arrived. So a rank waits
+only when it is that far ahead of the slowest one, and timing does not affect the result.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Pushed:
     before: StateBlob
     requests: Requests
     meets: bool
-    """Whether every rank can tell, without communication, that a meeting follows this step."""
+    """Whether every rank knows, without communication, that the ranks synchronize after this step."""
     applied: Future[Applied | None]
 
 
@@ -58,7 +58,7 @@ class ServerStepper(DecoupledStepper):
 
     _ahead: deque[_Pushed]
     _last: Applied | None
-    """The newest step that was accepted since the last meeting."""
+    """The newest step that was accepted since the ranks last synchronized."""
     _statistics: RunningStatistics
     _own_statistics: dict[int, Tensor]
     _start: Tensor
@@ -79,7 +79,7 @@ class ServerStepper(DecoupledStepper):
         return super()._readers() if self._staleness else self.dist
 
     def advance(self) -> Boundary | None:
-        # The ranks meet before a skipped step, so they skip it together.
+        # The ranks synchronize before a skipped step, so they skip it together.
         if self.training.next_step_is_skipped:
             return self.training.skip(
                 pass_over(self.training.source, self.state.step, self._readers())
@@ -202,7 +202,7 @@ class ServerStepper(DecoupledStepper):
         """Give each of this rank's workers its own copy of the running statistics."""
         model, shards = self.state.model, self.dist.shards
         self._statistics = RunningStatistics(dict(model.named_modules()), places_of(model))
-        # Sums need a further row: what all workers began with.
+        # Sums need one extra row, with the values from which all workers started.
         rows, count = self.strategy.pulled.statistics, shards.count + self._statistics.needs_start
         if rows is None or rows.shape != (count, self._statistics.size_bytes):
             shared = torch.empty(self._statistics.size_bytes, dtype=torch.uint8)

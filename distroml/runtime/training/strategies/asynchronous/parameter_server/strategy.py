@@ -39,8 +39,8 @@ from distroml.runtime.training.strategies.sharding.pieces import saved_names
 class ParameterServer(DecoupledStrategy):
     """The strategy in which servers update the parameters while workers compute on slightly stale weights.
 
-    Each server is one piece. The model's parameters hold the version that the current step reads, and the latest
-    version whenever the ranks meet.
+    Each server's parameters are one piece of the state. The model holds the version that the current step reads, and
+    the latest version whenever the ranks synchronize.
     """
 
     servers: Servers
@@ -70,7 +70,7 @@ class ParameterServer(DecoupledStrategy):
         super().join(rank_context)
         self.servers.join(rank_context)
 
-    # --- the state at rest -------------------------------------------------------------------------------------
+    # --- saving and restoring the state ------------------------------------------------------------------------
 
     def outline(self, state: TrainState) -> dict[str, Tensor]:
         with self.push_rules.set_aside():
@@ -125,7 +125,7 @@ class ParameterServer(DecoupledStrategy):
             self.use_weights(0)
 
     def use_weights(self, updates_ago: int) -> None:
-        """Put a version of the weights into the model."""
+        """Load the weights from ``updates_ago`` updates earlier into the model."""
         with self.servers.model_lock, torch.no_grad():
             for name, values in self.pulled.before(updates_ago).items():
                 self.servers.served[name].copy_(values)
@@ -151,9 +151,9 @@ class ParameterServer(DecoupledStrategy):
         self.vote_after(state.step)
 
     def vote_after(self, steps: int) -> None:
-        """Vote on the update after ``steps`` steps, and copy the pieces if the vote fails.
+        """Vote on the update after ``steps`` steps, and back up the servers' state if the vote is interrupted.
 
-        The serving thread uses this instead of ``vote``, since the state's own step is ahead.
+        The step count is an argument because the worker's own step runs ahead of the servers. See ``recovery.vote``.
         """
         if not all_will_update(self.rank_context.group):
             self.kept[steps] = spill_copies(self.servers.pieces.give())

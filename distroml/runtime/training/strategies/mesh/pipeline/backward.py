@@ -43,9 +43,9 @@ class Backward:
         # Clones, since torch detaches them.
         roots, gradients = [root.clone() for root in self._roots], list(self._roots.values())
         groups = backward_to_inputs(roots, gradients, inputs, weights)
-        # Torch's second half would miss weights on the way to an output that no input leads to, and can count those
-        # twice that are used in several places. Nor does it call the hooks for accumulated gradients. Then ours begins at
-        # the outputs again.
+        # Torch's second half misses weights that lead to an output on which no input has an effect, can count shared
+        # weights twice, and does not call gradient accumulation hooks. In those cases ``finish`` runs the whole
+        # backward pass again.
         is_simple = all(len(group["intermediates"]) == 1 and "grads" in group for group in groups)
         if is_simple and is_limited:
             arrived = (group["grads"][0] for group in groups)
@@ -55,8 +55,9 @@ class Backward:
             self._groups = groups
 
     def accumulates_once(self) -> bool:
-        """Return whether each weight gets only one gradient, which a custom function's nested backward pass could
-        break.
+        """Return whether each weight is certain to get at most one gradient.
+
+        A custom autograd function rules that out, since it may run a nested backward pass.
         """
         custom = (node for node in _nodes(list(self._roots)) if isinstance(node, FunctionCtx))
         return all(map(is_exchange, custom))
@@ -71,9 +72,10 @@ class Backward:
 
 @cache
 def _splits_any_graph() -> bool:
-    """Find out whether torch's halves allow unused inputs, and operations on weights that have several outputs, as an LSTM has.
+    """Return whether torch's split backward pass supports unused inputs, and multi-output operations such as an LSTM.
 
-    Torch 2.8 raises for both. Torch 2.10 adds up the gradients of such outputs, which gives wrong ones for the weights.
+    Torch 2.8 raises an error for both. Torch 2.10 adds up the gradients of such outputs, which produces wrong weight
+    gradients.
     """
     used, unused, weight = (torch.ones((), device="cpu", requires_grad=True) for _ in range(3))
     try:

@@ -1,8 +1,9 @@
-"""Runs the adapter's own code although the model is spread over ranks.
+"""Runs the adapter's ``train_step`` on a model that is partitioned across ranks.
 
-Each stage runs ``train_step`` for each micro-batch, with the same seed and a model that computes this stage only. It ends
-when the model returns, or on the last stage at ``dist.backward``. So what it does before, such as augmentation, autocast or
-freezing a layer, holds on all stages. Torch's random numbers continue from stage to stage as they would in one process.
+Each stage runs ``train_step`` for each micro-batch, with the same seed and a model that computes only that stage. The
+call is interrupted when the model returns or, on the last stage, at ``dist.backward``. So whatever it does earlier,
+such as augmentation, autocast or freezing a layer, applies on all stages. Torch's random state passes from stage to
+stage, as it would in one process.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class StageDist:
     """The restricted ``dist`` that ``train_step`` receives on a pipeline stage.
 
     Args:
-        facts: ``step``, ``shard``, ``samples`` and the like.
+        facts: the micro-batch's values of ``Dist`` attributes, such as ``step``, ``shard`` and ``samples``.
     """
 
     def __init__(self, dist: Dist, backward: Callable[..., None], **facts: int) -> None:

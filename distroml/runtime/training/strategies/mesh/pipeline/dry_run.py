@@ -1,7 +1,7 @@
-"""Finds models that a mesh would train wrongly, by running ``train_step`` up to the loss in one process, on ``stand_ins``.
+"""Detects models that a mesh would train incorrectly, with a dry run of ``train_step`` on random weights.
 
-Only what a stage returns reaches the next one and the loss. So nothing else of it may be used there, and the stages together
-must compute what the model does.
+Only a stage's return value reaches the next stage and the loss. So they must use no other tensor that the stage
+computed, and the stages together must compute what the model does.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ def check_stages(
 ) -> None:
     """Check that the stages together compute what the model does.
 
-    This costs two forward passes through the whole model, and changes nothing.
+    This costs up to two forward passes through the whole model, and changes nothing. If the dry run itself fails, a
+    warning is logged and the check is skipped.
 
     Raises:
-        DistroMLError: the stages would not train what the model computes.
+        DistroMLError: the stages compute something else, or pass tensors other than through their return values.
     """
     tracker, buffers = _Tracker(model, stages), Buffers(model)
     try:
@@ -128,8 +129,11 @@ def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
 
 
 class _Tracker(TorchDispatchMode):
-    """Runs the stages, and follows what each computes from its inputs and weights. Constants, such as a cache of positions,
-    may be shared: each rank makes its own."""
+    """Runs the stages, and detects tensors that leave a stage other than through its return value.
+
+    Only tensors derived from inputs or weights are tracked. Constants, such as cached positions, may be shared, since
+    each rank creates its own.
+    """
 
     def __init__(self, model: nn.Module, stages: list[Stage]) -> None:
         super().__init__()

@@ -1,10 +1,10 @@
-"""``Mailbox``: values of any shape between ranks. Sending never waits, and messages can be taken in any order.
+"""``Mailbox``: sends nested values between ranks. Sends never block, and messages can be received in any order.
 
-A message to oneself is packed like any other, so a stage computes the same wherever its neighbours are.
+A message to the same rank is serialized like any other, so a stage computes the same result wherever its neighbors run.
 
-Floating-point tensors on GPUs can go from GPU to GPU. NCCL has no tags, and a message that waits for its other end holds up all behind it. So
-only what describes them is sent at once. They follow in ``deliver``, which both ends call at the same point among all their
-exchanges.
+Floating-point GPU tensors can be sent directly between GPUs. NCCL has no tags, and an unmatched message blocks all
+later ones. So only their metadata is sent immediately. The data follows in ``deliver``, which both ranks call at the
+same point in their sequence of exchanges.
 """
 
 from __future__ import annotations
@@ -51,12 +51,15 @@ class Mailbox:
         self._announced: list[Subject] = []
         """The subjects of the messages whose GPU data the next ``deliver`` receives."""
         self._tickets: dict[Subject, Ticket] = {}
-        """The tickets of the messages whose GPU data may still be arriving."""
+        """The side-stream handles of the messages whose GPU data may still be arriving."""
         self._under_way: list[tuple[float, Callable[[], object]]] = []
         self._receivers: dict[int, Receiver[tuple[Subject, Packed]]] = {}
 
     def receive_ahead(self, neighbours: Iterable[int]) -> None:
-        """Take the messages of these ranks in the background, until ``finish``. They do the same for this one. Only for CPUs."""
+        """Receive the messages of ``neighbours`` in background threads until ``finish``.
+
+        Those ranks must do the same for this one. Use this only on CPUs.
+        """
         for rank in neighbours:
             if rank not in self._receivers:
                 self._receivers[rank] = Receiver(self._world, partial(_receive, self._group, rank))
@@ -66,7 +69,7 @@ class Mailbox:
         """Send a copy of ``value`` to each rank in ``to``, without blocking. Each of them must receive it.
 
         Args:
-            due: the turn by which they will have received it; see ``flush``.
+            due: the time slot of the pipeline schedule by which they will have received it; see ``flush``.
         """
         self._send(subject, pack(value), to, due)
 
@@ -77,10 +80,11 @@ class Mailbox:
         self._send(subject, pack(value, self._gpu), to, due)
 
     def deliver(self, turn: int, routes: Collection[tuple[int, int]]) -> None:
-        """Start the tensors that have been handed over. Ranks on GPUs call it for the same turns, in order.
+        """Start the GPU transfers that ``hand_over`` has queued.
 
         Args:
-            routes: the pairs of sender and receiver that may have a message; the same on all ranks.
+            turn: the current time slot of the pipeline schedule. All GPU ranks call this for the same slots, in order.
+            routes: the (sender, receiver) pairs that may have a message. Both ranks of a pair must list it.
         """
         rank = self.rank
         receivers = [to for source, to in routes if source == rank != to]
@@ -111,7 +115,7 @@ class Mailbox:
                     self._outgoing.append((on_gpu, rank))
 
     def take(self, subject: Subject, source: int) -> Any:
-        """Wait for a message, and remove it."""
+        """Wait for the message ``subject`` from rank ``source``, remove it from the mailbox, and return its value."""
         value = self.read(subject, source)
         del self._arrived[subject]
         return value
@@ -145,7 +149,7 @@ class Mailbox:
         return memory
 
     def flush(self, turn: float) -> None:
-        """Wait until the messages that were due by ``turn`` have been received, and free their memory."""
+        """Wait until the messages due by schedule slot ``turn`` have been received, and free their memory."""
         began_s = time.monotonic()
         for due, wait in self._under_way:
             if due <= turn:
@@ -167,7 +171,7 @@ class Mailbox:
 
 
 def _receive(group: Group, source: int, wait: Wait) -> tuple[Subject, Packed] | None:
-    """Return the next message of a rank without its bytes on GPUs, or None for the end of a series."""
+    """Receive the next message from ``source`` without its GPU data, or return None once the sender has finished."""
     sizes = torch.empty(2, dtype=torch.int64)
     wait(group.recv_async(sizes, source))
     header, data = (torch.empty(size, dtype=torch.uint8) for size in sizes.tolist())

@@ -17,7 +17,7 @@ ALIGNMENT = 16
 
 
 class Form(msgspec.Struct, array_like=True):
-    """The metadata that a tensor's bytes do not hold. Strides decide in which order later sums add."""
+    """The offset and metadata of one serialized tensor. Strides are included because they affect summation order."""
 
     at: int
     dtype: str
@@ -29,12 +29,12 @@ class Form(msgspec.Struct, array_like=True):
 
 
 class Outline(msgspec.Struct, array_like=True):
-    """A value without the bytes of its tensors."""
+    """The structure and tensor metadata of a serialized value, without the tensors' data."""
 
     structure: Any
     forms: dict[str, Form]
     gpu_bytes: int = 0
-    """How many bytes have stayed on a GPU."""
+    """The size of the tensor data that is sent from GPU to GPU."""
 
 
 class Packed(NamedTuple):

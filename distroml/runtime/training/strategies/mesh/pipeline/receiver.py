@@ -1,6 +1,7 @@
-"""``Receiver``: takes the messages of a neighbouring stage in the background.
+"""Receives the messages of a neighboring pipeline stage in the background.
 
-Gloo sends nothing until the other end has asked for it. Without this, activations would travel only while their stage waits for them.
+Gloo sends nothing until the receiver has posted a receive. Without this thread, activations would be transferred only
+while their stage waits for them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ class Receiver(Generic[Message]):
     The schedule limits how many messages a neighbor can be ahead.
 
     Args:
-        receive: returns the next message, using the given function to wait; None ends a series.
+        receive: a function that takes a wait callback and returns the next message, or None at the end of a step's
+            series of messages.
     """
 
     def __init__(self, group: RankGroup, receive: Callable[[Wait], Message | None]) -> None:

@@ -1,8 +1,9 @@
-"""The order in which the stages of a pipeline take their micro-batches.
+"""The order in which the stages of a pipeline process their micro-batches.
 
-The orders are those of torch's schedules. Torch's own runner needs one process per position and micro-batches of one shape; here
-a rank may have any set of positions. So the orders of all positions are merged into one, in which each action comes after those
-that it needs. Ranks that all follow it cannot wait for each other in a circle.
+The orders come from torch's schedules. Torch's own runner needs one process per pipeline position and micro-batches of
+one shape, whereas here a rank may have any set of positions. So the orders of all positions are merged into one
+**timetable** of time slots (**turns**), in which each action follows those that it depends on. Ranks that all follow it
+cannot deadlock.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Kind(StrEnum):
     FORWARD = "F"
     BACKWARD = "B"
     BACKWARD_INPUT = "I"
-    """The half of a backward pass that the stage before waits for."""
+    """The half of a backward pass that computes the input gradients, which the previous stage waits for."""
     BACKWARD_WEIGHT = "W"
     """The half of a backward pass that computes the weights' gradients, in time that would otherwise be idle."""
 
@@ -52,7 +53,7 @@ def stage_count(schedule: str, positions: int) -> int:
 
 
 def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action, int]:
-    """Return all actions of a step in order, each mapped to its turn. Actions of one turn can run concurrently.
+    """Return all actions of a step in order, each mapped to its time slot. Actions in one slot can run concurrently.
 
     Args:
         micro_batches: a multiple of ``positions``.

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 SHIFT = 16
-"""Elements between the beginnings of two weights that share memory."""
+"""The offset, in elements, between two random weights that are views of the same buffer."""
 
 
 @contextmanager

@@ -54,11 +54,12 @@ class TensorAxis:
         ranks: Sequence[int],
         slices: Mapping[nn.Parameter, Mapping[int, Tensor]],
     ) -> Iterator[None]:
-        """Let the layers compute in slices. All ``ranks`` then run the same modules on the same input.
+        """Make the planned layers compute in slices inside the block. All ``ranks`` must run the same modules and
+        inputs.
 
         Args:
-            ranks: who, in ``group``, computes each slice.
-            slices: this rank's slices of the parameters that are cut; they get the gradients.
+            ranks: the rank in ``group`` that computes each slice.
+            slices: this rank's slices of each sharded parameter, which receive the gradients.
         """
         layers = _Layers(SliceGroup(group, tuple(ranks), self.watch), self.regions, slices)
         with ExitStack() as undo:
@@ -80,7 +81,7 @@ class TensorAxis:
 
 @dataclass(frozen=True)
 class _Layers:
-    """The forward pass of each style, under the style's name."""
+    """The tensor-parallel forward passes, as one method for each style of ``tensor_plan``."""
 
     group: SliceGroup
     regions: Mapping[nn.Parameter, list[Region]]

@@ -1,4 +1,4 @@
-"""Which layers tensor parallelism cuts, and how: the adapter's ``tensor_plan``, checked against the model."""
+"""Resolves the adapter's ``tensor_plan`` to the model's layers, and validates it."""
 
 from __future__ import annotations
 

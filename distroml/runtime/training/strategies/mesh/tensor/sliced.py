@@ -1,7 +1,7 @@
-"""Activations under tensor parallelism: whole and equal on the ranks that share a layer, or in slices.
+"""Activations under tensor parallelism, which are either replicated on a layer's ranks or split into slices.
 
-There is a fixed number of slices. Each is computed by itself, in memory of its own, and sums over slices are added in their
-order. So the exact result does not depend on which rank computes how many of them.
+The number of slices is fixed. Each is computed separately in its own memory, and sums over slices run in slice order.
+So the exact result does not depend on how the slices are assigned to ranks.
 """
 
 from __future__ import annotations
@@ -148,7 +148,8 @@ class Sliced(Tensor):
     group: SliceGroup
     widths: Sequence[int]
     parts: Sequence[Tensor]
-    """This rank's slices; none once it is whole, since the whole may be changed in place."""
+    """This rank's slices. They are dropped once the tensor is gathered, since the full tensor may be modified in place.
+    """
     _whole: Tensor
 
     @staticmethod

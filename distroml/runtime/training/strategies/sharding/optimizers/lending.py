@@ -1,7 +1,8 @@
-"""Lets an optimizer update what a rank holds through the model's own parameter objects.
+"""Lets a custom optimizer update this rank's shards through the model's own parameter objects.
 
-It may know them by identity, ``id``, attribute or place in a group, so all of them stay in their groups. For the duration of a step,
-those that the rank holds get that memory and gradient. The others have their shape, scratch memory and no gradient.
+An optimizer may identify parameters by identity, ``id``, attribute or position in a group, so all of them stay in their
+groups. During a step, those that the rank holds point at their shard's memory and gradient. The others keep their
+shape, but get scratch memory and normally no gradient.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from distroml.runtime.training.strategies.sharding.optimizers.rehearsal import R
 
 
 class Lending:
-    """Runs a custom optimizer's steps by pointing the model's parameters at this rank's parts.
+    """Runs a custom optimizer's steps by pointing the model's parameters at this rank's shards of them.
 
     Args:
-        layers: the optimizer and those nested in it. Between steps their states are keyed by the parts' tensors.
+        layers: the optimizer and those nested in it. Between steps their states are keyed by the shards' tensors.
         names, parts: see ``ShardedOptimizer``.
     """
 
@@ -57,7 +58,7 @@ class Lending:
         """
         self._needs_all: bool | None = None
         self.is_checked = False
-        """Whether ``flow`` has seen a step."""
+        """Whether any optimizer step has been traced by ``flow``."""
 
     def note_outline(self, prefix: str, parameter: Tensor, slots: Slots) -> None:
         """Record the structure of the optimizer's state for a whole parameter."""
@@ -77,7 +78,7 @@ class Lending:
     def step(
         self, parameters: Sequence[Tensor], call: Callable[[Optimizer], object]
     ) -> Iterator[None]:
-        """Lend the parts, which must have their gradients, to the parameters for the optimizer step in the block.
+        """Point the parameters at this rank's shards, which must have their gradients, for the enclosed optimizer step.
 
         Args:
             parameters: the optimizer's sharded parameters.
@@ -112,7 +113,8 @@ class Lending:
         sliced = {
             weight: part for weight, part in held.items() if part.region.sizes != part.region.shape
         }
-        # An optimizer with all its parameters may do anything, except on a server, since the workers do not follow it.
+        # An optimizer that has all its parameters needs no check, except on a parameter server, whose updates the
+        # workers do not repeat.
         is_on_server = any(original_of(weight) is not weight for weight in parts)
         is_checked = self._by is None and bool(absent or sliced or is_on_server)
         self.is_checked |= is_checked
@@ -172,7 +174,7 @@ class Lending:
     def _with_dummy_gradients(
         self, parameters: Sequence[Tensor], held: Mapping[Tensor, Part]
     ) -> set[Tensor]:
-        """Return the absent parameters that get dummy gradients, and whose updates are discarded."""
+        """Return the parameters held elsewhere that get dummy gradients, and whose updates are discarded."""
         absent = (weight for weight in parameters if weight not in held)
         trained = sorted((weight for weight in absent if weight.grad is not None), key=Tensor.numel)
         if trained and self._needs_all is None:

@@ -21,7 +21,11 @@ ORIGINAL = "distroml_original"
 
 
 class StepState(defaultdict[Any, Any]):
-    """An optimizer's ``state`` during a step, which materializes the state of only one ``absent`` parameter at a time."""
+    """An optimizer's ``state`` during a sharded step.
+
+    The ``absent`` parameters are held by other ranks. Their state is created as zeros on access, for one parameter at a
+    time.
+    """
 
     def __init__(self, absent: Collection[Tensor], outlines: dict[Tensor, Slots]) -> None:
         super().__init__(dict)
@@ -39,7 +43,7 @@ class StepState(defaultdict[Any, Any]):
         super().__setitem__(key, slots)
 
     def drop_absent(self) -> None:
-        """Free the state of the last absent parameter that was used, keeping only its outline."""
+        """Free the most recently used state of a parameter held elsewhere, keeping only its shapes and scalars."""
         if self._last is not None:
             self._outlines[self._last], self._last = outline_of(self.pop(self._last, {})), None
 
@@ -67,7 +71,7 @@ def filled(outline: Slots, parameter: Tensor) -> Slots:
 
 
 def original_of(parameter: Tensor) -> Tensor:
-    """Return the model's own parameter for a server's twin, and any other parameter unchanged."""
+    """Return the model's own parameter for a parameter server's copy of it, and any other parameter unchanged."""
     original: Tensor = vars(parameter).get(ORIGINAL, parameter)
     return original
 

@@ -29,7 +29,7 @@ def layers_of(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def owners_of_states(layers: Sequence[Optimizer]) -> dict[str, list[int]]:
-    """Return the indices of the layers that share each ``state``, keyed by the prefix of its slot names.
+    """Return the indices of the optimizers in ``layers`` that share each ``state``, keyed by its slot-name prefix.
 
     The state that ``state_dict`` returns has an empty prefix, so that checkpoints match those of ``data_parallel``. A
     wrapper that overrides ``state_dict`` is assumed to return the inner optimizer's.
@@ -48,7 +48,8 @@ class Copy:
     """A copy of an optimizer and those nested in it, without per-parameter state or hooks on the outermost step.
 
     Args:
-        parameters: the model's, which it shares with the original.
+        layers: the optimizers to copy, as ``layers_of`` returns them.
+        parameters: the model's parameters, which the copy shares with the original.
     """
 
     def __init__(self, layers: Sequence[Optimizer], parameters: Iterable[Tensor]) -> None:
@@ -60,10 +61,10 @@ class Copy:
         self.follow()
 
     def follow(self, *, keeps_tensors: bool = True) -> None:
-        """Take over the options and counts of the original.
+        """Update this copy with the original optimizer's current options and counters.
 
         Args:
-            keeps_tensors: whether attributes in which this one has tensors stay its own.
+            keeps_tensors: whether to leave alone the attributes in which this copy has its own tensors.
         """
         pairs = list(zip(self._originals, self.layers, strict=True))
         memo: dict[int, Any] = self._shared | {id(original): own for original, own in pairs}

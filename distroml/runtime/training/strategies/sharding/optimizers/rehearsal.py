@@ -27,9 +27,9 @@ from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 STEPS = 3
 MIN_LR = 0.01
-"""The minimum learning rate of a rehearsal, since a warm-up starts at 0."""
+"""The minimum learning rate of the test steps, since a warm-up starts at 0."""
 LARGE = 1e3
-"""A factor for gradients. An optimizer that clips them shows that only on large ones."""
+"""The factor by which test gradients are enlarged, to reveal an optimizer that clips them."""
 TOLERANCE = 1e-4
 """The relative tolerance for comparing updates, since some kernels are not deterministic."""
 

@@ -61,7 +61,7 @@ def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]], scale: float)
         ]
         copies.append(_copy_for(optimizer, groups))
     for _ in range(TRIAL_STEPS):
-        # With a lasting direction: optimizers that adapt their rate do not respond to noise.
+        # Include a constant direction, since optimizers that adapt their rate do not respond to pure noise.
         torch.add(lasting, torch.randn(shape, generator=generator).to(device), out=gradients)
         gradients.mul_(scale)
         for duplicate in copies:

@@ -1,8 +1,8 @@
-"""Lets the user's own optimizer update the parts of parameters that this rank holds.
+"""Lets the user's own optimizer update only the shards ("parts") of parameters that this rank holds.
 
-Its groups keep the model's parameters, so schedulers, ``zero_grad`` and ``add_param_group`` work as ever. For the duration of
-``step`` the parts take their place in torch's own optimizers; for any other the parameters are lent the parts' memory. Either way
-the optimizer makes state for the parts only.
+The optimizer's groups keep the model's parameters, so schedulers, ``zero_grad`` and ``add_param_group`` work as usual.
+During ``step``, torch's own optimizers get the parts in place of the parameters. For any other optimizer, the
+parameters point at the parts' memory. Either way, the optimizer stores state only for the parts.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class ShardedOptimizer:
 
     def close(self) -> None:
         """Remove the hooks from the optimizer."""
-        self._is_closed = True  # a scheduler may have wrapped ``step`` in turn, so that stays
+        self._is_closed = True  # our ``step`` wrapper stays, since a scheduler may have wrapped it
         self._attached.close()
 
     def _attach(self) -> None:
@@ -130,7 +130,7 @@ class ShardedOptimizer:
 
         vars(optimizer)["step"] = MethodType(step, optimizer)
 
-    # --- its state ---------------------------------------------------------------------------------------------
+    # --- the optimizer's state ---------------------------------------------------------------------------------
 
     @property
     def is_cut(self) -> bool:
@@ -227,7 +227,7 @@ class ShardedOptimizer:
         tensors = (
             value for slots in loaded for value in slots.values() if isinstance(value, Tensor)
         )
-        # Else ``load_state_dict`` has made up for what it missed.
+        # With the standard keys, such tensors are only defaults that ``load_state_dict`` created for missing state.
         if any(map(Tensor.dim, tensors)) and self.optimizer.state_dict().keys() != _USUAL_KEYS:
             reason = (
                 "the checkpoint has it in the form of its own state_dict, which cannot be sharded"
@@ -260,7 +260,7 @@ class ShardedOptimizer:
         if self.is_cut:
             raise state_is_sharded("optimizer.state_dict()")
 
-    # --- its step ----------------------------------------------------------------------------------------------
+    # --- the optimizer's step ----------------------------------------------------------------------------------
 
     def _begin_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
         """Swap this rank's parts into the optimizer. As a step pre-hook, it may return replacement arguments."""

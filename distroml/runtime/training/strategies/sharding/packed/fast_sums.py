@@ -61,14 +61,14 @@ class FastSums(Sums):
             self.replicas[tuple(range(shards.world_size))] = owners
 
     def plan(self, names: Sequence[str]) -> list[PackedSum]:
-        """Plan the sums of a bucket, one for each type in it. May wait for other ranks."""
+        """Plan the sums of the parameters ``names``, one for each dtype. May wait for other ranks."""
         by_dtype: dict[torch.dtype, list[str]] = {}
         for name in names:
             by_dtype.setdefault(self.pieces.forms[name].dtype, []).append(name)
         return [PackedSum(self, same_dtype) for same_dtype in by_dtype.values()]
 
     def _norms_of(self, names: Sequence[str]) -> Tensor:
-        """Combine the norms of the parts, so that no gradient travels."""
+        """Return the norm of each gradient, combined from the norms of its shards so that no gradient is sent."""
         owned = self.layout.owned_by(self.transport.group.rank)
         squares: list[Tensor | None] = []
         for name in names:
@@ -80,7 +80,7 @@ class FastSums(Sums):
 
 
 class PackedSum:
-    """Adds up the gradients of some parameters that have one type."""
+    """Sums the gradients of several parameters of one dtype across ranks, in a single packed buffer."""
 
     def __init__(self, sums: FastSums, names: Sequence[str]) -> None:
         self._sums, self._side = sums, sums.transport.side
@@ -131,7 +131,7 @@ class PackedSum:
                 yield Delivery(piece, (self._lengths[piece],), self._wire_dtype, ranks, (adder,))
 
     def _chunks(self) -> Iterator[Delivery]:
-        """Have each replica add up an equal chunk of each row, from all replicas."""
+        """Yield the transfers that sum across replicas, in which each replica adds up an equal chunk of every row."""
         for piece, adders in enumerate(zip(*self._sums.replicas.values(), strict=True)):
             edges = (self._lengths[piece] * at // len(adders) for at in range(len(adders) + 1))
             for adder, (begin, end) in zip(adders, pairwise(edges), strict=True):
@@ -139,7 +139,7 @@ class PackedSum:
                 yield Delivery(key, (end - begin,), self._wire_dtype, adders, (adder,))
 
     def start(self, gradients: Mapping[str, Tensor], number: int) -> Ticket:
-        """Start adding up the pass of this ``number`` in its step. The caller may free ``gradients`` at once."""
+        """Start summing the gradients of the step's micro-batch ``number``. The caller may free them immediately."""
         if number == 0:
             self._totals = self._new_rows(list(self._sums.pieces.held), self._dtype)
         buffer, arrived = self._pack(gradients), self._new_rows(self._accumulated, self._wire_dtype)

@@ -1,4 +1,4 @@
-"""Gives all GPUs the whole values of some parameters in one launch. Nothing is added up, so it changes no bit."""
+"""Gathers the full values of several parameters on all GPUs in one launch. It only copies, so no rounding occurs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Ends = Sequence[tuple[int, int]]
 
 
 def pieces_by_owner(layout: Layout) -> list[int] | None:
-    """Return the piece that each rank owns, as NCCL's collectives need it; None unless each owns exactly one."""
+    """Return the state piece that each rank owns, in rank order, or None unless every rank owns exactly one."""
     owned = {holders[0]: piece for piece, holders in enumerate(layout.holders)}
     if not len(owned) == len(layout.holders) == len(layout.nodes):
         return None
@@ -27,12 +27,13 @@ def pieces_by_owner(layout: Layout) -> list[int] | None:
 
 
 class PackedGathers:
-    """Plans the gathers of one generation.
+    """Plans the packed parameter gathers of one generation.
 
-    They are NCCL's own all-gather, unless one message per piece keeps them off the network, as within a replica.
+    They use NCCL's all-gather where possible, unless point-to-point messages can avoid the network, as within a
+    replica.
 
     Args:
-        source_of: the holder that would send a piece to a rank in such a message.
+        source_of: a function of (piece, rank) that returns the holder which would send such a message.
     """
 
     def __init__(
@@ -65,7 +66,11 @@ class PackedGathers:
         ]
 
     def plan(self, forms: Mapping[str, Tensor]) -> PackedGather | None:
-        """Plan the gather of parameters in these forms; None if a shipment, which relays between nodes, would send less."""
+        """Plan a gather of the parameters whose shapes and dtypes ``forms`` describes.
+
+        Return None if neither NCCL's all-gather nor node-local messages are possible. A ``Shipment``, which relays
+        between nodes, then sends less.
+        """
         rows = Rows(forms, self.pieces.cut, self._order)
         if self._by_owner and rows.are_equal:
             return PackedGather(self, rows, self._all_gather)
@@ -94,7 +99,8 @@ class PackedGather:
     def start(self) -> Callable[[Mapping[str, Tensor]], None]:
         """Launch the gather on the side stream, and return a function that awaits it and fills the full tensors.
 
-        The parts that this rank holds are left out. They may be the pieces themselves, and an aborted exchange leaves garbage.
+        That function skips the regions that this rank holds. They may share memory with the stored state, which the
+        garbage of an aborted exchange must not overwrite.
         """
         rows = self._rows
         buffer = torch.empty(rows.size_bytes, dtype=torch.uint8, device=self._pieces.device)

@@ -1,4 +1,4 @@
-"""``Rows``: where the parts of some parameters lie in a buffer that has one row of bytes for each piece."""
+"""The layout of parameter shards in a packed buffer that has one row of bytes per state piece."""
 
 from __future__ import annotations
 
@@ -50,11 +50,12 @@ class Span(NamedTuple):
 
 
 class Rows:
-    """The layout of one buffer, which all ranks work out alike. Every part and every row begins at a multiple of 64 bytes.
+    """The layout of a packed buffer, identical on all ranks. Every shard and row starts at a multiple of 64 bytes.
 
     Args:
-        forms: the whole parameters on the meta device, in the types in which they travel.
-        order: the piece of each row.
+        forms: the full parameters on the meta device, in the dtypes in which they are sent.
+        cut: the regions of each parameter, by state piece.
+        order: the state piece of each row.
     """
 
     def __init__(self, forms: Mapping[str, Tensor], cut: Cut, order: Sequence[int]) -> None:

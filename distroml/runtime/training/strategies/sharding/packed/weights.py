@@ -1,4 +1,4 @@
-"""``PackedWeights``: makes the parameters of ``zero`` whole again on GPUs, in a few large all-gathers."""
+"""Gathers the updated parameters of ``zero`` on GPUs, in a few large all-gathers."""
 
 from __future__ import annotations
 
