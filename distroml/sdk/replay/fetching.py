@@ -133,7 +133,7 @@ class Fetcher:
         except NotFound:
             raise NotFound(
                 f"Job {self._job_id} began from the checkpoint of step {initial['step']} of job {initial['job_id']}, which is gone. "
-                f"Only steps after one of its own checkpoints can be replayed: see 'distroml checkpoint ls {self._job_id}'."
+                f"Only steps after one of its own checkpoints can be replayed: see 'distroml checkpoint list {self._job_id}'."
             ) from None
 
     async def _compared(self, steps: Sequence[int]) -> list[Document]:
