@@ -152,17 +152,17 @@ def answer(call: Call, directory: Path, node_flags: Sequence[str], capacity: int
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m distroml.deploy.local_provider",
-        description="A --provider-command that starts nodes on this machine. It reads a call from standard input.",
+        description="A --provider-command that starts nodes on this machine. Reads the request from standard input.",
     )
     parser.add_argument(
-        "--directory", type=Path, required=True, help="for the nodes' data and logs"
+        "--directory", type=Path, required=True, help="directory for the nodes' data and logs"
     )
-    parser.add_argument("--capacity", type=int, help="the most hosts that it gives each pool")
+    parser.add_argument("--capacity", type=int, help="maximum number of hosts per pool")
     parser.add_argument(
         "--node-flags",
         type=shlex.split,
         default=[],
-        help="for each node, such as --node-flags='--cluster-key-file /etc/distroml/key'",
+        help="additional flags for each node, such as --node-flags='--cluster-key-file /etc/distroml/key'",
     )
     parser.add_argument("action", choices=get_args(Action))
     args = parser.parse_args()

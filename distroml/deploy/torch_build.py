@@ -186,8 +186,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("build", help="cpu, cu126, cu130, rocm, or the URL of an index")
     parser.add_argument("constraints", type=Path, help="the file that pins torch")
-    parser.add_argument("--index", default=PYTORCH_INDEX, help="a mirror; if empty, pip's index")
-    parser.add_argument("--no-deps", action="store_true", help="leave out what torch requires")
+    parser.add_argument(
+        "--index",
+        default=PYTORCH_INDEX,
+        help="URL of a PyTorch index mirror; if empty, use pip's index",
+    )
+    parser.add_argument(
+        "--no-deps", action="store_true", help="do not install torch's dependencies"
+    )
     options = parser.parse_args()
     try:
         build = parse(options.build, options.index)

@@ -26,7 +26,7 @@ Settings = AwsSettings | GcpSettings | AzureSettings
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m distroml.deploy.clouds",
-        description="Start and end the hosts of pools. The leader's call comes on standard input.",
+        description="Create and terminate pool hosts. Reads the leader's request from standard input.",
         allow_abbrev=False,
     )
     parser.add_argument("--config", required=True, type=Path, help="cloud.json, from Terraform")

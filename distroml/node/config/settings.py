@@ -109,7 +109,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     data_dir: Annotated[
         str,
         Meta(
-            description="directory for this node's log, snapshots and history (default: ~/.distroml/NAME)"
+            description="directory for this node's Raft log, Raft snapshots and job history (default: ~/.distroml/NAME)"
         ),
     ] = ""
     store_dir: Annotated[
@@ -197,8 +197,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     whole_nodes: Annotated[
         bool,
         Meta(
-            description="while this node leads, a script takes all slots of a node or none, on at most resources.nodes "
-            "nodes in the order of their names; distroml-run sets it"
+            description="while this node is the leader, allocate only whole nodes to a script: at most "
+            "resources.nodes of them, in name order; set by distroml-run"
         ),
     ] = False
     gpu_poll_ms: Annotated[
@@ -206,7 +206,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=50,
             le=600_000,
-            description="how often nvidia-smi is asked for the use and health of the GPUs",
+            description="interval between nvidia-smi queries for GPU usage and health, ms",
         ),
     ] = 5000
     gpu_check_command: Annotated[
@@ -233,13 +233,15 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     unrequested_gpus: Annotated[
         str,
         Meta(
-            description="which GPUs a job sees that asks for none: free, those that no other job has when it starts; none; or all"
+            description="GPUs visible to a job that requests none: 'free' (those not allocated to another job when "
+            "it starts), 'none' or 'all'"
         ),
     ] = "free"
     scripts_only: Annotated[
         bool,
         Meta(
-            description="do not load this node's torch, which saves seconds and memory; adapters then run here only in a stack of their own"
+            description="do not import this node's torch, which saves startup time and memory; adapter jobs then "
+            "run here only if they specify their own software stack"
         ),
     ] = False
     worker_threads: Annotated[int, Meta(ge=1, le=256, description="torch threads per worker")] = 1
@@ -255,8 +257,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     restore_stores: Annotated[
         str,
         Meta(
-            description="with --restore or --revive: URLs of stores to search for later jobs besides those that the "
-            "state names, separated by commas"
+            description="with --restore or --revive: comma-separated URLs of stores to search for jobs newer than "
+            "the recovered state, in addition to the stores that this state refers to"
         ),
     ] = ""
     revive: Annotated[
@@ -271,7 +273,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=50,
             le=60_000,
-            description="minimum time without hearing from the leader before an election, ms; the maximum is twice this",
+            description="minimum time without a message from the leader before an election, ms; the maximum is twice this",
         ),
     ] = 300
     heartbeat_ms: Annotated[
@@ -282,12 +284,18 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=0,
             le=MAX_ROUND_TRIP_MS,
-            description="longest round trip between a node and a voter, ms, if it is over 50; retries and the wait for a "
-            "broken connection follow it, and --election-timeout-ms must be six times as long",
+            description="longest round-trip time between a node and a voter, ms; set it if over 50. Retry "
+            "intervals and the wait for a broken connection scale with it, and --election-timeout-ms "
+            "must be at least six times as long",
         ),
     ] = 0
     snapshot_entries: Annotated[
-        int, Meta(ge=100, le=10_000_000, description="most log entries between snapshots")
+        int,
+        Meta(
+            ge=100,
+            le=10_000_000,
+            description="maximum number of log entries between Raft snapshots",
+        ),
     ] = 10_000
     report_interval_ms: Annotated[
         int, Meta(ge=20, le=10_000, description="interval between an agent's reports, ms")
@@ -305,8 +313,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=3000,
             le=600_000,
-            description="silence after which a connection to a node is closed, ms; that node is then considered lost, "
-            "even before --node-timeout-ms",
+            description="time without incoming data after which a connection to a node is closed, ms; that node is "
+            "then considered lost, even before --node-timeout-ms",
         ),
     ] = 5000
     start_timeout_ms: Annotated[
@@ -355,8 +363,9 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         str,
         Meta(
             pattern="^(progress|external|counted)$",
-            description="which failures restart a script: progress, any that may not recur; external, only kills and lost "
-            "hosts; counted, any, max_restarts times in all. With the last two, only hang_limit_s ends a hang",
+            description="which failures restart a script: 'progress' (any that might not recur), 'external' (only "
+            "kills and lost hosts) or 'counted' (any, up to max_restarts in total). With the last two, "
+            "a hung script is stopped only after hang_limit_s",
         ),
     ] = "progress"
     stop_deadline_s: Annotated[
@@ -383,7 +392,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     provider_command: Annotated[
         str,
         Meta(
-            description="command that creates and terminates the hosts of pools while this node leads; give it to each voter"
+            description="command that the leader runs to create and terminate pool hosts; set it on every voter"
         ),
     ] = ""
     provider_timeout_s: Annotated[
@@ -479,7 +488,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     auth: Annotated[
         bool,
         Meta(
-            description="require tokens, from now on at all nodes of the cluster; one node writes the first admin "
+            description="require tokens on all nodes of the cluster from now on; one node writes the first admin "
             "token to the file admin-token in its --data-dir"
         ),
     ] = False
@@ -527,7 +536,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     log_format: Annotated[
         str,
         Meta(
-            description="of stderr: text; json, one object per line; or ecs, the same in the Elastic Common Schema"
+            description="format of the log on stderr: 'text', 'json' (one object per line) or 'ecs' (JSON in the "
+            "Elastic Common Schema)"
         ),
     ] = "text"
     ecs_log_dir: Annotated[
@@ -542,7 +552,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=2 * 1024**2,
             le=2**40,
-            description="maximum size of the jobs' files in --ecs-log-dir in bytes, and of the node's own; the oldest are deleted",
+            description="size limit in bytes for the job logs in --ecs-log-dir, and separately for the node's log; "
+            "the oldest files are deleted",
         ),
     ] = 256 * 1024**2
 

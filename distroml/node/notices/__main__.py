@@ -21,7 +21,9 @@ def main() -> None:
         allow_abbrev=False,
     )
     parser.add_argument("cloud", choices=CLOUDS)
-    parser.add_argument("--metadata", required=True, metavar="URL", help="the metadata service")
+    parser.add_argument(
+        "--metadata", required=True, metavar="URL", help="URL of the cloud's metadata service"
+    )
     parser.add_argument("--file", required=True, type=Path, help="the node's --notice-file")
     parser.add_argument("--vm-name", default="", help="the node's --notice-vm-name")
     args = parser.parse_args()

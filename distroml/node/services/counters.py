@@ -30,62 +30,62 @@ def _labelled(parts: Parts) -> Iterable[Counter]:
         (
             "link_events_total",
             "event",
-            "Events on the links with other nodes.",
+            "Events on the connections to other nodes, such as frames sent and received.",
             parts.links.counters,
         ),
         (
             "raft_loop_total",
             "event",
-            "Turns of consensus, frames refused, snapshots of the state that could not be taken.",
+            "Raft loop events: iterations, pre-vote rounds, dropped or malformed frames, and failed snapshots.",
             parts.raft.counters,
         ),
         (
             "refused_entries_total",
             "reason",
-            "Entries of the log without effect, by reason.",
+            "Raft log entries that the state machine rejected, by reason.",
             parts.replica.state.refused,
         ),
         (
             "barrier_events_total",
             "event",
-            "Arrivals, releases, repeats and refusals at barriers of workers.",
+            "Arrivals, releases, and repeated or rejected requests at worker barriers.",
             parts.barriers.counters,
         ),
         (
             "decisions_total",
             "command",
-            "Decisions that this node proposed while it led.",
+            "Coordinator commands that this node proposed as the leader.",
             parts.coordinator.decisions,
         ),
         (
             "checkpoint_directories_total",
             "event",
-            "Directories of checkpoints that this node deleted, or could not.",
+            "Checkpoint directories that this node deleted or failed to delete.",
             parts.collector.counts,
         ),
         (
             "checkpoint_copies_total",
             "event",
-            "Files of the store 'local': copies that others accepted, refused or did not confirm in time; "
-            "fetched, repaired and restored ones.",
+            "Replication events of the checkpoint store 'local': copies that other nodes accepted, "
+            "rejected or did not confirm in time, and files fetched, repaired or restored.",
             parts.copies.counts,
         ),
         (
             "checkpoint_copy_bytes_total",
             "direction",
-            "Bytes of checkpoint files that went to other nodes or came from them.",
+            "Bytes of checkpoint files sent to or received from other nodes.",
             parts.copies.bytes_moved,
         ),
         (
             "history_replication_total",
             "event",
-            "Records of history exchanged with other nodes.",
+            "Events in the replication of job history between this node and others.",
             dataclasses.asdict(parts.replicator.counts),
         ),
         (
             "webhook_attempts_total",
             "result",
-            "Notifications that this node tried to deliver.",
+            "Webhook delivery attempts by this node, by result.",
             parts.notifier.counts,
         ),
     )
@@ -108,25 +108,25 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "webhooks_pending",
         parts.replica.state.notifications.pending_count,
-        "Notifications that are not delivered yet.",
+        "Webhook notifications awaiting delivery.",
     )
     yield _counter(
         "cluster_level",
         parts.replica.state.level,
-        "The level that all nodes support; see 'distroml upgrade'.",
+        "Feature level of the cluster, which all nodes support; see 'distroml upgrade'.",
     )
     yield _counter(
         "state_differs",
         len(parts.agreement.comparison.differing),
-        "Nodes whose replicated state is not the same as this node's: a defect, see its log.",
+        "Nodes whose replicated state differs from this node's. Nonzero indicates a bug; see this node's log.",
     )
     yield _counter(
         "history_dropped_total",
         parts.writer.dropped,
-        "Metrics and log lines of local workers that history could not store.",
+        "Metrics and log lines of local workers that could not be stored in the job history.",
     )
     yield _counter(
-        "history_bytes", parts.history.size_bytes, "Size of history on this node's disk."
+        "history_bytes", parts.history.size_bytes, "Size of the job history on this node's disk."
     )
     yield _counter(
         "history_unconfirmed",
@@ -136,22 +136,22 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "reports_refused_total",
         parts.observations.refused,
-        "Reports of other nodes that could not be read or were not their own.",
+        "Status reports from other nodes that were rejected as unreadable or not matching their sender.",
     )
     yield _counter(
         "reports_failed_total",
         parts.reporter.failures,
-        "Reports of this node that could not be made or sent.",
+        "Status reports that this node failed to build or send.",
     )
     yield _counter(
         "proposals_dropped_total",
         parts.proposer.forwarded_dropped,
-        "Entries of other nodes that this one could not accept; they are retried.",
+        "Proposals forwarded by other nodes that this node dropped; the senders retry them.",
     )
     yield _counter(
         "proposals_unreadable_total",
         parts.proposer.forwarded_unreadable,
-        "Entries of other nodes that this leader could not read, perhaps of a newer version, and refused.",
+        "Forwarded proposals that this leader rejected as undecodable; they may come from a newer version.",
     )
 
 
@@ -161,16 +161,18 @@ def _blob_counters(parts: Parts) -> Iterable[Counter]:
         yield _counter(
             "blob_copy_bytes_total",
             blobs.exchange.counts[f"{direction}_bytes"],
-            "Bytes of code and of scripts' files that went to other nodes or came from them.",
+            "Bytes of job code and script files sent to or received from other nodes.",
             {"direction": direction},
         )
     yield _counter(
-        "blobs_deleted_total", blobs.collector.deleted, "Blobs that no job needed any more."
+        "blobs_deleted_total",
+        blobs.collector.deleted,
+        "Blobs that this node deleted because they were no longer needed.",
     )
     yield _counter(
         "only_copy_bytes",
         sum(loose.directory.size_bytes for loose in only_copies(state, parts.config.name).values()),
-        "Size of the loose files that would be lost with this node.",
+        "Size of the loose (uncommitted) files that exist only on this node.",
     )
     handovers = missing_handovers(state, parts.observations.report) if parts.raft.is_leader else 0
     yield _counter(
@@ -181,7 +183,7 @@ def _blob_counters(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "trees_lost",
         blobs.upkeep.lost,
-        "Code and folders with a file that no node had at the leader's last check.",
+        "Code trees and folders that contain a file that no node had at the leader's last check.",
     )
 
 
@@ -202,7 +204,7 @@ def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
         (
             "data_store_errors_total",
             "kind",
-            "Failed requests for datasets: the store was unavailable or refused, or a file has changed.",
+            "Failed dataset reads: the store was unavailable or denied the request, or a file had changed.",
             chunks.sources.errors,
         ),
     ):
@@ -211,7 +213,7 @@ def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
     yield _counter(
         "data_sent_bytes_total",
         chunks.peers.exchange.counts["sent_bytes"],
-        "Bytes of datasets that went to other nodes.",
+        "Bytes of datasets sent to other nodes.",
     )
     yield _counter("data_cache_bytes", chunks.cache.size_bytes, "Size of the dataset cache.")
     yield _counter(
@@ -225,20 +227,28 @@ def _counter(name: str, value: float, about: str, labels: dict[str, str] | None 
 
 def _archive_counters(archiver: Archiver) -> Iterable[Counter]:
     for name, value, meaning in (
-        ("up", archiver.up, "1 if this node can use the database."),
-        ("lag_seconds", archiver.lag_s, "Age of the oldest change that is not written."),
-        ("pending_runs", len(archiver.pending), "Runs with changes that are not written."),
+        ("up", archiver.up, "1 if this node can use the archive database, otherwise 0."),
+        ("lag_seconds", archiver.lag_s, "Age of the oldest change not yet archived."),
+        ("pending_runs", len(archiver.pending), "Runs with changes not yet archived."),
         (
             "outbox_bytes",
             archiver.outbox.size_bytes,
-            "Size on disk of the changes that are not written.",
+            "Size on disk of the changes not yet archived.",
         ),
-        ("points_total", archiver.points, "Values of metrics that this node wrote."),
+        ("points_total", archiver.points, "Metric values that this node has archived."),
     ):
         yield Counter(name=f"archive_{name}", value=float(value), help=meaning)
     for name, counts, meaning in (
-        ("errors_total", archiver.errors, "Failures of the database, or with one run."),
-        ("dropped_total", archiver.losses.counts, "What this node will never write."),
+        (
+            "errors_total",
+            archiver.errors,
+            "Archiving errors, affecting either the database or a single run.",
+        ),
+        (
+            "dropped_total",
+            archiver.losses.counts,
+            "Items that this node dropped instead of archiving, by type.",
+        ),
     ):
         for kind, count in dict(counts).items():
             labels = {"kind": kind}

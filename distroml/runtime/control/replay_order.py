@@ -27,25 +27,33 @@ class ReplayInputs(Struct, frozen=True, kw_only=True):
     run_id: str
     arithmetic: int
     initial: InitialCheckpoint | None
-    datasets: Annotated[tuple[PinnedDataset, ...], Meta(description="what its 'dataset' meant")]
+    datasets: Annotated[
+        tuple[PinnedDataset, ...],
+        Meta(description="dataset versions that the spec's 'dataset' resolved to"),
+    ]
     opened: Annotated[
         dict[str, DatasetVersion],
-        Meta(description="those that its code has asked for, unless they were removed since"),
+        Meta(description="dataset versions that the job's code opened, except those removed since"),
     ]
     lineage: Annotated[
         tuple[tuple[DatasetVersion, ...], ...],
-        Meta(description="what the jobs trained on from which it has its weights"),
+        Meta(
+            description="dataset versions used by the earlier jobs from which this job inherits weights"
+        ),
     ]
     skips: Annotated[
         tuple[tuple[int, int], ...],
-        Meta(description="the first and last of steps whose batches it has left out"),
+        Meta(description="ranges of steps (first, last) whose batches the job skipped"),
     ]
     platforms: Annotated[
-        tuple[PlatformUse, ...], Meta(description="as of its result or its newest checkpoint")
+        tuple[PlatformUse, ...],
+        Meta(
+            description="platforms that the job ran on, from its result or else its newest checkpoint"
+        ),
     ]
     sources: Annotated[
         dict[str, str],
-        Meta(description="digests of its modules, as its newest checkpoint has them"),
+        Meta(description="digests of the job's source modules, from its newest checkpoint"),
     ]
 
 

@@ -334,9 +334,11 @@ def main() -> NoReturn:
     parser.add_argument("--listen", type=Path, help="Unix socket at which the next agent connects")
     parser.add_argument("--open-files", type=int, help="how many files a worker may have open")
     parser.add_argument(
-        "--isolation", default="", help="fingerprint of its isolation settings, reported to agents"
+        "--isolation", default="", help="fingerprint of the isolation settings, reported to agents"
     )
-    parser.add_argument("--without-torch", default="", help="why torch is not to be imported")
+    parser.add_argument(
+        "--without-torch", default="", help="do not import torch, and report this reason"
+    )
     args = parser.parse_args()
     if args.open_files is not None:
         open_files.set_limit(args.open_files)

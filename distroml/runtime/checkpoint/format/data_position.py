@@ -26,7 +26,7 @@ class DatasetRead(Struct, frozen=True, kw_only=True):
     samples: int
     weight: float
     lanes: int
-    samples_consumed: Annotated[int, Meta(description="over all of its epochs")]
+    samples_consumed: Annotated[int, Meta(description="samples consumed across all epochs")]
 
 
 class NextSample(Struct, frozen=True, kw_only=True):
@@ -34,10 +34,12 @@ class NextSample(Struct, frozen=True, kw_only=True):
 
     shard: int
     dataset: str
-    epoch: Annotated[int, Meta(description="of that dataset; in a mix each has its own")]
+    epoch: Annotated[
+        int, Meta(description="epoch of this dataset; each dataset in a mix has its own")
+    ]
     file: str
-    sample: Annotated[int, Meta(description="its number in the file, from 0")]
-    id: Annotated[int, Meta(description="its number in the dataset, from 0")]
+    sample: Annotated[int, Meta(description="zero-based index of the sample in the file")]
+    id: Annotated[int, Meta(description="zero-based index of the sample in the dataset")]
 
 
 class DataPosition(Struct, frozen=True, kw_only=True):
@@ -46,10 +48,12 @@ class DataPosition(Struct, frozen=True, kw_only=True):
     datasets: list[DatasetRead]
     samples_consumed: int
     batches_per_epoch: int
-    shards: Annotated[int, Meta(description="logical shards of a batch")]
+    shards: Annotated[int, Meta(description="number of logical shards per batch")]
     places: Annotated[
         list[NextSample],
-        Meta(description=f"of the first {MAX_PLACED_SHARDS} shards, {MAX_PLACES} at most"),
+        Meta(
+            description=f"next samples of the first {MAX_PLACED_SHARDS} shards; at most {MAX_PLACES} entries"
+        ),
     ]
 
 

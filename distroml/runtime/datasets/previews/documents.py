@@ -32,25 +32,29 @@ class PreviewValue(Struct, frozen=True):
     """A human-readable rendering of one value in a sample."""
 
     kind: Literal["text", "json", "array", "bytes", "image"]
-    text: Annotated[str, Meta(description="the value or its beginning; of an image, its size")]
+    text: Annotated[str, Meta(description="the value, possibly truncated; for an image, its size")]
     truncated: bool = False
-    thumbnail: Annotated[str | None, Meta(description="of an image, as a data: URL")] = None
+    thumbnail: Annotated[str | None, Meta(description="thumbnail of an image, as a data: URL")] = (
+        None
+    )
 
 
 class PreviewSample(Struct, frozen=True, kw_only=True):
     """One previewed sample and its location in the dataset."""
 
-    id: Annotated[int, Meta(description="its place in the dataset, from 0")]
+    id: Annotated[int, Meta(description="zero-based index of the sample in the dataset")]
     file: str
-    number: Annotated[int, Meta(description="its place among the samples of the file, from 0")]
-    size_bytes: Annotated[int, Meta(description="of its values when they are decoded")]
+    number: Annotated[int, Meta(description="zero-based index of the sample in the file")]
+    size_bytes: Annotated[int, Meta(description="size of the sample's decoded values")]
     values: dict[str, PreviewValue]
 
 
 class Preview(Struct, frozen=True, kw_only=True):
     """A human-readable selection of a dataset's samples."""
 
-    dataset: Annotated[str, Meta(description="name and version: wiki@3")]
+    dataset: Annotated[str, Meta(description="name and version, such as wiki@3")]
     fields: list[PreviewField]
     samples: list[PreviewSample]
-    truncated: Annotated[bool, Meta(description="a limit of size or work left out some")]
+    truncated: Annotated[
+        bool, Meta(description="whether samples were omitted because of a size or processing limit")
+    ]

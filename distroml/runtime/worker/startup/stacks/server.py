@@ -144,12 +144,20 @@ def _turn_away(listener: socket.socket, reason: str) -> None:
 
 def main() -> NoReturn:
     parser = argparse.ArgumentParser(description="forks DistroML workers in a job's own stack")
-    parser.add_argument("--protocol", type=int, required=True, help="that of the node's workers")
-    parser.add_argument("--listener", type=int, required=True, help="descriptor of its socket")
-    parser.add_argument("--entry", type=Path, required=True, help="its files, without a suffix")
-    parser.add_argument("--node-pid", type=int, required=True, help="the node's forkserver")
-    parser.add_argument("--idle-s", type=float, required=True, help="its life without workers")
-    parser.add_argument("--store", required=True, help="a store whose libraries it imports")
+    parser.add_argument(
+        "--protocol", type=int, required=True, help="the node's worker protocol version"
+    )
+    parser.add_argument(
+        "--listener", type=int, required=True, help="descriptor of the listening socket"
+    )
+    parser.add_argument(
+        "--entry", type=Path, required=True, help="path of this server's files, without a suffix"
+    )
+    parser.add_argument("--node-pid", type=int, required=True, help="pid of the node's forkserver")
+    parser.add_argument(
+        "--idle-s", type=float, required=True, help="exit after this many seconds without workers"
+    )
+    parser.add_argument("--store", required=True, help="store whose client libraries to preload")
     args = parser.parse_args()
     if args.protocol != WORKER_PROTOCOL:
         sys.exit("another version of DistroML has been installed on the node; restart the node")
