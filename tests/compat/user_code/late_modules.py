@@ -19,8 +19,8 @@ def install():
 if role == "worker":
     importlib.import_module("distroml.runtime.worker.forkserver").preload()
     install()
-    for name in ("adapter", "export"):
-        importlib.import_module(f"{TRAINING}.frameworks.huggingface.{name}")
+    for name in ("huggingface.adapter", "huggingface.export", "arrays.traces"):
+        importlib.import_module(f"{TRAINING}.frameworks.{name}")
 else:
     from distroml import CheckpointManager  # noqa: F401
 

@@ -74,6 +74,13 @@ class Place(NamedTuple):
     """A fingerprint that is equal for equal contents, or None for objects that only hold other variables."""
     owner: Any
 
+    def restore(self, path: Path) -> None:
+        """Rebind the variable to its recorded object. In-place changes, such as to an iterator, are not undone."""
+        key = path[-1][1] if isinstance(path[-1], tuple) else path[-1]
+        if isinstance(key, str | int) and self.read() is not self.value:
+            with suppress(IndexError):  # its list has become shorter
+                assign(globals_of(self.owner) or self.owner, key, self.value)
+
 
 Places = dict[Path, Place]
 
@@ -192,14 +199,6 @@ def changed(before: Places, after: Places, ignored: Container[Path] = ()) -> lis
 def is_within(path: Path, paths: Container[Path]) -> bool:
     """Return whether ``path`` is at or under one of ``paths``. A collection's length covers all its elements."""
     return any(path[:end] in paths or (*path[:end], len) in paths for end in range(len(path) + 1))
-
-
-def restore_variable(path: Path, place: Place) -> None:
-    """Rebind a variable to its recorded object. In-place changes, such as to an iterator, are not undone."""
-    key = path[-1][1] if isinstance(path[-1], tuple) else path[-1]
-    if isinstance(key, str | int) and place.read() is not place.value:
-        with suppress(IndexError):  # its list has become shorter
-            assign(globals_of(place.owner) or place.owner, key, place.value)
 
 
 def _variables(found: _Found, *, is_own: bool) -> Iterator[tuple[object, str, Read]]:

@@ -14,7 +14,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed, restore_variable
+from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.user_generators import GENERATORS
 
@@ -55,16 +55,14 @@ class Traces:
         spent = [path for path in paths if self._is_spent(before[path], after[path])]
         for path in spent:
             self._warn(before[path])
-            restore_variable(
-                path, before[path]
-            )  # the next trace could not use a value of this graph
+            before[path].restore(path)  # the next trace could not use a value of this graph
         if paths and not spent:
             # A second trace leaves a cache or a flag (``self.training = train``) unchanged, but advances a counter.
             with _same_draws(self._seed):
                 (again or trace)()
             for path in changed(after, self._kept.places(owners)):
                 self._warn(after[path])
-                restore_variable(path, after[path])
+                after[path].restore(path)
         return result
 
     def _is_spent(self, before: Place, after: Place) -> bool:

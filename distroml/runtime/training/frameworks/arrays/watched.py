@@ -27,7 +27,6 @@ from distroml.runtime.training.frameworks.arrays.kept import (
     Places,
     changed,
     is_within,
-    restore_variable,
 )
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.seeding import seed_build
@@ -131,7 +130,7 @@ class Watch:
 
     def _undo_reads(self, before: Places) -> None:
         for path in self._advancing & before.keys():
-            restore_variable(path, before[path])
+            before[path].restore(path)
 
     def _seeded(self, read: Callable[[], Any]) -> Any:
         seed_build(self._seed, "data")
