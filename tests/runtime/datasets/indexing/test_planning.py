@@ -187,5 +187,5 @@ def test_a_file_that_is_something_else_is_named(data: bytes, what: str) -> None:
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     monkeypatch.delitem(sys.modules, "distroml.runtime.datasets.formats.parquet", raising=False)
-    with pytest.raises(InvalidDataset, match=r"needs pyarrow.*distroml\[data\]"):
+    with pytest.raises(InvalidDataset, match=r"needs pyarrow.*pip install '\.\[data\]'"):
         format_named.__wrapped__("parquet")
