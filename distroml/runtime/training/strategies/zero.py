@@ -84,7 +84,9 @@ class Zero(ShardedStrategy):
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange | None:
         if self.has_whole_gradients and self.spec.compression.codec:
-            return Compressed(self.adapter).exchange(trained, group, shards, line)
+            compressed = Compressed(self.adapter)
+            compressed.probe = self.probe  # the health checks read this strategy's
+            return compressed.exchange(trained, group, shards, line)
         if self.has_whole_gradients:
             return super().exchange(trained, group, shards, line)
         _reuse_freed_memory()

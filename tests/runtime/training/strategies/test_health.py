@@ -44,6 +44,12 @@ def test_a_nan_is_computed_again_and_marks_its_rank(agent: AgentStub, name: str)
     assert played.digest == calm(agent, name)
 
 
+def test_a_nan_is_found_in_the_compressed_whole_gradients_of_zero(agent: AgentStub) -> None:
+    spec = job_under("zero", distributed={"zero_stage": 1}, compression={"method": "bf16"})
+    played = disturbed(agent, spec, Fault("nan", 2, [5], is_backward=True)).played
+    assert found(played) == [(FailureKind.NOT_FINITE, 5, [2])]
+
+
 @pytest.mark.parametrize("name", OTHERS)
 def test_with_all_steps_audited_a_flip_reaches_no_update(agent: AgentStub, name: str) -> None:
     faults = Fault("flip", 1, [2]), Fault("flip", 2, [5], is_backward=True)
