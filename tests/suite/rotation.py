@@ -18,7 +18,7 @@ ALWAYS = (
     "tests/integration/test_elastic_gpus.py",
     "tests/integration/test_gpu_jobs.py::test_scripts_side_by_side",
     "tests/runtime/training/communication/backends/test_nccl.py::test_each_strategy",
-    "tests/runtime/training/communication/backends/test_nccl.py::test_so_do_those_with_local_steps",
+    "tests/runtime/training/communication/backends/test_nccl.py::test_local_steps_keep_their_bits_over_kills",
     f"{_IN_PLACE}/frameworks/accelerate/test_recovery.py::test_kills_at_random_moments",
     f"{_IN_PLACE}/frameworks/lightning/test_recovery.py::test_kills_at_random_moments",
     f"{_IN_PLACE}/frameworks/trainer/test_recovery.py::test_three_ranks_are_killed",

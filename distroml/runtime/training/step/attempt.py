@@ -52,7 +52,7 @@ class StepAdapter(Serializer, Protocol):
 
 
 class PartDone(BaseException):
-    """Raised to leave ``train_step`` after the backward pass of any micro-batch but the rank's last."""
+    """Raised to leave ``train_step`` after the backward pass of any part but the rank's last."""
 
 
 class StepHalfDone(DistroMLError):
@@ -85,7 +85,7 @@ class StepAttempt:
 
     start: StepStart
     part: BatchPart
-    """The micro-batch that ``train_step`` is computing."""
+    """The part that ``train_step`` is computing."""
     passes: BackwardPasses
 
     def __init__(
@@ -166,7 +166,7 @@ class StepAttempt:
         return parts_of(shard.batch, shard.samples, cutting, self._adapter.slice_batch)
 
     def _begin_part(self, part: BatchPart) -> None:
-        """Give a micro-batch the state and the random seed that it would have on any other number of ranks."""
+        """Give a part the state and the random seed that it would have on any other number of ranks."""
         self.part, dist, starts_shard = part, self.dist, part.number == 0
         if not part.is_first:
             self.undo.rollback(Scope.SHARD if starts_shard else Scope.PART)
@@ -197,7 +197,7 @@ class StepAttempt:
                 self._approve_update(totals)
 
     def backward(self, loss: Tensor, count: object, metrics: dict[str, Any]) -> None:
-        """Implement ``dist.backward``. Raise ``PartDone`` unless this is the rank's last micro-batch."""
+        """Implement ``dist.backward``. Raise ``PartDone`` unless this is the rank's last part."""
         part, spec = self.part, self.context.spec
         share = self.passes.begin(part, loss, count, metrics)
         for observer in self._observers:

@@ -109,6 +109,9 @@ class SoloDist(Dist):
         self._strategy_name = strategy_name
 
     def _may_exchange(self, call: str) -> None:
+        self.refuse_collective(call)
+
+    def refuse_collective(self, call: str = "group") -> None:
         raise DistroMLError(
             f"dist.{call} cannot be used in train_step with the strategy '{self._strategy_name}': the other "
             "workers are in other steps. Use it in set_up or evaluate; give means to dist.backward(loss, name=value)."
@@ -124,7 +127,7 @@ class SoloRunner(StepRunner):
 
     def __init__(self, world: StepRunner, state: TrainState, rules: SoloRules) -> None:
         adapter, self._world_dist = world.strategy.adapter, world.context.dist
-        dist = SoloDist(self._world_dist, adapter.spec.distributed.kind)
+        self._dist = dist = SoloDist(self._world_dist, adapter.spec.distributed.kind)
         context = StepContext(
             dist, adapter.spec, least_samples=world.context.least_samples, is_solo=True
         )
@@ -161,7 +164,7 @@ class SoloRunner(StepRunner):
     def _execute(self, attempt: StepAttempt) -> AttemptResult:
         attempt.batches = [replace(batch, shard=self._shard) for batch in attempt.batches]
         # An adapter may have kept the dist of set_up, or a subgroup of it. Those get the solo dist's refusal too.
-        with self._world_dist.intercepting_collectives(lambda: attempt.dist.group.check()):
+        with self._world_dist.intercepting_collectives(self._dist.refuse_collective):
             result = attempt.run()
         first, self._first_digest = self._first_digest, None
         self.options_digest = attempt.start.options_digest if first is None else first

@@ -39,7 +39,7 @@ def test_each_strategy_keeps_its_bits_over_kills(gpu_agent: AgentStub, strategy:
 
 
 @pytest.mark.parametrize("strategy", LOCAL)
-def test_so_do_those_with_local_steps(gpu_agent: AgentStub, strategy: str) -> None:
+def test_local_steps_keep_their_bits_over_kills(gpu_agent: AgentStub, strategy: str) -> None:
     spec = job(strategy, 2, resources=GPUS)
     assert play(gpu_agent, spec, *KILLS).digest == undisturbed(gpu_agent, spec).digest
 
