@@ -118,7 +118,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
 
 
 def _initial_arithmetic(job: Job, level: int) -> int:
-    """Return the version of the numerical rules that a job gets at its first start.
+    """Return the version of the training numerics that a new job keeps for life, given the cluster's feature ``level``.
 
     The version stays fixed for the whole run.
     """

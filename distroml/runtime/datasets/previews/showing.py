@@ -122,7 +122,9 @@ def _value(value: Any, characters: int) -> PreviewValue:
 
 
 def _pieces(value: Any, characters: int, depth: int) -> Iterator[str]:
-    """Serialize a value as JSON incrementally, so that the caller can stop once it has enough."""
+    """Yield a JSON-like preview in pieces. Strings are cut to ``characters``; arrays, bytes and deep nesting are
+    abbreviated.
+    """
     if depth > _MAX_DEPTH:
         yield _MORE
     elif isinstance(value, dict | list | tuple):

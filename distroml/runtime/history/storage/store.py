@@ -475,7 +475,10 @@ class HistoryStore:
         return job.streams.get(key) if job else None
 
     def _stream_for(self, key: StreamKey) -> Stream | None:
-        """Return the stream to append to, creating it if needed, or None if it is no longer stored."""
+        """Return the stream to append to, or None if it was evicted or its job is unreadable.
+
+        Creating a missing stream may delete the job's older ones.
+        """
         if stream := self._stream(key):
             return stream
         check_key(key)

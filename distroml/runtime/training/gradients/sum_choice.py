@@ -160,7 +160,10 @@ class SumChoice:
             flat(bucket)
 
     def _count(self, bucket: Bucket) -> int:
-        """Count a sum of ``bucket``, and return the count if it is the largest bucket so far, else 0."""
+        """Count the all-reduces of the largest bucket, and return that count, or 0 for any other bucket.
+
+        A larger bucket resets the count, the timings and the choice of algorithm.
+        """
         if self._largest is None or bucket.size_bytes > self._largest.size_bytes:
             self._largest, self._sums, self._hierarchical, self._times_s = bucket, 0, None, []
         if bucket is not self._largest:

@@ -89,7 +89,10 @@ def _wait_for_spawn(
 
 
 def _take_faults(example: int, channel: socket.socket) -> None:
-    """Touch the pages that the worker ``example`` uses, until a spawn request arrives."""
+    """Pre-fault the memory pages that the worker ``example`` uses, so that the next worker starts faster.
+
+    A spawn request stops this early.
+    """
     asked = select.poll()
     asked.register(channel, select.POLLIN)
     with contextlib.suppress(OSError), contextlib.closing(prefault.used_by(example)) as spans:

@@ -159,7 +159,9 @@ class Folder(WorkingDirectory):
         self._leave(outcome)
 
     def _commit_with_retries(self, join: Join, check: Check, *, is_result: bool) -> _CommitOutcome:
-        """Retry the final commit until it succeeds, the agent takes it over, or it times out."""
+        """Retry the final commit until it succeeds, times out or has too many files. If ``is_result``, also stop once
+        the agent has queued it.
+        """
         began_s, limit_s, outcome = time.monotonic(), FINISH_S, _CommitOutcome.ALL
         for failures in itertools.count(1):
             try:

@@ -24,7 +24,7 @@ MARGIN = 3.0
 
 
 class ComparisonPoint(IntEnum):
-    """The point between two steps at which holders compare their state."""
+    """The occasions on which ranks that hold copies of the same state compare them."""
 
     AFTER_STEP = 0
     BEFORE_ALIGNMENT = 1

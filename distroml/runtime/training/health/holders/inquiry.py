@@ -278,7 +278,9 @@ def what_differs(compared: Compared) -> str:
 
 
 def _largest(difference: Difference) -> list[int | None]:
-    """Return the fingerprints of the sides with the most ranks."""
+    """Return the ``MAX_SIDES`` most common fingerprints among the ranks, in that order. None stands for a missing
+    entry.
+    """
     return sorted(difference.sides, key=lambda value: -len(difference.sides[value]))[:MAX_SIDES]
 
 

@@ -64,5 +64,5 @@ def weighted(loss: Tensor, counted: float | Tensor, unit: Unit, batch_samples: i
 
 
 def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:
-    """Return whether batches are split. If not, nothing is weighted, and rounding matches a plain loop."""
+    """Return whether a global batch is split into logical shards or micro-batches, whose losses must be weighted."""
     return shards.count > 1 or spec.hyperparameters.accumulate > 1

@@ -97,7 +97,9 @@ def ignored(model: Any, names: Collection[str], *, are_missing: bool) -> set[str
 
 
 def leaves_ties_to_file(model: Any) -> bool:
-    """Return whether the model is a later T5 variant, whose config ties a head that its files store separately."""
+    """Return whether the weight files, not the config, decide if the output head is tied to the embedding, as in later
+    T5s.
+    """
     config = model.config
     return config.model_type == "mt5" or not getattr(config, "scale_decoder_outputs", True)
 
