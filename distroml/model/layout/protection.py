@@ -191,7 +191,7 @@ def _why_it_restarts(
     if ready or spec.in_place or all(script.recovery is Recovery.UNKNOWN for script in scripts):
         return Risk("not all ranks are known to have passed a first step")
     more = " on two workers or more" if len(generation.members) == 1 else ""
-    advice = f"to lose no step, use distroml.steps, or --in-place{more}"
+    advice = f"to lose fewer steps, use distroml.steps, or --in-place{more}"
     return Risk("the script would run again from the top", advice)
 
 
