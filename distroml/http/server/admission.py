@@ -87,7 +87,14 @@ class Admission:
         if route.gated:
             shared.requests.acquire(caller.subject)
         try:
-            return await route.handler(call, query)
+            if not isinstance(query, Read):
+                return await route.handler(call, query)
+            # Entries may be applied while the handler waits, and its response must not claim to include those.
+            index = services.state().index
+            response = await route.handler(call, query)
+            if not response.prepared:
+                response.headers.setdefault(limits.INDEX_HEADER, str(index))
+            return response
         finally:
             shared.lasting.forget(request)
             if route.gated:

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.errors import OutcomeUnknown, Unavailable
+from distroml.http.routes import jobs as job_routes
 from distroml.http.views import jobs as views
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.model.commands import FailGeneration, FinishRun
@@ -488,3 +489,24 @@ async def test_a_list_says_of_which_state_it_is(api: Api, monkeypatch: pytest.Mo
     assert [job["job_id"] for job in reply.json["jobs"]] == ["job-1"]
     assert node.state().index > index
     assert reply.headers["X-DistroML-Index"] == str(index)
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", ""), ("DELETE", ""), ("GET", "/metrics")])
+async def test_a_response_claims_no_log_entry_that_came_while_it_waited_for_metrics(
+    api: Api, monkeypatch: pytest.MonkeyPatch, method: str, path: str
+) -> None:
+    node, indexes = api.node, []
+    node.submit()
+
+    def after_an_entry(read: Any) -> Any:
+        async def delayed(*arguments: Any, **options: Any) -> Any:
+            indexes.append(node.state().index)
+            node.submit("meanwhile")
+            return await read(*arguments, **options)
+
+        return delayed
+
+    monkeypatch.setattr(job_routes, "newest_of", after_an_entry(job_routes.newest_of))
+    monkeypatch.setattr(node.history, "latest_metrics", after_an_entry(node.history.latest_metrics))
+    reply = await api.call(method, f"/api/jobs/job-1{path}")
+    assert int(reply.headers["X-DistroML-Index"]) == indexes[0] < node.state().index
