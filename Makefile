@@ -5,7 +5,7 @@
 .DELETE_ON_ERROR:
 .PHONY: always help venv demo docs dashboard dashboard-types check lint check-types check-dashboard sim soak chaos golden fuzz format bench clean
 .PHONY: test test-quick test-integration test-dashboard test-frameworks test-namespaces test-slow test-area known-area test-all test-deploy test-chaos
-.PHONY: deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
+.PHONY: test-packages deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -104,12 +104,17 @@ known-area: $(STAMP)
 
 # `test` comes before the other packages are installed, which shows that it needs none of them. The deploy tests run in one of
 # the JOBS processes, and the slow ones in the others. Chaos judges times, and has the machine to itself.
-test-all: test $(FOR_SLOW) ## everything, each test once
+test-all: test ## everything, each test once
+	@$(MAKE) --no-print-directory --jobs=2 stacks test-packages
 	@$(MAKE) --no-print-directory --jobs=2 test-integration check-types check-dashboard
 	@$(MAKE) --no-print-directory sim ARGS=
 	@echo "The slow and the deploy tests run side by side; each prints its results when it has ended."
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
+
+# One after the other, since neither apt nor pip can run twice at a time. The stacks use neither, and are built meanwhile.
+test-packages:
+	@$(MAKE) --silent --jobs=1 $(filter-out stacks,$(FOR_SLOW))
 
 test-deploy: $(FRAMEWORKS_STAMP) stacks deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
 	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(SHARE) $(ARGS)
