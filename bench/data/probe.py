@@ -98,9 +98,8 @@ def _clock(node: int | None) -> Callable[[], float]:
 
     if node is None:
         return own_s
-    from bench.processes import (
-        exact_cpu_s,
-    )  # imported lazily, since it may fail in the baselines' environment
+    # Imported lazily, since it may fail in the baselines' environment.
+    from bench.processes import exact_cpu_s
 
     return lambda: own_s() + exact_cpu_s(node)
 

@@ -46,9 +46,8 @@ async def remove_voter(strike: Strike) -> Inflicted:
     strike.strikes_now()
     down = off(strike, [node]) if how == "dead" else None
     if down is not None:
-        with contextlib.suppress(
-            Unfit
-        ):  # wait for an election; without one, the request below fails
+        # Wait for an election; without one, the request below fails.
+        with contextlib.suppress(Unfit):
             leader = await strike.node("leader")
     request = asyncio.create_task(operating.ask(leader, "DELETE", operating.voter_path(node.name)))
     if how == "leader-dies":

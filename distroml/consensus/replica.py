@@ -130,9 +130,8 @@ class Replica:
             known, self.state, self._replay_work = self.state.jobs, state, 0
             for job_id in list(self._events):
                 if _changed_at(known, job_id) != _changed_at(state.jobs, job_id):
-                    self._drop_events(
-                        job_id
-                    )  # changed by an entry that this node never saw, so events are missing
+                    # The job was changed by an entry that this node never saw, so events are missing.
+                    self._drop_events(job_id)
             self._notify(None, Outcome(index), ())
             self._sync()
 

@@ -112,9 +112,8 @@ class LocalNode:
         After ``kill`` alone, the workers survive for a while so that a restarted node can adopt them.
         """
         self.kill()
-        protocols = range(
-            FIRST_PROTOCOL, WORKER_PROTOCOL + 1
-        )  # the node may run an earlier version
+        # The node may run an earlier version.
+        protocols = range(FIRST_PROTOCOL, WORKER_PROTOCOL + 1)
         sockets = {
             str(socket_path(self.data_dir, forkserver_name(protocol))).encode()
             for protocol in protocols

@@ -106,9 +106,8 @@ async def train(cluster: LocalCluster, client: AsyncClient, level: int) -> dict[
     jobs["tracked"] = await complete(
         client, small_job("tracked", steps=8, every=2) | {"tracking": tracking}
     )
-    saved = (await client.checkpoints(jobs["tracked"]))[
-        "checkpoints"
-    ]  # which ones depends on timing
+    # Which checkpoints exist depends on timing.
+    saved = (await client.checkpoints(jobs["tracked"]))["checkpoints"]
     await client.remove_checkpoint(jobs["tracked"], min(one["step"] for one in saved))
     await client.remove(await complete(client, small_job("removed", steps=2, every=2)))
     jobs["imported"] = await complete(client, small_job("imported", steps=2, every=2))
@@ -166,9 +165,8 @@ async def _diverge(client: AsyncClient) -> str:
 
 async def train_frameworks(folder: Path, client: AsyncClient) -> dict[str, str]:
     """Run a job of each framework whose checkpoints carry what an export needs, and return their ids."""
-    from tests.runtime.training.frameworks.huggingface.models import (
-        llama,
-    )  # it imports Transformers
+    # It imports Transformers.
+    from tests.runtime.training.frameworks.huggingface.models import llama
 
     (code := folder / "adapters").mkdir()
     specs = {

@@ -53,9 +53,8 @@ def authorizing(target: Target) -> ClientMiddlewareType:
         if isinstance(error, Unauthorized):
             error = Unauthorized(_explained(error, target, sent=bool(token)), **error.extra)
             if target.token and await target.token.current() not in (None, token):
-                raise Throttled(
-                    error, 0.0
-                )  # the token expired during a long request, and a new one is available
+                # The token expired during a long request, and a new one is available.
+                raise Throttled(error, 0.0)
         raise error
 
     return authorize

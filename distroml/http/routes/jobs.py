@@ -177,9 +177,8 @@ async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
     """Build a response with the job's current state. Pass ``outcome`` when responding to a write."""
-    index = (
-        call.services.state().index
-    )  # of ``job``: the log may advance while its metrics are read
+    # The log may advance while the job's metrics are read.
+    index = call.services.state().index
     body = call.shared.job_bodies.of(job, await newest_of(call, job), keep=outcome is None)
     response = web.Response(body=body, status=status, content_type=JSON_TYPE)
     response.headers[limits.INDEX_HEADER] = str(index)

@@ -104,9 +104,8 @@ class TlsListener:
                     return
                 await asyncio.get_running_loop().connect_accepted_socket(
                     self._serve,
-                    socket.socket(
-                        fileno=connection.detach()
-                    ),  # from here on the transport closes it
+                    # From here on, the transport closes the socket.
+                    socket.socket(fileno=connection.detach()),
                     ssl=self._certificate.context,
                     ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
                 )

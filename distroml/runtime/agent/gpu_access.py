@@ -67,9 +67,8 @@ class GpuAccess:
         if own:
             return frozenset(uuid for uuid in own if not self.is_anothers(uuid, job))
         if str(job.spec.env.get(VISIBLE_GPUS)) in ("", "-1"):
-            return (
-                frozenset()
-            )  # the job's environment hides all GPUs, for example because of a GPU quota
+            # The job's environment hides all GPUs, for example because of a GPU quota.
+            return frozenset()
         if job.spec.backend == "nccl" or job.spec.names_gpus:
             is_free = not self._given or self._unrequested == "all"
             return None if is_free else frozenset(self._unassigned(job))

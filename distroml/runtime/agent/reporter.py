@@ -140,9 +140,8 @@ class Reporter:
             began_s = loop.time()
             try:
                 self.send_now()
-            except (
-                Exception
-            ):  # a node that falls silent for good is considered dead, and its workers with it
+            except Exception:
+                # A node that falls silent for good is considered dead, and its workers with it.
                 self.failures += 1
                 _log.exception("a report could not be sent")
             now_s = loop.time()

@@ -216,9 +216,8 @@ class ShardWriter:
         self._on_durable(identity, fact)
 
     def _store_shard(self, identity: ShardIdentity, step: int, shard: Assembly) -> str:
-        unique_name = _unique_shard_name(
-            identity.rank
-        )  # shared by all attempts: an earlier one may have made the file
+        # All attempts share the name, since an earlier one may have made the file.
+        unique_name = _unique_shard_name(identity.rank)
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
                 return self._put(identity, step, shard, unique_name)

@@ -44,9 +44,8 @@ def with_next_generations(
         entry = Entry(_PROPOSER, 1, number, 0, now.wall_s, decision.action)
         applied = apply_entry(ahead, ahead.index + 1, entry)
         if applied.outcome.error:
-            return list(
-                decisions
-            )  # the real proposal will be rejected too; the next turn handles it
+            # The real proposal will be rejected too; the next turn handles it.
+            return list(decisions)
         ahead = applied.state
     jobs = {action.job_id for action in failing}
     writing = {

@@ -53,9 +53,8 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last = Failed(failure=_failure(error), step=worker.step)
-    with contextlib.suppress(
-        KillFailed
-    ):  # the next generation waits for leftovers and reports them
+    # The next generation waits for leftovers and reports them.
+    with contextlib.suppress(KillFailed):
         end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)

@@ -485,9 +485,8 @@ class Membership:
             self._manager.folder.leave_failed(
                 by_itself=True, was_killed=True, waiting=self._while_committing
             )
-        if self._context.orders.should_stop(
-            self._join.generation
-        ):  # another rank got the stop first
+        # Another rank may have got the stop first.
+        if self._context.orders.should_stop(self._join.generation):
             return self._finish(observer, None, stopped=True)
         return Departure("its script failed", end)
 

@@ -142,9 +142,8 @@ class StateRecovery(RecoveryExecutor):
                 platform=this_platform(prepared.adapter.device),
             ),
         )
-        if (
-            len({status.code for status in statuses}) > 1
-        ):  # the ranks may still have the same modules
+        # The ranks may still have the same modules.
+        if len({status.code for status in statuses}) > 1:
             sources = gather_values(group, loaded().sources, Sources)
             with contextlib.suppress(CollectiveBroken):  # lets every rank report the real reason
                 group.barrier()

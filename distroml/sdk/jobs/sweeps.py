@@ -115,9 +115,8 @@ class _Sweep:
         try:
             for number, proposal in enumerate(wanted):
                 self._start(number, proposal)
-                self._wait_for_fewer_than(
-                    at_once
-                )  # before the next proposal, so that the study has the latest results
+                # Wait before the next proposal, so that the study has the latest results.
+                self._wait_for_fewer_than(at_once)
             self._wait_for_fewer_than(1)
         finally:
             self._abandon()

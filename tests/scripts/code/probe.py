@@ -19,9 +19,8 @@ STEP_S = 0.05
 """A first save is kept as soon as steps are seen to follow it; were they all over at once, only after a minute."""
 _steps = 0
 
-gc.set_threshold(
-    100_000
-)  # collections would take a sixth of the time in which frameworks are imported
+# Collections would take a sixth of the time in which frameworks are imported.
+gc.set_threshold(100_000)
 
 
 def report(model):

@@ -181,9 +181,8 @@ def _path_of(module: ModuleType) -> PurePath | None:
 def _digest_of(module: ModuleType) -> str:
     path, spec = _path_of(module), _spec_of(module)
     try:
-        read = (
-            getattr(spec.loader, "get_data", None) if spec is not None else None
-        )  # also from a zip file
+        # The loader can also read from a zip file.
+        read = getattr(spec.loader, "get_data", None) if spec is not None else None
         if read is not None:
             data = read(str(path))
         else:

@@ -163,9 +163,8 @@ def _saved(turn: Turn, run: RunView) -> dict[int, WorkerFact | Former]:
     """Return each rank's record of saved shards, including ranks that left by a planned change."""
     number = run.generation.number
     if number == run.job.generation_number:
-        return dict(
-            run.ranks
-        )  # no rank has left the newest generation, so skip scanning all workers
+        # No rank has left the newest generation, so skip scanning all workers.
+        return dict(run.ranks)
     left = {
         fact.former.rank: fact.former
         for _, fact in workers_of(run.job, turn.facts)

@@ -50,9 +50,8 @@ def pool_of(
             continue
         elif job.spec.names_gpus:
             busy.update(named(gpus, names_of(job)))
-        elif (
-            job.spec.script is not None
-        ):  # a script sees all GPUs and is assumed to use its local rank's
+        elif job.spec.script is not None:
+            # A script sees all GPUs and is assumed to use its local rank's.
             busy.update(gpu.uuid for gpu in gpus[member.local_rank : member.local_rank + 1])
         else:
             claiming.add((job.run_id, member.rank))

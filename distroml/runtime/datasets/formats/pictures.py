@@ -127,9 +127,8 @@ def _losses(image: Image) -> list[str]:
 
 def _beyond_pillow(image: Image) -> str:
     """Name a feature of a not yet loaded image that pillow's array would lose, or return an empty string."""
-    if image.format != "MPO" and getattr(
-        image, "is_animated", False
-    ):  # a camera's MPO is one photo
+    # A camera's MPO is one photo.
+    if image.format != "MPO" and getattr(image, "is_animated", False):
         return "several frames"
     is_deep = any(";16" in str(tile[3]) for tile in getattr(image, "tile", ()))
     return "colours of 16 bits" if is_deep and len(image.getbands()) > 1 else ""

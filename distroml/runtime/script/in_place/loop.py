@@ -190,9 +190,8 @@ class Loop:
 
     def check_thread(self) -> None:
         """Disable recovery in place if the calling thread is neither the training thread nor autograd's."""
-        in_backward = (
-            torch_compat.current_backward_id() != -1
-        )  # on a GPU, backward has its own thread
+        # On a GPU, backward has its own thread.
+        in_backward = torch_compat.current_backward_id() != -1
         if (
             self.top != OPENING
             and threading.current_thread() is not self._thread

@@ -166,9 +166,8 @@ class Session:
             with self._keeping_logs(state, is_joining=loop.is_joining):
                 loop.pass_top(step, state, position)
             self._updates, self.is_between_steps = 0, True
-        if (
-            is_first and loop.top <= OPENING + 1
-        ):  # exchange the notes of the first step boundary immediately
+        # Exchange the notes of the first step boundary immediately.
+        if is_first and loop.top <= OPENING + 1:
             self.meet(Kind.AGREEMENT)
 
     @contextmanager

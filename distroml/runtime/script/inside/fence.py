@@ -231,9 +231,8 @@ class Fence:
     def _watch_device_module(self, module: Any) -> None:
         if isinstance(module, type(sys)) and _DEVICE_CALLS[0] in vars(module):
             self._watch_calls(_DEVICE_CALLS, module)
-            for name, submodule in list(
-                sys.modules.items()
-            ):  # these have imported the functions by name
+            # Submodules have imported the functions by name.
+            for name, submodule in list(sys.modules.items()):
                 if name.startswith(f"{module.__name__}."):
                     self._watch_calls(_DEVICE_CALLS, submodule)
 

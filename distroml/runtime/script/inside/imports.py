@@ -85,9 +85,8 @@ class Imports:
                 return
             if name not in sys.modules and name not in self._tried:
                 self._tried.add(name)
-                with contextlib.suppress(
-                    Exception
-                ):  # the script's own import will raise the error if it matters
+                # The script's own import will raise the error if it matters.
+                with contextlib.suppress(Exception):
                     if self._may_run_ahead(name, stage):
                         with _without_collections():
                             importlib.import_module(name)

@@ -135,9 +135,8 @@ def nccl_defaults(interface: str | None) -> dict[str, str]:
         with contextlib.suppress(OSError), open(os.path.expanduser(name), errors="replace") as file:
             if any(line.lstrip().startswith(NCCL_INTERFACE) for line in file):
                 return {}
-    return {
-        NCCL_INTERFACE: f"={interface}"
-    }  # without "=" it is a prefix, and eth1 would match eth10
+    # Without "=" it is a prefix, and eth1 would match eth10.
+    return {NCCL_INTERFACE: f"={interface}"}
 
 
 def _listen(host: str, preferred: tuple[str, int] | None) -> tuple[str, socket.socket]:

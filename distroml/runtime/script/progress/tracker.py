@@ -222,9 +222,8 @@ class ScriptProgress:
             return
         if not self.counted:
             self.counted, self.stepped_s = True, message.monotonic_s
-            if message.step and (
-                message.step > 1 or self.resume_step is None
-            ):  # it may be a fresh optimizer
+            # After a resume, step 1 may come from a fresh optimizer.
+            if message.step and (message.step > 1 or self.resume_step is None):
                 self.resume_step = message.step - 1
             self.step = self.resume_step or 0
         self.step += 1

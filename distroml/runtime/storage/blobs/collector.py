@@ -108,9 +108,8 @@ class Collector:
             except DistroMLError as error:
                 _log.warning("the files of job %s stay blobs for now: %s", job.job_id, error)
                 is_done = False
-            if not kept.keeps(
-                job
-            ):  # freed during the export; the requested deletion may already have run
+            # If the job was freed during the export, the requested deletion may already have run.
+            if not kept.keeps(job):
                 await disk.run(remove_export, disk.blobs, job)
             elif is_done:
                 kept.note_exported(job, self._state())

@@ -82,9 +82,8 @@ class Synthetic:
         centres = _noise(np.arange(classes * features, dtype=np.uint64) + np.uint64(1 << 62))
         self._centres = centres.reshape(classes, features) * np.float32(SYNTHETIC_DISTANCE)
         self._keeps = samples * features <= MAX_KEPT_VALUES
-        if (
-            self._keeps
-        ):  # the cache is filled on demand, so that it does not delay the worker's startup
+        # The cache is filled on demand, so that it does not delay the worker's startup.
+        if self._keeps:
             self._present = np.zeros(samples, dtype=bool)
             self._inputs = torch.empty(samples, features)
             self._targets = torch.empty(samples, dtype=torch.int64)

@@ -114,10 +114,8 @@ def is_slice_hook(own: Any) -> bool:
         is_hook = False
     else:
         last = bound.signature.parameters[list(bound.arguments)[-1]]
-        is_hook = last.default is last.empty or last.name in (
-            "end",
-            "stop",
-        )  # not (batch, n, dim=0)
+        # This excludes a signature such as (batch, n, dim=0).
+        is_hook = last.default is last.empty or last.name in ("end", "stop")
     if not is_hook:
         _ignore_hook("does not take (batch, begin, end)")
     return is_hook
@@ -181,9 +179,8 @@ def _rows(value: Any, samples: int, begin: int, end: int, is_inside: bool = Fals
             return value
         return inner if type(value) is dict else type(value)(inner)  # type: ignore[call-arg]
     if isinstance(value, (list, tuple)):
-        if (
-            is_inside and len(value) == samples
-        ):  # one item for each sample: a text, an image of its own size
+        # The list may have one item for each sample, such as a text or an image of its own size.
+        if is_inside and len(value) == samples:
             return value[begin:end]
         rows = [_rows(item, samples, begin, end, True) for item in value]
         if any(new is not old for new, old in zip(rows, value, strict=True)):

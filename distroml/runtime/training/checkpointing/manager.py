@@ -228,9 +228,8 @@ class CheckpointManager:
         self.wait()
         manifests = self._manifests()
         wanted = sorted(manifests, reverse=True) if step is None else [step]
-        if (
-            self._group is not None
-        ):  # use rank 0's list, since another checkpoint may have appeared meanwhile
+        # Use rank 0's list, since another checkpoint may have appeared meanwhile.
+        if self._group is not None:
             (gathered, *_) = self._exchange(msgspec.json.encode(wanted[:MAX_CANDIDATES]))
             wanted = msgspec.json.decode(gathered, type=list[int])
         damage: StoreError | NotFound | None = None

@@ -36,9 +36,8 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
     for name, value in _on_host(values).items():
         if not isinstance(name, str):
             raise DistroMLError(f"{giver} gave a metric the name {name!r}; names are strings.")
-        shown = (
-            name[:MAX_METRIC_NAME_CHARS].encode(errors="replace").decode()
-        )  # it is sent as UTF-8
+        # The name is sent as UTF-8.
+        shown = name[:MAX_METRIC_NAME_CHARS].encode(errors="replace").decode()
         metrics[shown] = _as_float(value, name, giver)
     return metrics
 

@@ -339,9 +339,8 @@ def test_however_much_is_to_be_told_after_an_absence_the_last_words_before_it_co
     first.close()
     for begin in range(70, 2000, 40):
         train(link, range(begin, min(begin + 40, 2000)))
-        link.send(
-            ShardAbandoned(generation=2, step=begin, reason="no room")
-        )  # as a checkpoint does
+        # A checkpoint sends the same message.
+        link.send(ShardAbandoned(generation=2, step=begin, reason="no room"))
     for _ in ("the next agent", "and one that comes soon after it"):
         connection, _ = listener.accept()
         assert steps_until(connection, 1999) == list(range(1, 2000))

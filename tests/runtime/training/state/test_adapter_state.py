@@ -181,9 +181,8 @@ def test_what_is_made_when_first_needed_goes_on_from_what_was_saved(way: Any) ->
         adapter.step()
     serialization.load(joins.state, way(adapter.dump()), joins.carried)
     assert joins.average is None
-    serialization.load(
-        joins_later.state, way(joins.dump()), joins_later.carried
-    )  # which has none itself
+    # The rank that sends the state has none itself.
+    serialization.load(joins_later.state, way(joins.dump()), joins_later.carried)
     joins.state.step = joins_later.state.step = 4
     for one in (adapter, joins, joins_later):
         one.step()

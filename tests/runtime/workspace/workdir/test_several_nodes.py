@@ -24,9 +24,8 @@ def test_all_ranks_read_what_rank_0_saved_last(world: World) -> None:
     for step, nodes in enumerate(("aab", "bac", "cb", "c", "c", "ac")):
         files = {"state.json": f'{{"step": {step}}}'}
         ranks[0].write(files)
-        if {rank.plan.node for rank in ranks} - set(
-            nodes
-        ):  # or it might have had a share in the save
+        # Otherwise it might have had a share in the save.
+        if {rank.plan.node for rank in ranks} - set(nodes):
             world.until_committed(files, training=True)
         ranks = world.restart(nodes)
         assert [(rank.files, rank.folder.saved) for rank in ranks] == [(files, True)] * len(nodes)

@@ -71,9 +71,8 @@ def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
     handles: dict[str, Handle] = {}
     compressors: dict[int, GzipFile] = {}
     for file, opener in reversed(list(files)):  # flush wrappers before the files that they wrap
-        with suppress(
-            Exception
-        ):  # it is closed, or has an error that the script's next write gets too
+        # The file may be closed, or have an error that the script's next write gets too.
+        with suppress(Exception):
             status = os.fstat(file.fileno())
             if not (stat.S_ISREG(status.st_mode) and file.writable()):
                 continue

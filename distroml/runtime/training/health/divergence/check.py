@@ -47,9 +47,8 @@ class Divergence(Check):
 
     def before_update(self, totals: StepTotals) -> None:
         attempt, call = self.context.attempt, len(self._losses)
-        is_left_out = not (
-            attempt.part.backward_calls or attempt.has_changed_weights
-        )  # by train_step itself
+        # train_step may have skipped the batch itself.
+        is_left_out = not (attempt.part.backward_calls or attempt.has_changed_weights)
         if is_left_out:
             return
         self._losses.append((totals.loss, totals.samples) if totals.counted else None)

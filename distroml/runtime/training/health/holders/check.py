@@ -194,9 +194,8 @@ class HoldersCompare(Check):
 
     def close(self) -> None:
         self._forget_steps_after(self._step)
-        self.context.requests.compare_holders = lambda: (
-            None
-        )  # break the cycle, to free the gradient buckets
+        # Break the cycle, to free the gradient buckets.
+        self.context.requests.compare_holders = lambda: None
 
     # --- between steps -----------------------------------------------------------------------------------------
 
@@ -333,9 +332,8 @@ class HoldersCompare(Check):
         strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()
         if self._verdicts.record.compares(Scope.TRACE):
             weights.update(strategy.weights(self.context.run.state))
-        if (
-            self._is_mixed and strategy.rank_context.layout.holders
-        ):  # each rank gathers from other holders
+        # Each rank gathers from other holders.
+        if self._is_mixed and strategy.rank_context.layout.holders:
             weights.pop(COMMON, None)
         self._tracer.follow(
             {at: tensors for at, tensors in weights.items() if at in self._holders.pieces}

@@ -260,9 +260,8 @@ class _Reader:
                 self._change(target.value, whole, new)
                 return
         if old.place and operation == "add" and self._is_for_each_sample and not operand.needs:
-            operand = Term(
-                BatchDependence.SHAPE, BatchReduction.OTHER
-            )  # the loop may be over samples, or over anything else
+            # The loop may be over samples, or over anything else.
+            operand = Term(BatchDependence.SHAPE, BatchReduction.OTHER)
         new = terms.call(operation, [old, operand], {})
         new = replace(new, reach=self._reach, memory=old.memory)
         if isinstance(target, ast.Name) and (old.place and not isinstance(old.thing, (int, float))):
@@ -348,9 +347,8 @@ class _Reader:
             condition.needs is BatchDependence.VALUES and condition.over is not BatchReduction.EACH
             for condition in self._conditions
         ):
-            over = (
-                term.over if term.needs else BatchReduction.OTHER
-            )  # the branch depends on a batch statistic
+            # The branch depends on a batch statistic.
+            over = term.over if term.needs else BatchReduction.OTHER
             term = replace(term, needs=BatchDependence.VALUES, over=over)
         self.stored[key] = replace(term.copy, place=key, reach=self._reach)
 

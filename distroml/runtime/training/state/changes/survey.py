@@ -81,10 +81,8 @@ class Survey:
         self._findings = [*of_step, *_read_layers([module for _, module in modules.values()])]
         self._findings += [more for finding in self._findings for more in self._read_calls(finding)]
         self._of_evaluation = read(adapter.evaluate, [state, DIST], is_late=True)
-        for function in (
-            adapter.forward,
-            adapter.loss,
-        ):  # how often it calls them depends on the rank
+        # How often an evaluation calls these depends on the rank.
+        for function in (adapter.forward, adapter.loss):
             for key in read(function, [Term(thing=model)] * (function == adapter.forward)).early:
                 self._of_evaluation.late.pop(key, None)
         self._of_set_up = read(adapter.set_up, [DIST])
@@ -186,9 +184,8 @@ class Survey:
 
         # In reverse, since checkpoints have a helper under the last of its shortest paths.
         known = list(reversed(self._owners.values()))
-        roots = {
-            str(at): owner for at, (_, owner) in enumerate(known)
-        }  # a wrapper shares its layer's path
+        # A wrapper shares its layer's path.
+        roots = {str(at): owner for at, (_, owner) in enumerate(known)}
         for variable in variables(roots, Limits(view=View(helpers_in))):
             if id(variable.value) in changed:
                 path = ".".join(map(str, (known[int(variable.path[0])][0], *variable.path[1:])))

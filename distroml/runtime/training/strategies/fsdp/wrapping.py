@@ -47,9 +47,8 @@ def _units_within(module: nn.Module, most_bytes: int) -> Iterator[nn.Module]:
         has_blocks = any(isinstance(inner, CONTAINERS) for inner in child.modules())
         if not _has_forward(child) or (has_blocks and not is_block):
             yield from _units_within(child, most_bytes)
-        elif any(
-            weight.dim() > 1 for weight in child.parameters()
-        ):  # a norm is not worth an exchange
+        elif any(weight.dim() > 1 for weight in child.parameters()):
+            # This leaves out norms, which are not worth an exchange.
             yield child
 
 

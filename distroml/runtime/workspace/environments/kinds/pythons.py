@@ -80,9 +80,8 @@ def under_plain_name(found: Interpreter, builder: Builder) -> Path:
 
 def _obtain(versions: Sequence[str], allowed: SpecifierSet, builder: Builder) -> Interpreter:
     for path in _candidates(versions, builder.variables):
-        with suppress(
-            UnmetRequirement
-        ):  # such as a shim of pyenv for a version that is not selected
+        # A candidate may be a shim of pyenv for a version that is not selected.
+        with suppress(UnmetRequirement):
             interpreter = probe(path, builder.variables)
             if allowed.contains(interpreter.release):
                 return interpreter

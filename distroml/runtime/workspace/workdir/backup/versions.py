@@ -74,9 +74,8 @@ class Versions:
             path = self._own.path(name)
             if not (self._own.verify(name) if verify else self._own.has(name)):
                 missing.add(name)
-            elif verify or not self._link(
-                path
-            ):  # a second fsync would not report the first one's failure
+            elif verify or not self._link(path):
+                # A second fsync would not report the first one's failure.
                 self.blobs.put_file(path)
         return missing
 

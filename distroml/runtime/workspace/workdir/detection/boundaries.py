@@ -166,9 +166,8 @@ class Boundaries:
             has_begun = any(0 < process.hold_at <= process.waits_at for process in ranks.training)
             if ranks.are_held or not has_begun or time.monotonic() >= ends_s:
                 return ranks
-            if any(
-                process.steps > process.hold_at > 0 for process in ranks.training
-            ):  # it was notified too late
+            # A process that is past the step was notified too late.
+            if any(process.steps > process.hold_at > 0 for process in ranks.training):
                 self.ask(ranks)
             time.sleep(POLL_S)
 

@@ -183,9 +183,8 @@ class ChangeFinder:
         """Classify the written files of running scripts as closed, being saved, or permanently open like logs."""
         ledger, closed = self._ledger, {}
         for path in list(ledger.standing):
-            if (
-                self._is_closed(path) and writers.are_healthy()
-            ):  # a file closed by its writer's death still counts as permanently open
+            # A file closed by its writer's death still counts as permanently open.
+            if self._is_closed(path) and writers.are_healthy():
                 del ledger.standing[path]
                 ledger.in_place.discard(path)
         for path, stamp in list(changes.written.items()):

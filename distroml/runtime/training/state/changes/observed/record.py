@@ -99,9 +99,8 @@ class Variables:
                 continue
             if address in values:
                 tracker.load(address, values[address])
-            elif isinstance(
-                entry.first, Packed
-            ):  # the run has gone back to before its first change
+            elif isinstance(entry.first, Packed):
+                # The run has gone back to before its first change.
                 tracker.load(address, entry.first.data)
             else:
                 lost.add(address)

@@ -116,9 +116,8 @@ class Rehearsal:
                     state[parameter] = filled(self._outlines[prefix][parameter], parameter)
             for place in places:
                 duplicate.layers[place].state = state
-        for parameter in map(
-            original_of, self._parameters
-        ):  # it may keep its state in their attributes
+        # The optimizer may keep its state in the parameters' attributes.
+        for parameter in map(original_of, self._parameters):
             own = parameter.__dict__
             parameter.__dict__ = {
                 k: v.clone() if isinstance(v, Tensor) else copy.copy(v) for k, v in own.items()

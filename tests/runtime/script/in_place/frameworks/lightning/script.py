@@ -90,9 +90,8 @@ class Model(pl.LightningModule):
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
         self.log("accuracy", self.accuracy, on_step=False, on_epoch=True)
         if "iterator" in ON:
-            loss = loss * (
-                2 if next(self.counter) == 18 else 1
-            )  # long after the step that is compared
+            # Long after the step that is compared.
+            loss = loss * (2 if next(self.counter) == 18 else 1)
         if "hidden" in ON:
             loss = loss * (1 + self.source())
         return loss / self.usual_loss * (1 + batches_seen / 100)

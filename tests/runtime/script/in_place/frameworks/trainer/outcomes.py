@@ -27,9 +27,8 @@ def _read(path: Path) -> Any:
         return read
     if path.suffix in (".pt", ".pth"):
         return torch.load(path, weights_only=False)
-    if (
-        path.name == "training_args.bin"
-    ):  # reading it would import Transformers; the result has them too
+    # Reading it would import Transformers; the result has them too.
+    if path.name == "training_args.bin":
         return None
     return path.read_bytes()
 

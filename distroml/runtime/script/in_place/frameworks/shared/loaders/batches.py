@@ -116,9 +116,8 @@ class Batches(ABC):
         if instead is not None:
             return instead()
         if not (self.progress.is_due or self._is_persistent):
-            return self._iterate(
-                self.loader()
-            )  # e.g. a callback's pass, which has no step boundaries
+            # This may be a callback's pass, which has no step boundaries.
+            return self._iterate(self.loader())
         self._end_pass()
         self._search()
         self._before_pass()

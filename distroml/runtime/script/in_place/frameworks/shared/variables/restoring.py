@@ -134,9 +134,8 @@ class Restoration:
                 ):
                     members.set_items(table, [(name, table.get(name)) for name in names])
                 members.set_items(non_persistent_buffers(live), [*non_persistent_buffers(shell)])
-        if _is_immutable(
-            self.values[path]
-        ):  # restoring a member replaces the object, so finish before anything refers to it
+        # Restoring a member replaces the object, so finish before anything refers to it.
+        if _is_immutable(self.values[path]):
             for child in self._children.get(path, ()):
                 self._restored(child)
 
