@@ -184,8 +184,8 @@ class LocalCluster:
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory, self._module = directory, module
-        token_file, arguments = directory / "admin-token", list(arguments)
-        self.token = _admin_token(token_file) if auth else ""
+        self._token_file, arguments = directory / "admin-token", list(arguments)
+        self.token = _admin_token(self._token_file) if auth else ""
         self.ca_file = _authority(directory / "pki", arguments) if tls else None
         self.environ = {**os.environ, "OMP_NUM_THREADS": "1", **(environ or {})}
         voters = [chr(ord("a") + number) for number in range(nodes)]
@@ -198,29 +198,31 @@ class LocalCluster:
         for name, at, http_port, slot_count in zip(
             names, addresses, ports[len(names) :], slot_counts, strict=True
         ):
-            http = f"127.0.0.1:{http_port}"
-            flags = ["--name", name, "--http", http, "--slots", str(slot_count)]
-            flags += ["--data-dir", str(directory / name)]
+            node = self._add(name, at, f"127.0.0.1:{http_port}", slot_count)
             if name not in voters:
-                flags += ["--join", peers, "--listen", at]
+                node.arguments += ["--join", peers, "--listen", at]
             elif len(names) > 1:
-                flags += ["--peers", peers]
-            if auth:
-                flags += ["--admin-token-file", str(token_file)]
-            if self.ca_file:
-                flags += _tls_flags(self.ca_file, name)
-            self.nodes[name] = LocalNode(
-                name, directory, [*flags, *arguments], http, at, module, "https" if tls else "http"
-            )
+                node.arguments += ["--peers", peers]
+            node.arguments += arguments
         for name, own_environ in (node_environ or {}).items():
             self.nodes[name].own_environ.update(own_environ)
 
     def add(self, name: str, *, slots: int = 0) -> LocalNode:
         """Add a node without starting it, and return it. The caller must add the flags that make it join."""
         peer_address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+        return self._add(name, peer_address, http, slots)
+
+    def _add(self, name: str, peer_address: str, http: str, slots: int) -> LocalNode:
         flags = ["--name", name, "--http", http, "--slots", str(slots)]
         flags += ["--data-dir", str(self.directory / name)]
-        self.nodes[name] = LocalNode(name, self.directory, flags, http, peer_address, self._module)
+        if self.token:
+            flags += ["--admin-token-file", str(self._token_file)]
+        if self.ca_file:
+            flags += _tls_flags(self.ca_file, name)
+        scheme = "https" if self.ca_file else "http"
+        self.nodes[name] = LocalNode(
+            name, self.directory, flags, http, peer_address, self._module, scheme
+        )
         return self.nodes[name]
 
     @property

@@ -117,3 +117,14 @@ async def test_signing_in_at_an_identity_provider(
                 assert (await guest.whoami())["roles"] == {}
                 with pytest.raises(PermissionDenied):
                     await guest.submit({})
+
+
+async def test_a_node_added_to_a_secured_local_cluster_can_join_it(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path, nodes=1, slots=0, auth=True, tls=True)
+    first, added = cluster.nodes["a"], cluster.add("b")
+    first.arguments += ["--peers", f"a={first.peer_address}"]
+    added.arguments += ["--join", f"a={first.peer_address}", "--listen", added.peer_address]
+    assert added.url.startswith("https://")
+    async with cluster, cluster.client("b", token="") as anonymous:
+        with pytest.raises(Unauthorized):
+            await anonymous.whoami()
