@@ -27,28 +27,27 @@ if TYPE_CHECKING:
 
 _ENTRYPOINT = re.compile(r"[A-Za-z_][\w]*(\.[A-Za-z_][\w]*)*:[A-Za-z_][\w]*\Z")
 
-# field -> (values this version runs, values it knows but does not have yet)
-_CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
-    "framework": (("pytorch", "huggingface", "jax", "tensorflow"), ()),
-    "distributed.strategy": ((*STRATEGIES, *ALIASES), ()),
-    "distributed.schedule": (SCHEDULES, ()),
-    "compression.method": (tuple(METHODS), ()),
-    "distributed.backend": (("gloo", "nccl"), ()),
-    "distributed.reduction": (("deterministic", "fast"), ()),
-    "param_dtype": (("bf16", "fp16"), ()),
-    "hyperparameters.optimizer": (("adam", "adamw", "sgd"), ()),
-    "checkpointing.best_is": (("min", "max"), ()),
-    "early_stopping.best_is": (("min", "max"), ()),
-    "health.slow_ranks": (("move", "report", "off"), ()),
-    "precision": (("fp32", "bf16", "fp16"), ()),
-    "checkpointing.compression": (("none", "zstd"), ()),
-    "model": (("mlp", "cnn", "transformer"), ()),
-    "health.on_divergence": (tuple(ON_DIVERGENCE), ()),
-    "topology.pack": (("zone", "rack", "switch"), ()),
-    "topology.spread": (("zone", "rack", "switch"), ()),
+CHOICES: dict[str, tuple[str, ...]] = {
+    "framework": ("pytorch", "huggingface", "jax", "tensorflow"),
+    "distributed.strategy": (*STRATEGIES, *ALIASES),
+    "distributed.schedule": SCHEDULES,
+    "compression.method": tuple(METHODS),
+    "distributed.backend": ("gloo", "nccl"),
+    "distributed.reduction": ("deterministic", "fast"),
+    "param_dtype": ("bf16", "fp16"),
+    "hyperparameters.optimizer": ("adam", "adamw", "sgd"),
+    "checkpointing.best_is": ("min", "max"),
+    "early_stopping.best_is": ("min", "max"),
+    "health.slow_ranks": ("move", "report", "off"),
+    "precision": ("fp32", "bf16", "fp16"),
+    "checkpointing.compression": ("none", "zstd"),
+    "model": ("mlp", "cnn", "transformer"),
+    "health.on_divergence": tuple(ON_DIVERGENCE),
+    "topology.pack": ("zone", "rack", "switch"),
+    "topology.spread": ("zone", "rack", "switch"),
 }
-_CHOICE_FIELDS = [(path, *path.rpartition(".")[::2], *values) for path, values in _CHOICES.items()]
-CHOICES = {path: available for path, (available, _) in _CHOICES.items()}
+"""The allowed values of each field that has a fixed set of them."""
+_CHOICE_FIELDS = [(path, *path.rpartition(".")[::2], values) for path, values in CHOICES.items()]
 # which built-in models can read which built-in datasets
 _READS: dict[str, tuple[str, ...]] = {
     "mlp": ("synthetic", "digits"),
@@ -274,7 +273,7 @@ def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | st
 
 
 def _check_choices(spec: JobSpec) -> None:
-    for path, parent, name, available, planned in _CHOICE_FIELDS:
+    for path, parent, name, available in _CHOICE_FIELDS:
         part = getattr(spec, parent) if parent else spec
         value = None if part is None else getattr(part, name)
         is_free = path == "model" and (
@@ -282,7 +281,7 @@ def _check_choices(spec: JobSpec) -> None:
         )
         if value is None or value in available or is_free:
             continue
-        _refuse_choice(path, value, available, planned)
+        _refuse_choice(path, value, available)
 
 
 def _check_backfill(spec: JobSpec) -> None:
@@ -336,14 +335,8 @@ def _check_gpus(spec: JobSpec) -> None:
         )
 
 
-def _refuse_choice(
-    path: str, value: str, available: tuple[str, ...], planned: tuple[str, ...]
-) -> NoReturn:
+def _refuse_choice(path: str, value: str, available: tuple[str, ...]) -> NoReturn:
     allowed = ", ".join(available)
-    if value in planned:
-        raise NotBuilt(
-            f"{path} '{value}' is not available in this version; use: {allowed}.", field=path
-        )
     raise InvalidSpec(
         f"{path} must be one of: {allowed}; not '{value}'{meant(value[:MAX_SHOWN], available)}.{lookalike(value)}",
         field=path,

@@ -283,10 +283,9 @@ class TestSpecifications:
 
     def test_every_choice_has_its_level(self) -> None:
         """Fails where a strategy, an optimizer or the like was added and not entered in ``levels.VALUES``."""
-        choices = {path: available for path, (available, _) in checks._CHOICES.items()}
         without_level = [
             f"{path}: {value}"
-            for path, values in (choices | {"dataset": BUILT_IN}).items()
+            for path, values in (checks.CHOICES | {"dataset": BUILT_IN}).items()
             for value in values
             if value not in levels.VALUES.get(path, {})
         ]

@@ -117,9 +117,7 @@ async def list_datasets(call: Call, query: ListQuery) -> web.StreamResponse:
         for task in sorted(state.dataset_tasks.values(), key=lambda task: -task.created_at)
         if query.project in (None, task.project) and query.name in (None, task.order.name)
     ]
-    response = json_response(views.DatasetList(datasets=datasets, tasks=tasks))
-    response.headers[limits.INDEX_HEADER] = str(state.index)
-    return response
+    return json_response(views.DatasetList(datasets=datasets, tasks=tasks))
 
 
 async def get_dataset(call: Call, query: DatasetQuery) -> web.StreamResponse:

@@ -151,7 +151,6 @@ def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]
 
 async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     """List the jobs in the caller's projects, newest first. Pass ``next_cursor`` as ``cursor`` for the next page."""
-    state = call.services.state()
     page, cursor = page_of(call, query)
     parts: list[bytes] = []
     rows = list(zip(page, await newest_of_all(call, page, one_of_many=True), strict=True))
@@ -161,8 +160,7 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
         await asyncio.sleep(0)
     end = b'],"next_cursor":' + msgspec.json.encode(cursor) + b"}"
     body = b'{"jobs":[' + b",".join(parts) + end
-    index = {limits.INDEX_HEADER: str(state.index)}
-    return web.Response(body=body, content_type=limits.JSON_TYPE, headers=index)
+    return web.Response(body=body, content_type=JSON_TYPE)
 
 
 async def get_job(call: Call, query: Read) -> web.StreamResponse:

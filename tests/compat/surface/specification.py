@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec, Option
-from distroml.spec.checks import _CHOICES
+from distroml.spec.checks import CHOICES
 from tests.compat.surface.documents import bare, inlined
 
 _TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
@@ -17,7 +17,7 @@ def record() -> dict[str, Any]:
     """Each top-level field of a specification, and the options of each built-in model and dataset."""
     schema, schemas = msgspec.json.schema_components([JobSpec], ref_template="{name}")
     whole = bare(inlined(schema[0], schemas))
-    for path, (values, _) in _CHOICES.items():
+    for path, values in CHOICES.items():
         _field(whole, path)["enum"] = [*values]
     found = msgspec.json.decode(msgspec.json.encode(whole["properties"]))  # tuples as recorded
     for part, tables in (("model", MODEL_OPTIONS), ("dataset", DATASET_OPTIONS)):
