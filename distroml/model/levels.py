@@ -35,19 +35,20 @@ NEWEST: Final = 17
 """The highest level that this version knows. All that is added between two releases shares one level."""
 
 INTRODUCED: Final[dict[int, str]] = {
-    1: "what every version knows that can be upgraded node by node",
+    1: "the features of the first version that supports rolling upgrades",
     2: "time limits, early stopping, evaluation by steps, precision, accumulated and clipped gradients, weights from a "
-    "file, and stopping a job that recovers",
+    "file, and stopping a job during a recovery",
     3: "ended jobs are evicted in batches, and a run's duration is measured by one clock",
     4: "users' own scripts with their working directories and environments, uploaded code, variables and secrets",
-    5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
+    5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and externally launched worker groups",
     6: "strategies other than data_parallel, and compression of gradients",
     7: "registered datasets, and logical shards that stay with their ranks",
-    8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
-    "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
-    9: "the second arithmetic of adapters, and results that report what bitwise reproducibility depends on and when the loss was not finite",
-    10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
-    "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
+    8: "consistent copies of a script's files across nodes, files that a restart sets aside, single-node jobs, a hang "
+    "timeout per job, jobs that follow or continue another, stack traces of hangs, and running commands next to a rank",
+    9: "version 2 of the arithmetic for adapters, and results that report what "
+    "bitwise reproducibility depends on and when the loss was not finite",
+    10: "changes of voters, backups, node selectors, hosts that are set aside, drains with a deadline, reservations for "
+    "large jobs, limits that projects share, more options for reading datasets, and stored files that name their project "
     "and count after their job is removed",
     11: "deterministic kernels, and GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
     12: "scripts that recover in place, and the frameworks huggingface, jax and tensorflow",
@@ -60,7 +61,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "records of loose files, hosts that are set aside for one job or user, health checks that have failed, a restart after failed attempts at a "
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
     "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
-    "nodes without torch, jobs that wait for their store, the fourth arithmetic of adapters, and strict jobs",
+    "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
 }
 
 
