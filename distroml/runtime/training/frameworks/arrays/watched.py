@@ -177,10 +177,11 @@ class WatchedSamples(CollatedDataset):
 
     def __init__(self, samples: Any, collate: Collate, watch: Watch) -> None:
         super().__init__(samples, collate)
-        self._read, self._note = as_dataset(samples, collate).batch, watch.recent.append
+        # Health checks do not search a Watch, so its record of reads does not count as a change of the dataset.
+        self._read, self._watch = as_dataset(samples, collate).batch, watch
 
     def batch(self, indices: Indices) -> Any:
-        self._note(partial(self._read, indices.copy()))
+        self._watch.recent.append(partial(self._read, indices.copy()))
         return self._read(indices)
 
 

@@ -14,6 +14,10 @@ import pytest
 import torch
 from torch import nn
 
+from distroml.runtime.training.batches.builtin import Noisy, Synthetic, TensorPairs, Windows
+from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
+from distroml.runtime.training.frameworks.arrays.data import Columns
+from distroml.runtime.training.frameworks.arrays.watched import Watch, WatchedSamples
 from distroml.runtime.training.health.repeats import effects, marks
 from distroml.runtime.training.health.repeats.effects import SideEffects
 from distroml.runtime.training.health.repeats.kept import ValueBackup
@@ -178,3 +182,49 @@ def test_a_batch_is_restored_in_place():
     batch.mask = batch.ids.pop()
     kept.put_back()
     assert (batch.fields["inputs"][0].sum(), len(batch.ids), len(vars(batch))) == (2, 5000, 2)
+
+
+class Samples:
+    def __init__(self, counts_reads):
+        self.counts_reads, self.reads = counts_reads, 0
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        self.reads += self.counts_reads
+        return index
+
+
+def watched(samples):
+    return WatchedSamples(samples, list, Watch(None, 0, samples, list))
+
+
+def reason_after_reading(dataset):
+    context, observer = context_of(), SideEffects()
+    context.source = IndexedBatches(dataset, batch_size=4, seed=0)
+    assert not observer.of_reading(context)
+    dataset.batch(np.arange(4))
+    return observer.of_reading(context)
+
+
+@pytest.mark.parametrize(
+    "dataset",
+    [
+        Synthetic(8, 2, 2),
+        Noisy(TensorPairs(torch.zeros(8), torch.zeros(8), "zeros"), 0.1),
+        Windows(np.zeros(64, np.uint8), 4, "zeros"),
+        Columns(np.zeros(8), "zeros"),
+        as_dataset(Samples(counts_reads=False)),
+        watched(Samples(counts_reads=False)),
+    ],
+    ids=lambda dataset: type(dataset).__name__,
+)
+def test_the_bookkeeping_of_our_own_datasets_is_no_side_effect(dataset):
+    assert reason_after_reading(dataset) == ""
+
+
+@pytest.mark.parametrize("wrap", [as_dataset, watched])
+def test_a_users_dataset_that_reading_changes_is_named(wrap):
+    reason = reason_after_reading(wrap(Samples(counts_reads=True)))
+    assert reason == "steps change dataset.samples.reads"
