@@ -161,10 +161,13 @@ class _Handler(BaseHTTPRequestHandler):
         if harm.spaces:
             self._answer_late(request, harm)
             return
-        response, body = self._forward(request)
         if harm.reset == "answer":
+            # A read has no effect, and the thousands that stall in an outage would keep moto busy for minutes.
+            if request.method not in _READS:
+                self._forward(request)
             self._reset()
             return
+        response, body = self._forward(request)
         self._answer(response, harm.change(body), harm.cut)
 
     def _forward(self, request: Asked) -> tuple[http.client.HTTPResponse, bytes]:
