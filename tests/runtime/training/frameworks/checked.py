@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -16,7 +16,8 @@ from tests.runtime.worker import agent_stub
 from tests.suite.scratch import scratch_directory
 
 
-def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> None:
+@contextmanager
+def _job(framework: str, entrypoint: str, folder: Path, steps: int):
     spec = convert_spec(
         {
             "framework": framework,
@@ -24,7 +25,7 @@ def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> No
             "env": with_extras(folder, Path(agent_stub.__file__).parent),
             "resources": {"workers": 2},
             "hyperparameters": {"batch_size": 11},
-            "steps": 8,
+            "steps": steps,
         }
     )
     with (
@@ -35,6 +36,11 @@ def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> No
             "JAX_COMPILATION_CACHE_DIR": str(agent.directory / "compiled"),
             "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         }
+        yield agent, spec
+
+
+def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> None:
+    with _job(framework, entrypoint, folder, steps=8) as (agent, spec):
         nan = disturbed(agent, spec, Fault("nan", 0, [3])).played
         audited = replace(spec, health=Health(audit_every_n_steps=1))
         flip = disturbed(agent, audited, Fault("flip", 1, [4])).played
@@ -44,3 +50,13 @@ def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> No
     assert found(flip) == [(FailureKind.MISCALCULATION, 4, [1])]
     assert nan.digest == flip.digest == calm.digest
     assert nan.outcome.metrics == flip.outcome.metrics == calm.outcome.metrics
+
+
+def assert_a_slow_host_is_found(framework: str, entrypoint: str, folder: Path) -> None:
+    with _job(framework, entrypoint, folder, steps=24) as (agent, spec):
+        fault = Fault("sleep", 1, range(1, 25), is_lasting=True)
+        slow = disturbed(agent, spec, fault, sleep_s=0.12).played  # for each gradient
+        agent.health = None
+        calm = disturbed(agent, spec).played
+    assert [(kind, ranks) for kind, _, ranks in found(slow)] == [(FailureKind.SLOW_HOST, [1])]
+    assert slow.digest == calm.digest

@@ -63,3 +63,8 @@ class Configured(distroml.KerasAdapter):
         kind = keras.optimizers.SGD if knobs.optimizer == "sgd" else keras.optimizers.Adam
         model.compile(kind(knobs.lr, weight_decay=knobs.weight_decay), "mse")
         return model
+
+
+class SingleSamples(Configured):
+    def build_dataset(self, spec):
+        return list(zip(*super().build_dataset(spec), strict=True))
