@@ -7,7 +7,7 @@ import hashlib
 import importlib.util
 import io
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -22,7 +22,7 @@ from distroml.runtime.training.batches.sample_order import Indices, permute
 SYNTHETIC_NOISE = 1.0
 SYNTHETIC_DISTANCE = 0.28
 """Typical size of a class centre's components, in units of the noise. The classes can be learned, but not at once."""
-MAX_KEPT_VALUES = 1 << 20
+MAX_CACHED_VALUES = 1 << 20
 """The largest synthetic dataset, in values, that is cached once generated (4 MiB)."""
 MAX_HOLDOUT_SAMPLES = 2048
 DIGITS_CLASSES = 10
@@ -81,27 +81,17 @@ class Synthetic:
         self._classes = classes
         centres = _noise(np.arange(classes * features, dtype=np.uint64) + np.uint64(1 << 62))
         self._centres = centres.reshape(classes, features) * np.float32(SYNTHETIC_DISTANCE)
-        self._keeps = samples * features <= MAX_KEPT_VALUES
-        # The cache is filled on demand, so that it does not delay the worker's startup.
-        if self._keeps:
-            self._present = np.zeros(samples, dtype=bool)
-            self._inputs = torch.empty(samples, features)
-            self._targets = torch.empty(samples, dtype=torch.int64)
+        is_small = samples * features <= MAX_CACHED_VALUES
+        self._cache = _SampleCache(samples, features) if is_small else None
 
     def __len__(self) -> int:
         return self._samples
 
     def batch(self, indices: Indices) -> Pair:
         """Return float32 inputs [n, features] and int64 classes [n]."""
-        if not self._keeps:
+        if self._cache is None:
             return self._generate(indices)
-        missing = indices[~self._present[indices]]
-        if missing.size:
-            places = torch.from_numpy(missing)
-            self._inputs[places], self._targets[places] = self._generate(missing)
-            self._present[missing] = True
-        rows = torch.from_numpy(indices)
-        return self._inputs[rows], self._targets[rows]
+        return self._cache.batch(indices, self._generate)
 
     def _generate(self, indices: Indices) -> Pair:
         numbers = indices.astype(np.uint64) + np.uint64(self._first)
@@ -110,6 +100,27 @@ class Synthetic:
         noise = _noise(numbers[:, None] * np.uint64(self._features) + lanes)
         inputs = self._centres[targets] + noise * np.float32(SYNTHETIC_NOISE)
         return torch.from_numpy(inputs), torch.from_numpy(targets)
+
+
+class _SampleCache:
+    """A cache of generated samples, filled on demand so that it does not delay the worker's startup.
+
+    Health checks do not search this object, so filling it does not count as a change of the dataset.
+    """
+
+    def __init__(self, samples: int, features: int) -> None:
+        self._is_cached = np.zeros(samples, dtype=bool)
+        self._inputs = torch.empty(samples, features)
+        self._targets = torch.empty(samples, dtype=torch.int64)
+
+    def batch(self, indices: Indices, generate: Callable[[Indices], Pair]) -> Pair:
+        missing = indices[~self._is_cached[indices]]
+        if missing.size:
+            new_rows = torch.from_numpy(missing)
+            self._inputs[new_rows], self._targets[new_rows] = generate(missing)
+            self._is_cached[missing] = True
+        rows = torch.from_numpy(indices)
+        return self._inputs[rows], self._targets[rows]
 
 
 def synthetic(samples: int, features: int, classes: int) -> tuple[Synthetic, Synthetic]:

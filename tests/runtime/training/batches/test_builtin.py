@@ -20,7 +20,7 @@ PINNED_SUM = -22.88408564403653
 
 def test_synthetic_is_a_function_of_the_index(monkeypatch) -> None:
     kept, _ = synthetic(500, 12, 4)
-    monkeypatch.setattr(builtin, "MAX_KEPT_VALUES", 0)
+    monkeypatch.setattr(builtin, "MAX_CACHED_VALUES", 0)
     fresh, _ = synthetic(500, 12, 4)
     order = np.random.default_rng(0).permutation(500)
     for begin in range(0, 500, 64):

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.batches.builtin import Synthetic
 from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatches
 from distroml.runtime.training.state import seeding
 from distroml.runtime.training.state.changes import contents
@@ -72,10 +71,9 @@ def unrestored_variables(
 def dataset_variables(source: BatchSource) -> Found:
     """Return the variables of an indexed dataset and its transforms.
 
-    Streams and loaders have none to report, since a new process replays them up to the current position. Nor has the
-    synthetic dataset, whose cache does not affect its samples.
+    Streams and loaders have none to report, since a new process replays them up to the current position.
     """
-    if not isinstance(source, IndexedBatches) or type(source.dataset) is Synthetic:
+    if not isinstance(source, IndexedBatches):
         return Found()
 
     def is_part(variable: Variable) -> bool:
