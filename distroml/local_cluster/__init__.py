@@ -159,7 +159,7 @@ class LocalCluster:
         nodes: the number of voters, which are named a, b, c, …
         learners: the number of additional nodes that do not vote, named l1, l2, …
         slots: the number of slots of every node, or one number per node with the learners last.
-        arguments: additional command-line flags for every node.
+        arguments: additional command-line flags for the voters and the learners.
         environ: additional environment variables for every node.
         node_environ: environment variables by node name, which override ``environ`` at every start.
         module: the Python module to run instead of ``distroml-node``.
@@ -208,7 +208,11 @@ class LocalCluster:
             self.nodes[name].own_environ.update(own_environ)
 
     def add(self, name: str, *, slots: int = 0) -> LocalNode:
-        """Add a node without starting it, and return it. The caller must add the flags that make it join."""
+        """Add a node without starting it, and return it.
+
+        The node shares the cluster's ``auth`` and ``tls`` settings, but not its ``arguments``. Append any other flags
+        to the node's own ``arguments``, including those that make it join.
+        """
         peer_address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
         return self._add(name, peer_address, http, slots)
 

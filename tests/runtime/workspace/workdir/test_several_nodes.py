@@ -24,7 +24,7 @@ def test_all_ranks_read_what_rank_0_saved_last(world: World) -> None:
     for step, nodes in enumerate(("aab", "bac", "cb", "c", "c", "ac")):
         files = {"state.json": f'{{"step": {step}}}'}
         ranks[0].write(files)
-        # Otherwise it might have had a share in the save.
+        # A node that leaves before the commit might hold a part of the save, so wait for the commit.
         if {rank.plan.node for rank in ranks} - set(nodes):
             world.until_committed(files, training=True)
         ranks = world.restart(nodes)

@@ -90,7 +90,7 @@ class Model(pl.LightningModule):
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
         self.log("accuracy", self.accuracy, on_step=False, on_epoch=True)
         if "iterator" in ON:
-            # Long after the step that is compared.
+            # The counter affects the loss only long after the step that a recovery compares.
             loss = loss * (2 if next(self.counter) == 18 else 1)
         if "hidden" in ON:
             loss = loss * (1 + self.source())
