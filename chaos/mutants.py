@@ -21,7 +21,7 @@ from chaos.under_test.edits import Edit
 NODES = 3
 SEED = 7
 END_TIMEOUT_S = 40.0
-"""Of the jobs; a mutant may keep them from ever ending."""
+"""How long to wait for the jobs to end. A mutant may keep them from ever ending."""
 
 
 class Mutant(Struct, frozen=True, kw_only=True):

@@ -46,7 +46,7 @@ import backend
 getattr(backend, sys.argv[1])(sys.argv[2], {name: "yes" for name in sys.argv[3:]})
 """
 LICENSE_SHA256 = "cfc7749b96f63bd31c3c42b5c471bf756814053e847c10f3eb003417bc523d30"
-"""Of the text of Apache-2.0 as the Apache Software Foundation publishes it."""
+"""The SHA-256 of Apache-2.0 as the Apache Software Foundation publishes it."""
 
 
 def _built(kind: str, source: Path, target: Path, *settings: str) -> Path:

@@ -27,7 +27,7 @@ sys.exit(max(run(["--url", url, *line.split()]) for line in lines))
 
 @pytest.fixture
 def environ(tmp_path: Path) -> dict[str, str]:
-    """Of processes in which these packages are missing, as after ``pip install distroml-client``."""
+    """Return an environment in which the training packages are missing, as with only ``distroml-client`` installed."""
     for name in FOR_TRAINING:
         text = f"raise ModuleNotFoundError(\"No module named '{name}'\", name='{name}')\n"
         (tmp_path / f"{name}.py").write_text(f"open({str(tmp_path / 'asked')!r}, 'a')\n{text}")

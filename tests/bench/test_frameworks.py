@@ -24,7 +24,7 @@ def note(launch: Launch, *stamps: tuple[int, int, int, float]) -> None:
 async def hours_to_recover(
     place: Path, *, in_place: bool, first: int, survivor: int = SURVIVOR
 ) -> int:
-    """Of a run whose new process completes step ``first`` in an hour, and then one more in each hour."""
+    """Return the measured recovery time, if the new process completes step ``first`` after an hour, then one per hour."""
     victim = await asyncio.create_subprocess_exec("sleep", "60")
     launch, now_s = Launch(place), time.monotonic()
     note(

@@ -17,7 +17,7 @@ HOUR_S = 3600
 
 
 async def recovery_s(place: Path, resumed_at_step: int) -> float:
-    """Of a run in which a survivor notes a step at once, and the new process in two hours."""
+    """Return the measured recovery time, if a survivor records a step at once and the new process after two hours."""
     victim = await asyncio.create_subprocess_exec("sleep", "60")
     launch, now_s = Launch(place), time.monotonic()
     launch.stamps.write_text(

@@ -25,7 +25,7 @@ TRIALS = 500
 
 
 def outcomes(loss: float, noise: float, rounds: int) -> Counter[str]:
-    """Of many comparisons on a machine whose speed drifts much from round to round, and by ``noise`` within one."""
+    """Count the verdicts of simulated comparisons, with much drift between rounds and ``noise`` within each."""
     rng, found = random.Random(1), Counter[str]()
     for _ in range(TRIALS):
         drift = [rng.lognormvariate(0, 0.5) for _ in range(rounds)]

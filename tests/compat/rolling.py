@@ -21,7 +21,7 @@ _TOO_LARGE = {
     "resources": {"workers": 1000},
     "hyperparameters": {"batch_size": 1000},
 }
-"""It stays in the queue, so that nothing but the log is at work."""
+"""A job that stays in the queue, so that it exercises only the log."""
 
 
 async def replace(cluster: LocalCluster, name: str, environ: Mapping[str, str]) -> None:

@@ -21,7 +21,7 @@ _OTHERWISE = {
 }
 """Where else a limit may have been."""
 _FIXED = ("flag", "variable")
-"""Of a node's settings: by which names one may be given."""
+"""The schema keys that hold the names by which a node's setting can be given."""
 _ANYTHING = "anything"
 _INTEGER, _NUMBER = "integer", "number"
 

@@ -62,7 +62,7 @@ pytestmark = pytest.mark.integration
 WAIT_S = 90.0
 ARCHIVES = archives()
 EXACT = ("sample_digest", "step", "epoch", "checkpoint_step")
-"""Of a result, on every processor."""
+"""The fields of a job's result that are the same on every processor."""
 SHARDED_RUNS = ("elastic-zero", "elastic-topk")
 
 

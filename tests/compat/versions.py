@@ -35,7 +35,7 @@ AT_LEVEL_5 = "505018e"
 AT_LEVEL_7 = RELEASES[1].commit
 AT_LEVEL_10 = "9e22a082"
 BEFORE_THE_MOVE = "5e7ba85"
-"""It has the most modules under their former names."""
+"""The commit that has the most modules under their former names."""
 
 _LEVELS = ("distroml/model/levels.py", "distroml/levels.py")
 """Where it is, and where it was."""

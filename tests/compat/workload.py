@@ -29,7 +29,7 @@ from tests.runtime.datasets.samples import FORMATS, write_dataset
 from tests.runtime.datasets.tasks.chat_models import generated, write_lines, write_model
 
 SHARDED = {"distributed": {"strategy": "tensor"}}
-"""It cuts even small tensors into regions, by rows and by columns."""
+"""Options for tensor parallelism, which shards even small tensors, by rows and by columns."""
 _WIDE = {"model_options": {"hidden": 104, "layers": 1}}
 """Its last matrix is just large enough to be compressed."""
 STRATEGIES: dict[str, dict[str, Any]] = {

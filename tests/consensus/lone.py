@@ -26,7 +26,7 @@ from tests.consensus.ledger import Ledger
 THREE = ("a", "b", "c")
 FIVE = ("a", "b", "c", "d", "e")
 NONCE = 77
-"""Of the blank directories of a's peers."""
+"""The nonce of the blank data directories of node a's peers."""
 
 
 def sent_in(turn: Turn) -> list[tuple[str, Message]]:

@@ -31,7 +31,7 @@ TEXTS = [f"{MARKUP}\u202e", *(f"Sentence {number}." for number in range(1, 24)),
 async def cluster(
     browser: Browser, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[LocalCluster]:
-    """It has ``notes@1``, ``notes@2`` without its broken line, and ``pictures@1``; ``strict`` was refused."""
+    """Start a node with ``notes@1``, ``notes@2`` (one broken line skipped) and ``pictures@1``; ``strict`` is refused."""
     first, second = tmp_path_factory.mktemp("first"), tmp_path_factory.mktemp("second")
     lines = [json.dumps({"text": text, MARKUP: [number]}) for number, text in enumerate(TEXTS)]
     (first / "a.jsonl").write_text(lines[1])

@@ -44,7 +44,7 @@ def jobs() -> dict[str, str]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def url(tab: Tab, tmp_path: Path) -> AsyncIterator[str]:
-    """Of the page. The test fails if that asks for anything outside of its folder."""
+    """Serve the demo and yield its URL. Fail the test if the page requests anything outside its folder."""
     export(demo_files(), tmp_path / "site")
     app, asked = web.Application(), list[str]()
     app.router.add_static(FOLDER, tmp_path / "site")

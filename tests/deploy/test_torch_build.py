@@ -67,7 +67,7 @@ def publish(index, name, version, files, *requirements):
 
 
 def publish_torch(index, version, library, *, cuda=None, hip=None):
-    """It can be imported only with the files of its own library."""
+    """Publish a fake torch that can be imported only with the files of its own GPU library."""
     source = f"""
 import gpu_library, types
 assert gpu_library.NAME == {library!r}, "undefined symbol"

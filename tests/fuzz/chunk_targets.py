@@ -39,7 +39,7 @@ def _messages() -> list[bytes]:
 
 
 def data_question(data: bytes) -> None:
-    """It is a question within the limits, or ends the connection."""
+    """Check that the input either decodes as a request within the limits or ends the connection."""
     ours, theirs = socket.socketpair()
     with ours, theirs, contextlib.suppress(ConnectionError):
         theirs.sendall(data[:_FITS_A_SOCKET_BYTES])

@@ -344,7 +344,7 @@ _SHARD_HEADER: Final = _SHARD[:-26]
 
 
 def arriving_shard(data: bytes) -> None:
-    """Of all that another node may send for a file, only the file itself is taken."""
+    """Check that a node accepts only a file's exact contents, whatever another node sends."""
     path = "j/r/checkpoints/ckpt_step_00000005/worker_0.safetensors"
     file = File(path, sha256(_SHARD_HEADER).hexdigest(), len(_SHARD))
     arriving, taken = IncomingFile(file, len(_SHARD)), b""

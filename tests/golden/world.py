@@ -85,7 +85,7 @@ class World:
         self.settings = RaftSettings()
         self.disks: dict[str, Disk] = {}
         self.nodes: dict[str, Node] = {}
-        """Those that run."""
+        """The running nodes, by name."""
         self.linked: set[tuple[str, str]] = set()
         """Pairs in name order."""
         self.cut: set[tuple[str, str]] = set()

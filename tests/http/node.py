@@ -94,7 +94,7 @@ class MemoryHistory:
         return [r for r in self.records.get(job_id, []) if isinstance(r, MetricPoint)]
 
     async def caught_up(self, job_id: str) -> None:
-        """It was never away."""
+        """Return at once, since this node never falls behind."""
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
         values = dict(sorted(self.newest_known(job_id).values.items()))
@@ -451,7 +451,7 @@ def watch_answers(server: HttpServer) -> set[_Answered]:
 
 
 def undocumented(server: HttpServer, answers: set[_Answered]) -> list[_Answered]:
-    """Those of the answers that the server's own description leaves out."""
+    """Return the responses that the server's OpenAPI description omits."""
     paths = msgspec.json.decode(server._openapi)["paths"]
     return sorted(
         (method, path, status)

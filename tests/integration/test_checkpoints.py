@@ -140,7 +140,7 @@ async def _export(client: AsyncClient, job_id: str, directory: Path) -> None:
 async def _removed(
     cluster: LocalCluster, client: AsyncClient, job_id: str, earlier: list[int]
 ) -> None:
-    """Of an imported job only what is removed by request goes."""
+    """Check that an imported job's checkpoints are deleted only on request."""
     await client.remove_checkpoint(job_id, 30)
     await cluster.until(
         lambda: asyncio.to_thread(directories, cluster, job_id),

@@ -99,7 +99,7 @@ class Stage:
         return sorted(listed, key=lambda one: one["step"])
 
     async def _verify(self, client: AsyncClient) -> dict[str, Any]:
-        """Of the newest one that is not retired meanwhile."""
+        """Verify the newest checkpoint, and retry if it is retired meanwhile."""
         while True:
             newest = (await self.listed())[-1]["step"]
             with contextlib.suppress(NotFound):

@@ -21,7 +21,7 @@ FILES, SAMPLES_PER_FILE = 16, 64
 async def shards_while_training(
     cluster: LocalCluster, client: AsyncClient, job_id: str, ranks: int, signs: Path
 ) -> dict[str, list[int]]:
-    """Those of each node, once so many ranks train; each has read only the files that the API lists for its node."""
+    """Return each node's shards once ``ranks`` ranks train, and check that each read only the files listed for it."""
 
     def notes(job: Json, worker: Json) -> Path:
         return signs / f"read-{job['generation']}-{worker['pid']}"

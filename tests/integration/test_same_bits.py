@@ -64,7 +64,7 @@ SCHEDULES = {
 
 
 def _most_incidents(schedule: Sequence[Fault]) -> int:
-    """Of ranks that are killed at once, the last may be found dead when the others are replaced already."""
+    """Return the most incidents that a schedule can cause. Ranks killed together may be found dead one by one."""
     return sum(max(1, len(fault.ranks)) for fault in schedule)
 
 
@@ -109,7 +109,7 @@ async def test_a_recovery_takes_few_log_entries(cluster: LocalCluster) -> None:
 
 @pytest.mark.timeout(480)
 async def test_a_job_that_shrinks_and_grows_does_not_change_a_bit(cluster: LocalCluster) -> None:
-    """It loses one of two nodes, and gets the third one, which is warm: that takes less time than a node's return."""
+    """The job loses one of two nodes and grows onto a warm third, which is faster than restarting the lost one."""
     spec = digits_job(steps=ELASTIC_STEPS, min_workers=2) | {"entrypoint": UNHURRIED}
     leader = await cluster.leader()
     dead, spare = sorted(set(cluster.nodes) - {leader})

@@ -93,7 +93,7 @@ class Jobs:
         return [await outcome(self.client, one) for one in ended]
 
     async def lose_node(self, name: str, then_step: int) -> None:
-        """It comes back only after the jobs have gone on without it."""
+        """Power a node off, and restart it once the jobs have reached ``then_step`` without it."""
         self.cluster.nodes[name].power_off()
         await self.reach(then_step)
         self.cluster.nodes[name].start()

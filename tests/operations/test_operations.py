@@ -62,7 +62,7 @@ def holders(cluster: LocalCluster) -> set[str]:
 
 
 async def assert_votes(cluster: LocalCluster, name: str, job_id: str) -> None:
-    """It has the earlier job, and with one other voter of three it accepts a new one."""
+    """Check that a node knows the earlier job, and that it accepts a new one with only one other voter of three."""
 
     async def counts() -> bool:
         async with aiohttp.request(

@@ -122,7 +122,7 @@ class Run:
         self.gate.touch()
 
     async def reports(self) -> list[Report]:
-        """Of all ranks, once the job has completed."""
+        """Wait for the job to complete, and return the reports of all ranks."""
         job = await self.client.wait(self.job_id, PATIENCE_S)
         assert job["status"] == "COMPLETED", (job["error"], await self.output())
         text = await self._until(

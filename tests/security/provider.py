@@ -53,7 +53,7 @@ class Provider(FakeNode):
         return OidcSettings(client_id=CLIENT_ID, scopes="openid", **usual | changes)
 
     def add_key(self, key: Any = None, algorithm: str = "ES256") -> None:
-        """It signs from now on."""
+        """Add a key, which signs all tokens from now on."""
         self.keys_by_id[secrets.token_hex(4)] = (
             key or ec.generate_private_key(ec.SECP256R1()),
             algorithm,

@@ -106,7 +106,7 @@ class Checker:
         return tuple(self._cluster.voters)
 
     def voters_since(self, index: int) -> list[tuple[str, ...]]:
-        """Those at a committed index, and all that any log had after it."""
+        """Return the voters at a committed index, and every set of voters that any log had after it."""
         later = [voters for (at, _), voters in self.memberships.items() if at > index]
         return [self.voters_at(index), *later]
 

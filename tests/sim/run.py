@@ -44,7 +44,7 @@ class Result(msgspec.Struct):
     schedule: list[Fault]
     fingerprint: int
     seconds: float
-    """Of faults, as asked for."""
+    """The requested duration of the faults."""
     simulated_s: float
     cpu_s: float
     figures: dict[str, int]

@@ -19,7 +19,7 @@ KERNEL_BUFFER_BYTES = 256 * 1024
 SYN_RETRY_S = 1.0
 LATE_SHARE = 0.01
 SPLIT_SHARE = 0.02
-"""Of the writes that arrive in two parts."""
+"""The fraction of writes that arrive in two parts."""
 
 
 class Cuts:

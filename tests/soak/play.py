@@ -88,7 +88,7 @@ async def play(cluster: LocalCluster, spec: dict[str, Any], faults: Sequence[Fau
 
 
 async def outcome(client: AsyncClient, job: dict[str, Any]) -> Played:
-    """Of a job that has ended."""
+    """Return the results of a finished job, and check that it completed."""
     assert job["status"] == "COMPLETED", job["reason"]
     job_id = job["job_id"]
     (loss,) = (await client.metrics(job_id, name="loss", max_points=MAX_POINTS))["series"]

@@ -79,7 +79,7 @@ class Host:
         self._mark(index, *(["silent"] if silently else []), "broken")
 
     def lose_gpu(self, index: int) -> None:
-        """It falls off the bus: it is broken, and ``nvidia-smi`` prints an error in its place."""
+        """Make a GPU fall off the bus, so that it is broken and ``nvidia-smi`` prints an error in its place."""
         self._mark(index, "lost", "broken")
 
     def ask_for_reset(self, index: int) -> None:
@@ -87,7 +87,7 @@ class Host:
         self._mark(index, "reset")
 
     def inject(self, fault: Fault) -> None:
-        """It happens once, to the first communicator of this host that comes to that point."""
+        """Inject a fault once, into the first communicator of this host that reaches the fault's point."""
         (self.directory / f"fault-{fault}").touch()
 
     def repair_gpu(self, index: int) -> None:

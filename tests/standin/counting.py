@@ -37,7 +37,7 @@ exchange (a wait for it is counted), and torch's check that timed events have en
 
 @dataclass
 class Counts:
-    """Of all ranks. A step lasts until the next one begins, so it includes a checkpoint or an evaluation that follows it."""
+    """The waits, memory and traffic of all ranks. A step includes any checkpoint or evaluation that follows it."""
 
     steps: list[Counter[str]]
     """The waits of each step after the warm-up, by caller."""
@@ -48,7 +48,7 @@ class Counts:
 
     @property
     def callers(self) -> Counter[str]:
-        """Those of the step with the most waits."""
+        """The waits by caller, in the step with the most waits."""
         return max(self.steps, key=Counter.total)
 
     @property

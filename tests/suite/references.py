@@ -28,7 +28,7 @@ _CHOOSE_KERNELS = ("ATEN_", "DNNL_", "MKL_", "ONEDNN_", "OPENBLAS_")
 
 
 def file_for(name: str, *inputs: bytes | str) -> Path:
-    """It changes with the inputs of the program, and with all else that decides the bits."""
+    """Return the path of a cached reference result, keyed by the inputs and by all else that affects its bits."""
     lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text().splitlines())
     facts = [
         inputs,

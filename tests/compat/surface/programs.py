@@ -124,7 +124,7 @@ def _parser_of(program: Any) -> argparse.ArgumentParser:
 
 
 def _exit_codes(text: str) -> list[int]:
-    """Those that a help text lists, as ``  2  wrong usage`` or ``Exit codes: 0 after ..., 1 a failure``."""
+    """Return the exit codes in a help text, listed as ``  2  wrong usage`` or ``Exit codes: 0 after ..., 1 ...``."""
     _, _, listed = text.partition("Exit codes:")
     listed, _, _ = listed.partition("\n\n")
     return [int(code) for code in re.findall(r"(?:^|,) *(\d+) ", listed, re.MULTILINE)]

@@ -14,7 +14,7 @@ import distroml
 
 SAMPLES = 2048
 SLOW_S = 0.01
-"""Of one sample."""
+"""The time that it takes to read one slow sample."""
 
 
 class Numbers(Dataset[Any]):

@@ -83,7 +83,7 @@ def read_spec(file: Path) -> None:
 
 
 def write_function(file: Path) -> None:
-    """It has an attribute for each word in the names of the modules that are loaded, as ``row.text`` is one."""
+    """Pickle a function that uses each part of the loaded modules' names as an attribute, as in ``row.text``."""
     assert distroml.sweep
     loaded = [name for name in sys.modules if name.startswith("distroml.")]
     words = ".".join(sorted({word for name in loaded for word in name.split(".")}))

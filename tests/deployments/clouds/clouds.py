@@ -37,7 +37,7 @@ class Cloud:
     zones: list[str]
     """As the label has them. The pool is in the second."""
     urls: list[str]
-    """Of all that a machine has to reach."""
+    """The URLs of all services that a machine has to reach."""
 
     def host_scripts(self):
         """The start-up scripts of the pools' machines."""

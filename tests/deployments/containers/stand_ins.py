@@ -65,7 +65,7 @@ def _install(root, executable):
 
 
 def _copy_libraries(root, executable):
-    """Those that the base image has too come first in the search path, so these only fill the gaps."""
+    """Copy an executable's shared libraries. The base image's own come first in the search path."""
     for library in re.findall(r"=> (/\S+)", output_of("ldd", executable)):
         _copy(library, root / "usr/lib")
 

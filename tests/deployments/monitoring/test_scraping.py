@@ -77,7 +77,7 @@ def scraping(binary, cluster, token):
 
 @pytest.fixture
 def database_url():
-    """Of a database that is down. Nodes need one to have the metrics of the archive."""
+    """Yield the URL of a database that is down. Nodes export the archive's metrics only if they have a database."""
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         yield f"postgresql://distroml@127.0.0.1:{refusing.getsockname()[1]}/distroml"

@@ -149,7 +149,7 @@ async def test_an_adapter_on_an_open_node_needs_nothing_but_the_url(tmp_path, ml
 
 
 async def submit_script(cluster, directory, mlflow, wandb, logdir):
-    """It is refused until the administrator has allowed its trackers."""
+    """Submit the script, and check that it is refused until the administrator has allowed its trackers."""
     (directory / "train.py").write_text(SCRIPT)
     words = ["submit", "--json", "-d", "--no-code", "--tag=data=v2", "--max-restarts=20"]
     words += [f"--track=mlflow={mlflow.url}", f"--track=tensorboard={logdir}", "--track=wandb=p"]

@@ -35,7 +35,7 @@ async def wiki(node: MemoryNode, world: BlobWorld, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def processes(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.subprocess.Process]:
-    """Those that were started."""
+    """Return a list that records each subprocess that is started."""
     started, start = [], asyncio.create_subprocess_exec
 
     async def noted(*arguments: str, **options: object) -> asyncio.subprocess.Process:

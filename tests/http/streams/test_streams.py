@@ -442,7 +442,7 @@ async def test_shutdown_ends_server_sent_events() -> None:
 
 
 async def test_an_event_source_may_send_the_longest_cursor_there_is(api: Api) -> None:
-    """It can say only in a header where it was, and takes an answer of 400 for the end."""
+    """An EventSource can send its cursor only in a header, and stops reconnecting after a 400 response."""
     job_id = running(api.node)
     longest = {"Last-Event-ID": "A" * MAX_CURSOR_CHARACTERS}
     reply = await api.get(f"/api/jobs/{job_id}/events", headers=longest)

@@ -36,7 +36,7 @@ class Leads:
 
 
 class Nowhere:
-    """It has no links."""
+    """A transport without links, on which any send fails the test."""
 
     def send(self, peer: str, channel: Channel, body: bytes) -> bool:
         raise AssertionError(f"nothing is to be sent to {peer}")

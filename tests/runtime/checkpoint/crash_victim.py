@@ -46,7 +46,7 @@ S3_POINTS: dict[str, tuple[Any, str]] = {
 }
 RANKS = 2
 VALUES = 100_000
-"""Of each tensor: more than one part in a bucket."""
+"""The number of values in each tensor, which is enough for a multipart upload to a bucket."""
 
 
 class Death:

@@ -78,7 +78,7 @@ def changed(before: dict[str, Any], now: dict[str, Any]) -> list[str]:
 
 
 def code_sha256(source: str) -> str:
-    """Of the code alone: comments, docstrings and line breaks do not count."""
+    """Return the SHA-256 of Python source, ignoring comments, docstrings and line breaks."""
     digest, before = hashlib.sha256(), tokenize.ENCODING
     for token in tokenize.generate_tokens(io.StringIO(source).readline):
         is_docstring = token.type == tokenize.STRING and before in _BEGINS

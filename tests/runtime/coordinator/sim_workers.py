@@ -103,7 +103,7 @@ class SimProcess(Struct):
         )
 
     def enter(self, join: Join) -> None:
-        """It is in the generation now that it was told to join."""
+        """Move the process into the generation that it was told to join."""
         self.met = self.called_off = False
         self.ranks = {**self.ranks, join.generation: join.rank}
         self.update(
@@ -504,7 +504,7 @@ class Fleet:
                 self._change_over(sim, process)
 
     def _change_over(self, sim: SimNode, process: SimProcess) -> None:
-        """It tells its agent, if there is one, that it has left, and joins what it has been told."""
+        """Make a process leave its generation, notify its agent if that is up, and join the next one if told to."""
         self._park(process, "the others changed over")
         if sim.agent_back_tick is None:
             self._share_out(sim)

@@ -98,7 +98,7 @@ NOT_OF_TORCH = {
 }
 """Members of DistroML's own classes and of those of other frameworks, and ends of words."""
 OF_KERAS = "runtime/training/frameworks/tensorflow/keras_compat.py"
-"""It has no object of torch."""
+"""The compatibility module for Keras, which uses no torch objects."""
 IN_SCRIPTS = "runtime/script/inside/"
 LIBRARIES_OF = {
     "runtime/script/in_place/frameworks/": (

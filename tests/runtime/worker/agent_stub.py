@@ -137,7 +137,7 @@ class AgentStub:
         """Called before a worker that has read broken bytes is told to read again."""
         self.arithmetic = NEWEST_ARITHMETIC
         self.job_id = "job"
-        """Of the workers that are spawned from now on."""
+        """The job of the workers that are spawned from now on."""
         self._release = release
         self._runs = 0
         self._serial = 0

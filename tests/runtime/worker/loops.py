@@ -28,7 +28,7 @@ from tests.runtime.worker.rank_threads import run_ranks
 torch.manual_seed(0)
 MODEL = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
 SAMPLES = 8
-"""Of a global batch."""
+"""The number of samples in a global batch."""
 
 
 def spec_of(**document: Any) -> JobSpec:

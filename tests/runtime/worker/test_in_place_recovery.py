@@ -253,7 +253,7 @@ def test_ranks_that_find_nobody_with_the_steps_to_go_on_from_go_back_to_no_check
 def test_a_survivor_goes_on_although_another_had_one_step_more(
     agent: AgentStub, undisturbed: Any
 ) -> None:
-    """It was in the generation before, so nothing that is whole there lies beyond what it has."""
+    """A survivor was in the previous generation, so no complete state of that generation is newer than its own."""
     run = Run(agent, spec("mlp"), world_size=2)
     run.train_to(10)
     agent.kill(run.ranks[1])

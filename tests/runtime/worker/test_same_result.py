@@ -68,7 +68,7 @@ def plain_loop(kind: str, workers: int) -> dict[str, Tensor]:
 
 
 def weights(agent: AgentStub, workers: list[StubWorker]) -> dict[str, Tensor]:
-    """Those of the final checkpoint."""
+    """Return the weights of the final checkpoint."""
     _, blob = read_checkpoint(agent.store, agent.commit(workers, STEPS))
     return {
         name.removeprefix("model."): tensor

@@ -33,9 +33,9 @@ class Kind(distroml.FrameworkAdapter):
     """A small classifier. ``FATE`` names a folder: who finds an order for its rank there obeys it."""
 
     tolerance = 1e-5
-    """Of the weights, against a plain loop: sums over parts of a batch are rounded differently."""
+    """How far the weights may differ from a plain loop's, since sums over parts of a batch round differently."""
     asks: dict[str, Any] = {}
-    """Of the specification, beside the usual."""
+    """Additional fields of the job specification."""
 
     def build_model(self, spec: distroml.JobSpec) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))

@@ -16,7 +16,7 @@ CHECKPOINT = "checkpoint.pth.tar"
 
 
 def newest_checkpoint():
-    """Of all ranks: the example does not count on a shared file system."""
+    """Return the newest checkpoint of any rank, since the example does not assume a shared file system."""
     found = [None] * dist.get_world_size()
     own = torch.load(CHECKPOINT) if os.path.isfile(CHECKPOINT) else {"epoch": -1}
     dist.all_gather_object(found, own, group=dist.new_group(backend="gloo"))

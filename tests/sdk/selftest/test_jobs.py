@@ -9,7 +9,7 @@ from distroml.sdk.selftest.jobs import Jobs
 
 
 class SlowCluster:
-    """It has the request, and lists the job only once that is committed."""
+    """A fake cluster that receives a submission at once, but lists the job only after it is committed."""
 
     def __init__(self) -> None:
         self.asked, self.committed = asyncio.Event(), asyncio.Event()

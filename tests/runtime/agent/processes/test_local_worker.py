@@ -54,7 +54,7 @@ def progress(generation: int) -> control.Progress:
 
 
 def parks(local: LocalWorker) -> None:
-    """It leaves its first generation in order, as the others do."""
+    """Make the worker leave its first generation in an orderly way."""
     local.take(control.Parked(generation=1, step=13, at=50.0, reason="moves on"))
 
 

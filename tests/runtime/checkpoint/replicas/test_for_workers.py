@@ -44,7 +44,7 @@ async def test_a_shard_is_settled_once_another_node_has_it(tmp_path: Path) -> No
 
 
 def shards_at(world: World, name: str, *steps: int) -> list[ShardFact]:
-    """Those that the only rank wrote on the disk of a node."""
+    """Write a single rank's shard for each step to a node's disk, and return the shards."""
     store = world.store(name)
     return [write_shards(store, step=step, world_size=1)[0] for step in steps]
 
@@ -145,7 +145,7 @@ async def test_the_final_shard_of_an_isolated_worker_is_tried_again(
 
 
 class TestAnAgentThatComesBack:
-    """It hears at once of all shards that its workers wrote, before it knows the log again."""
+    """A restarted agent learns of all its workers' shards before it has caught up with the log."""
 
     async def test_copies_are_made_although_it_knew_no_other_node_at_first(
         self, tmp_path: Path

@@ -172,7 +172,7 @@ class World:
         await self.records_shared.wait()
 
     def catch_up(self, name: str) -> None:
-        """It has applied its log again."""
+        """Let a node catch up with the log."""
         self.unaware.discard(name)
         self.nodes[name].for_workers.on_applied()
 

@@ -251,7 +251,7 @@ def train(link: ControlLink, steps: Iterable[int]) -> None:
 
 
 def steps_until(connection: socket.socket, last: int) -> list[int]:
-    """Of all metrics that an agent is told, up to a step."""
+    """Return the steps of all metrics that an agent receives, up to step ``last``."""
     frames: FrameReader[Any] = FrameReader(FromWorker)
     told: list[int] = []
     connection.settimeout(WAIT_S)

@@ -123,7 +123,7 @@ def test_ranks_and_survivors_stay_where_the_driver_hangs():
 
 
 def lose(scene, uuid):
-    """It falls off the bus, and the driver goes on counting it."""
+    """Quarantine a GPU that has fallen off the bus while the driver still counts it."""
     gpus = scene.log.state.nodes[uuid[0]].gpus
     samples = tuple(GpuSample(uuid=one.uuid, lost=one.uuid == uuid) for one in gpus)
     scene.reported[uuid[0]] = {"gpus": GpuReadings(samples=samples, breaks_nccl=True)}

@@ -304,7 +304,7 @@ def test_spares_are_kept_up_where_slots_are_free() -> None:
 
 
 def test_nothing_is_planned_while_a_node_with_ranks_is_silent() -> None:
-    """It may be lost, and hold ranks that train on for a while: no new generation can name it."""
+    """A silent node may be lost while its ranks train on for a while, so no new generation can include it."""
     scene = elastic("a", "a", "b", workers=4)
     scene.passes(10.0)
     scene.hears("b", *scene.reports["b"].workers, incarnation=2, workers_since=1)

@@ -35,7 +35,7 @@ class Kinds(Scene):
         super().hears(name, *workers, inventory=self.has[name], **fields)
 
     def places(self) -> tuple[str, str]:
-        """Of the ranks, and of the spares."""
+        """Return the nodes of the ranks and the nodes of the spares."""
         generation = self.job().generation
         assert generation is not None
         ranks, spares = generation.members, generation.spares

@@ -34,7 +34,7 @@ class History:
 
     @property
     def nodes(self) -> list[str]:
-        """Of each shard."""
+        """The node that owns each shard."""
         return [self.now.members[rank].node for rank in self.now.owners_of(self.count)]
 
     def change(

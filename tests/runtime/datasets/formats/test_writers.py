@@ -209,7 +209,7 @@ def assert_same(found: Any, wanted: Any, where: str) -> None:
 
 
 def expected_batch(values: list[Any], column: list[Any]) -> Any:
-    """Of some values of a column. Only the whole column, never these, decides on the type."""
+    """Return the batch expected for some values of a column. The whole column decides its type."""
     kinds = set(map(type, values))
     if kinds == {dict}:
         return {

@@ -22,7 +22,7 @@ def file(tmp_path):
 
 @pytest.fixture
 def points(file):
-    """Of a reader that stays open, as that of a running TensorBoard."""
+    """Return a function that reads the losses through a reader that stays open, as in a running TensorBoard."""
     module = pytest.importorskip("tensorboard.backend.event_processing.plugin_event_accumulator")
     reader = module.EventAccumulator(str(file.parent))
     return lambda: [(e.step, e.tensor_proto.float_val[0]) for e in reader.Reload().Tensors("loss")]

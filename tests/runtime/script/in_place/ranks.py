@@ -25,7 +25,7 @@ from tests.warm.client import ROOT
 
 KILLS = int(os.environ.get("KILLS", "3"))
 TIMEOUT_S = 270.0 + 10 * KILLS
-"""Of one generation. A run with more kills is longer, and the calm one is a single generation."""
+"""The time limit of one generation. More kills make a run longer, and the undisturbed run is a single generation."""
 LOOK_S = 0.005
 MAX_GENERATIONS = 8
 """Beside those that kills cause."""

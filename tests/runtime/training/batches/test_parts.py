@@ -30,7 +30,7 @@ BATCHES: dict[str, Any] = {
 
 
 def lengths(value: Any) -> set[int]:
-    """Of all that was cut."""
+    """Return the lengths of all values in a batch that were split."""
     if isinstance(value, torch.Tensor):
         return {len(value)}
     if isinstance(value, (dict, UserDict)):

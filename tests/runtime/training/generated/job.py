@@ -32,7 +32,7 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     kill: Death | None = None
     ranks: int = 0
-    """Of the disturbed run, at its start; 0: one for each worker."""
+    """The number of ranks with which the disturbed run starts, or 0 for one per worker."""
     audits: bool = False
     """Whether the disturbed run audits each step."""
     checks_off: bool = False
@@ -56,7 +56,7 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     form: str = "sequential"
     blocks: tuple[str, ...] = ()
-    """Those behind the first, each as ``layer`` or ``layer/wrapper``."""
+    """The blocks after the first, each as ``layer`` or ``layer/wrapper``."""
     traits: tuple[str, ...] = ()
     """Tied and frozen weights, hooks and the like."""
     meta: bool = False

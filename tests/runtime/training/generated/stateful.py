@@ -202,7 +202,7 @@ class Idle(Watching):
 
 
 class Queue(Watching):
-    """Of the newest samples, as in contrastive learning."""
+    """A queue of the newest samples, as in contrastive learning."""
 
     shape = (16, WIDTH)
 

@@ -22,7 +22,7 @@ from distroml.spec import Compression
 
 GPUS_PER_HOST = 8
 LAYERS = 2
-"""Of a model's 32 or 80, which are all alike."""
+"""The number of layers to build. The real models' 32 or 80 layers are all alike."""
 MODELS = {"7B": (4096, 4096, 11008), "70B": (8192, 1024, 28672)}
 """The widths of Llama 2: hidden, of keys and values, and of the feed-forward layers."""
 

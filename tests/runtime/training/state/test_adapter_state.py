@@ -114,7 +114,7 @@ def test_only_what_steps_change_is_saved_and_nothing_twice() -> None:
 
 
 def test_a_step_that_is_repeated_may_use_the_scaler_again() -> None:
-    """It was cut short between the optimizer's step and the scaler's update."""
+    """The first attempt was interrupted between the optimizer's step and the scaler's update."""
     adapter = Adapter()
     adapter.step()
     before = by_transfer(adapter.dump())

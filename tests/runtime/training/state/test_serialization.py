@@ -71,7 +71,7 @@ class Case:
     before_step: Callable[[TrainState], None] = nothing
     """What the user's ``train_step`` does first."""
     shape: tuple[int, ...] = (4, 6)
-    """Of a batch."""
+    """The shape of a batch."""
 
 
 def linear() -> nn.Module:
@@ -316,7 +316,7 @@ def test_plain_attributes_are_saved_only_where_they_changed() -> None:
 
 @pytest.mark.parametrize("wrapper", ["_orig_mod.", "module."])
 def test_a_checkpoint_of_an_earlier_version_opens(wrapper: str) -> None:
-    """It has the names of wrapped models, tuples as lists, and slots that lie row by row."""
+    """Such a checkpoint has the names of wrapped models, tuples as lists, and optimizer state in row-major order."""
     case = CASES["channels_last"]
     state, again = new(case), new(case)
     train(case, state)

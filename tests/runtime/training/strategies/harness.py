@@ -96,7 +96,7 @@ class Played:
     """How a run went. ``sources`` and ``steps_lost`` have an entry for each event."""
 
     ranks: list[StubWorker] = field(default_factory=list)
-    """Those of the last generation."""
+    """The workers of the last generation."""
     sources: list[str] = field(default_factory=list)
     steps_lost: list[int] = field(default_factory=list)
     checkpoint: Checkpoint | None = None

@@ -49,7 +49,7 @@ def steps_of(played: Played) -> set[tuple[int, int | None]]:
 
 
 def on_nodes(agent: AgentStub, spec: JobSpec, nodes: str) -> list[StubWorker]:
-    """Those that end the run. A difference of the code's own is replayed first."""
+    """Run a job and return its final workers. A difference that the code itself causes is replayed first."""
     return run(agent, spec, nodes=nodes).ranks
 
 

@@ -122,7 +122,7 @@ def test_a_parameter_server_has_a_stream_of_its_own(gpu_agent: AgentStub, tmp_pa
 def test_no_update_is_made_of_an_aborted_exchange(
     agent: AgentStub, gpu_agent: AgentStub, strategy: str, places: range
 ) -> None:
-    """Of three ranks none holds all pieces. They take turns, so each starts anew from the copies that its buddies have kept."""
+    """None of three ranks holds all pieces. Each is killed in turn, and recovers from its buddies' copies."""
     kills = [Kill(n % 3, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
     fields = own("Wary", steps=2 * len(kills) + 4, hyperparameters={"clip_norm": 0.1})
     played = play(gpu_agent, on_gpus(strategy, 3, **fields), *kills)

@@ -78,7 +78,7 @@ def bounded() -> Callable[[], None]:
 
 
 class Copies:
-    """Of one node; ``durable`` stands for all the others."""
+    """A stand-in for one node's blob replication, in which ``durable`` represents all other nodes."""
 
     def __init__(self, own: BlobDirectory, durable: BlobDirectory) -> None:
         self.own, self._durable = own, durable

@@ -27,7 +27,7 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_VALUES = 4096
-"""The most values that are searched, outermost first. A batch may refer to a whole vocabulary."""
+"""The limit on nested values to search, outermost first, since a batch may refer to a whole vocabulary."""
 _ABSENT = object()
 _ROOT = "#kept"
 

@@ -328,7 +328,7 @@ class ShardedStrategy(Strategy, ABC):
         self._protect_weights()
 
     def vote(self, state: TrainState) -> None:
-        """Vote on the in-place update, and copy the pieces if they may have to be restored (see ``recovery.vote``)."""
+        """Agree with the other ranks to update in place. If in doubt, copy this rank's shards (see ``recovery.vote``)."""
         if self._attempt.passes.exchanged_after_change:
             raise DistroMLError(
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "

@@ -62,7 +62,7 @@ def locations(members: tuple[Member, ...], hosts: list[Host]) -> list[Location]:
 
 
 def counts(placed: Placement, hosts: list[Host], tier: str) -> Counter[Any]:
-    """It also checks that no slot is given twice."""
+    """Count the ranks in each domain of a tier, and check that no slot is assigned twice."""
     assert Counter(one.node for one in placed.members) <= Counter({h.node: h.free for h in hosts})
     assert [one.rank for one in placed.members] == list(range(len(placed.members)))
     return Counter(one.domain(tier) for one in locations(placed.members, hosts))

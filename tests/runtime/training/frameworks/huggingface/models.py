@@ -97,7 +97,7 @@ def bart(folder: Path) -> Path:
 
 
 def xlnet(folder: Path) -> Path:
-    """It sees all tokens, and classifies by the last position."""
+    """Save a tiny XLNet, which attends to all tokens and classifies by the last position."""
     config = transformers.XLNetConfig(
         vocab_size=VOCABULARY, d_model=16, n_layer=1, n_head=2, d_inner=16
     )
@@ -187,7 +187,7 @@ def _with_tokenizer(folder: Path, single: str, template: Any, **settings: Any) -
 
 
 def texts(count: int, seed: int = 0) -> list[str]:
-    """Of very different lengths."""
+    """Return random texts of very different lengths."""
     draw = random.Random(seed)
     return [" ".join(draw.choices(_WORDS, k=draw.choice((1, 2, 9)))) for _ in range(count)]
 

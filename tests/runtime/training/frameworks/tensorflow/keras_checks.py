@@ -38,7 +38,7 @@ from distroml.spec.frameworks.exports import Export
 from tests.runtime.worker.rank_threads import run_ranks
 
 STEPS, BATCH, EVALUATION_BATCH = 6, 11, 16
-"""Of 45 samples, the fifth batch has one, and so leaves shards empty."""
+"""Sizes at which the fifth batch has only the last of the 45 samples, and so leaves shards empty."""
 CLOSE = {"rtol": 2e-4, "atol": 2e-5}
 Entry = None
 

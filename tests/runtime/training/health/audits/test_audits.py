@@ -46,7 +46,7 @@ def marked(kind, step, rank):
 
 
 def first_anomaly(agent, spec, nodes):
-    """Of a run that it may end."""
+    """Run a job and return its first anomaly, even if that anomaly ends the run."""
     ranks = agent.form(spec, agent.new_run(), [None] * len(nodes), 1, nodes=nodes)
     try:
         agent.pump(

@@ -49,7 +49,7 @@ class Death:
 @dataclass
 class Ran:
     ranks: list[StubWorker]
-    """Of the last generation."""
+    """The workers of the last generation."""
     anomalies: list[Anomaly] = field(default_factory=list)
     checkpoints: list[Checkpoint] = field(default_factory=list)
     """All that were ever committed."""

@@ -15,7 +15,7 @@ STEPS = 4
 
 
 class Padded(FrameworkAdapter):
-    """Of three shards, the first begins with a sample without targets, the second ends with one, and the last has no other."""
+    """An adapter whose first shard begins, and whose second ends, with a sample without targets. The third has no targets."""
 
     asks: ClassVar[dict[str, Any]] = {}
     lengths = (0, 6, 0, 5, 0, 0, 2, 3, 0, 6, 0, 0)

@@ -58,7 +58,7 @@ class Job(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """Of a step after the first."""
+    """The costs of one step after the first."""
 
     launches: int
     peak_bytes: int

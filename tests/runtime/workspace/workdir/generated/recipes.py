@@ -27,7 +27,7 @@ class Death:
     kind: str
     """After an "operation" on a file, of which a write has two; or between saves, during a "step"."""
     share: float
-    """Of such points in an undisturbed run, this share comes before."""
+    """The fraction of such points in an undisturbed run that come before the kill."""
     linger_s: float
     """How long the script hangs there first."""
     lost: str
@@ -58,7 +58,7 @@ class Recipe:
     rotation: str
     keeps: int
     forgives: bool
-    """It passes over a save that does not load."""
+    """Whether the script skips a save that does not load."""
     saver: str
     log: str
     counts_on_log: bool

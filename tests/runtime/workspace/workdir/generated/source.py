@@ -98,7 +98,7 @@ def _parts(recipe: Recipe) -> list[str]:
 
 
 def _lines(*texts: object) -> str:
-    """Those that are not false."""
+    """Join the dedented texts into lines, omitting false values."""
     return "\n".join(dedent(str(text)).strip("\n").rstrip() for text in texts if text)
 
 

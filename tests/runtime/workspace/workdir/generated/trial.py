@@ -83,7 +83,7 @@ class _Trial:
         self._signs: list[list[Event]] = []
         """For each state, the steps and declarations of its run."""
         self._disks: dict[str, State] = {}
-        """Of the nodes that live, as the last scripts left them."""
+        """The disk contents of each live node, as the last scripts left them."""
         self._taken_back: set[tuple[str, bytes]] = set()
         self._rule = ""
         """That would excuse the state which was restored last."""

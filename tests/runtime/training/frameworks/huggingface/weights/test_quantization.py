@@ -59,7 +59,7 @@ def stored(base: Path, settings: Any) -> Path:
 
 
 def losses(model: Any, batch: Any) -> list[float]:
-    """Those of three steps, and of an evaluation."""
+    """Return the losses of three training steps and of one evaluation."""
     optimizer, found = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.1), []
     for is_training in (True, True, True, False):
         optimizer.zero_grad()
