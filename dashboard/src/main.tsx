@@ -18,7 +18,7 @@ function show(content: ReactNode) {
   );
 }
 
-// `distroml dashboard --demo` adds this to the page.
+// `distroml dashboard --demo` adds this meta tag to the page.
 const recording = document.querySelector<HTMLMetaElement>("meta[name=distroml-recording]")?.content;
 if (recording) void import("@/demo/start").then(({ startDemo }) => startDemo(recording, <App />)).then(show);
 else show(<App />);

@@ -1,4 +1,4 @@
-// The API with the types of its OpenAPI document, from which `make dashboard` generates schema.d.ts.
+// API clients, typed by schema.d.ts, which `make dashboard` generates from the OpenAPI document.
 
 import createFetchClient from "openapi-fetch";
 import createQueryClient from "openapi-react-query";
@@ -9,14 +9,14 @@ import { send } from "./transport";
 
 export type Schema = components["schemas"];
 
-/** For requests outside of hooks: `await http.POST("/api/jobs/{job_id}/pause", { params })`. */
+/** The client for requests outside of hooks: `await http.POST("/api/jobs/{job_id}/pause", { params })`. */
 export const http = createFetchClient<paths>({ baseUrl: onNode(""), fetch: send });
 http.use(exactParameters);
 
-/** For components: `api.useQuery("get", "/api/projects", {}, every(5000))`. */
+/** The query hooks for components: `api.useQuery("get", "/api/projects", {}, every(5000))`. */
 export const api = createQueryClient(http);
 
-/** The document of a response. `send` has thrown if there was an error. */
+/** Return the parsed body of a response. No error check is needed, because `send` throws on errors. */
 export async function dataOf<T>(response: Promise<{ data?: T }>): Promise<T> {
   return (await response).data as T;
 }

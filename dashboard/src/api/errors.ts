@@ -1,7 +1,7 @@
-/** A retry would get the same response. */
+/** The HTTP statuses for which a retry would get the same response. */
 const FINAL_STATUSES = [400, 401, 403, 404, 409, 410, 422, 501];
 
-/** A refusal, or with status 0 no response. Its message is for people. */
+/** A failed request, with a message for the user. `status` is 0 if there was no response. */
 export class ApiError extends Error {
   constructor(
     message: string,
@@ -17,7 +17,7 @@ export const isFinal = (error: unknown) => error instanceof ApiError && FINAL_ST
 
 export const messageOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
 
-/** The error that a problem document describes. A proxy's error page is not one. */
+/** Build an error from a response's problem details. Other bodies, like a proxy's error page, get a generic message. */
 export async function errorOf(response: Response): Promise<ApiError> {
   const problem: { detail?: string; field?: string } | null = await response.json().catch(() => null);
   const message = problem?.detail ?? `The node's response cannot be read (HTTP ${response.status}).`;

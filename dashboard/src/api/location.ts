@@ -1,7 +1,7 @@
-// Where the node is. A proxy may serve it under any path, so all addresses are relative to the page's folder.
+// The node's URLs. A proxy may serve the node under any path, so all are relative to the page's directory.
 
-/** Such as `/ml/dash`; empty at the root. */
+/** Return the path under which the page is served, such as `/ml/dash`, or "" at the root. */
 export const prefix = () => location.pathname.replace(/\/[^/]*$/, "");
 
-/** The URL of one of the node's paths, such as `/api/jobs`. */
+/** Return the full URL of a path on the node, such as `/api/jobs`. */
 export const onNode = (path: string) => location.origin + prefix() + path;

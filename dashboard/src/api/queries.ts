@@ -1,4 +1,4 @@
-// When the page asks again. It rests while it is hidden, and asks at once when it is seen again.
+// Polling and retries of queries. Polling pauses while the page is hidden, and resumes at once when it is visible.
 
 import { QueryClient } from "@tanstack/react-query";
 import { isFinal } from "./errors";
@@ -7,7 +7,7 @@ import { shared } from "./sharing";
 export const POLL_MS = 2000;
 const RETRY_MS = 3000;
 
-/** Options of a query that is repeated, or with false only until it has succeeded. A final refusal ends it. */
+/** Return query options that poll at `intervalMs`, or with false only retry until success. A final error stops both. */
 export function every(intervalMs: number | false = POLL_MS) {
   return {
     refetchInterval({ state }: { state: { error: unknown } }): number | false {
@@ -25,5 +25,5 @@ export const queryClient = new QueryClient({
   },
 });
 
-/** After a change: asks again for all that is shown. */
+/** Refetch all active queries, for use after a mutation. */
 export const refreshAll = () => queryClient.invalidateQueries();

@@ -4,8 +4,8 @@ const isPlain = (value: unknown): value is Parts =>
   typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype;
 
 /**
- * `fresh`, with those parts of `old` that are equal, so that what has not changed is not drawn again.
- * The library's own version loses a tag or metric that is named `__proto__`.
+ * Return `fresh`, reusing the parts of `old` that are equal, so that unchanged data is not rendered again.
+ * TanStack Query's own structural sharing loses a tag or metric named `__proto__`.
  */
 export function shared(old: unknown, fresh: unknown): unknown {
   if (old === fresh) return old;

@@ -1,4 +1,4 @@
-// Following a stream of the API, through lost connections and through proxies that pass no WebSockets.
+// API stream subscriptions, which reconnect, and fall back to server-sent events if a proxy blocks WebSockets.
 
 import { useEffect, useEffectEvent, useState } from "react";
 import { onNode } from "./location";
@@ -11,14 +11,14 @@ export type StreamState = "connecting" | "live" | "reconnecting" | "ended" | "re
 type Message = { type: string; cursor?: string | null };
 
 export interface StreamOptions<M extends Message> {
-  /** The types of messages to ask for. `end` always comes. */
+  /** The message types to subscribe to. `end` is always delivered. */
   types: readonly M["type"][];
-  /** Where to begin; by default with what is new. */
+  /** The stream position to start from. By default, only new messages are delivered. */
   cursor?: string;
   onMessage(message: M): void;
 }
 
-/** Hands over the messages of `path`, which may have a query, until it is null or the stream ends. */
+/** Subscribe to the stream at `path`, which may have a query string, until `path` is null or the stream ends. */
 export function useStream<M extends Message>(path: string | null, options: StreamOptions<M>): StreamState {
   const [state, setState] = useState<StreamState>("connecting");
   const onMessage = useEffectEvent(options.onMessage);
@@ -33,7 +33,7 @@ export function useStream<M extends Message>(path: string | null, options: Strea
   return path === null ? "ended" : isRecording() ? "recorded" : state;
 }
 
-/** Returns the function that stops it. */
+/** Connect to a stream, and reconnect whenever the connection is lost. Return a function that unsubscribes. */
 function follow<M extends Message>(
   path: string,
   types: string[],

@@ -1,9 +1,12 @@
 const LEAST_REST_MS = 1500;
 const MOST_REST_MS = 10_000;
-/** So an open page keeps a slow node busy for at most a tenth of its time. */
+/** The ratio of pause to work time, so that an open page keeps a slow node busy for only a tenth of the time. */
 const REST_PER_WORK = 9;
 
-/** Does `work` when asked, one at a time, with a rest after each and before the first. What is asked meanwhile is done once. */
+/**
+ * Return a throttle whose `ask` runs `work`, one run at a time, with a pause before the first run and after each.
+ * Calls during a run or a pause are merged into one later run.
+ */
 export function throttled(work: () => Promise<unknown>) {
   let isAsked = false;
   let isBusy = true;
@@ -15,7 +18,7 @@ export function throttled(work: () => Promise<unknown>) {
     if (!isAsked || isStopped) return;
     isAsked = false;
     const began = performance.now();
-    await work().catch(() => {}); // whoever shows the data shows its error
+    await work().catch(() => {}); // the component that shows the data also shows its error
     const restMs = Math.min(Math.max(REST_PER_WORK * (performance.now() - began), LEAST_REST_MS), MOST_REST_MS);
     timer = setTimeout(next, restMs);
   }

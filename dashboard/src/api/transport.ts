@@ -3,31 +3,31 @@
 import { setClock } from "@/model/clock";
 import { ApiError, errorOf } from "./errors";
 
-/** Until the response begins. Its body may take longer, as that of a verification does. */
+/** The time limit for the response headers. The body may take longer, as that of a verification does. */
 const TIMEOUT_MS = 20_000;
 const TOO_MANY_REQUESTS = 429;
 
 let readsWaitUntil = 0;
 let respond = askNode;
 
-/** For the demo, which answers from a recording. */
+/** Send all requests to `standIn` instead of the node. The demo uses this to respond from a recording. */
 export function replaceNode(standIn: (request: Request) => Promise<Response>) {
   respond = standIn;
 }
 
-/** Then no stream connects, there is no session to end, and the addresses of nodes lead nowhere. */
+/** Return whether this is the recorded demo, which has no streams, no session to end and no reachable nodes. */
 export const isRecording = () => respond !== askNode;
 
-/** `randomUUID` would need HTTPS. */
+/** Return a random idempotency key. `crypto.randomUUID` would need HTTPS. */
 export const newIdempotencyKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
-/** Returns a successful response, and throws `ApiError` otherwise. A 401 is also the window's event `unauthorized`. */
+/** Send a request, and throw `ApiError` unless it succeeds. A 401 also dispatches `unauthorized` on the window. */
 export async function send(request: Request): Promise<Response> {
   if (request.method === "GET") {
     const waitMs = readsWaitUntil - performance.now();
     if (waitMs > 0) await new Promise((resolve) => setTimeout(resolve, waitMs));
   } else if (!request.headers.has("Idempotency-Key")) {
-    // One effect, even if the browser or a proxy sends it again.
+    // The key makes the request take effect only once, even if the browser or a proxy resends it.
     request.headers.set("Idempotency-Key", newIdempotencyKey());
   }
   const response = await respond(request);

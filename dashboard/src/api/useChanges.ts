@@ -1,4 +1,4 @@
-// Keeps lists current: asks again when the node says that jobs have changed, and by the clock while it cannot say.
+// Keeps lists current: refetches when the node's stream reports changed jobs, and polls while the stream is down.
 
 import { useEffect, useState, useSyncExternalStore } from "react";
 import type { Schema } from "./client";
@@ -8,14 +8,14 @@ import type { paths } from "./schema";
 import { useStream } from "./stream";
 import { throttled } from "./throttled";
 
-/** What no job's change announces, such as "5 min ago" or why a job waits, is at most so old. */
+/** The polling interval while the stream is live, for what it does not report: "5 min ago", or why a job waits. */
 const QUIET_MS = 15_000;
 
 interface Listener {
   notify(): void;
 }
 
-/** All lists of a page share one stream, which the first of them holds. */
+/** One listener for each mounted `useChanges`. All share one stream, which the first listener opens. */
 const listeners = new Set<Listener>();
 const watchers = new Set<() => void>();
 
@@ -32,7 +32,7 @@ function notifyAll() {
   for (const listener of listeners) listener.notify();
 }
 
-/** Keeps the shown queries of these paths current, which then need no `every`: `useChanges("/api/experiments")`. */
+/** Keep the active queries of these paths current, so that they need no `every`: `useChanges("/api/experiments")`. */
 export function useChanges(...watched: (keyof paths)[]) {
   const [listener] = useState<Listener>(() => ({ notify() {} }));
   const joined = watched.join(" ");

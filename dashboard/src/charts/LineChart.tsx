@@ -10,21 +10,21 @@ import { useWidth } from "./useWidth";
 export type { Line, Mark, Range } from "./line";
 
 interface Props extends Partial<Drawing> {
-  /** What it shows, such as "Slots in use". It begins the text alternative. */
+  /** The chart's subject, such as "Slots in use". The text alternative begins with it. */
   label: string;
   lines: readonly Line[];
-  /** Of x; by default that of the lines. */
+  /** The visible x range; by default the extent of the lines. */
   range?: Range | null;
-  /** With it, dragging and the keys + and - ask for a range; a double click and 0 ask for all (null). */
+  /** The callback that enables zooming. Dragging and the keys + and - pass a range; a double click and 0 pass null. */
   onZoom?(range: Range | null): void;
-  /** By default there is one for several lines. */
+  /** Whether to show a legend; by default only for several lines. */
   legend?: boolean;
-  /** In place of a chart without points. */
+  /** The text to show instead of the chart when there are no points. */
   whenEmpty?: string;
 }
 
 /**
- * Lines over time or steps, as wide as its parent:
+ * A line chart over time or steps, as wide as its parent:
  * `<LineChart label="Disk" axis="time" lines={[{ name: "used", x: unixMs, y: used }]} format={bytes} min={0} />`.
  */
 export function LineChart({ label, range, onZoom, legend, whenEmpty = "There are no values yet.", ...given }: Props) {

@@ -1,6 +1,6 @@
 import { createContext, type ReactNode, use, useState, useSyncExternalStore } from "react";
 
-/** Outside of React's state, so that a move of the pointer renders the cursors and nothing else. */
+/** Create a store for the cursor's x, outside of React's state so that pointer moves render only the cursors. */
 function createCursor() {
   let x: number | null = null;
   const listeners = new Set<() => void>();
@@ -19,7 +19,7 @@ function createCursor() {
 
 const Context = createContext<ReturnType<typeof createCursor> | null>(null);
 
-/** The charts in it have one cursor. They must have the same kind of axis. */
+/** A provider of one shared cursor for the charts inside it, which must have the same kind of x axis. */
 export function SharedCursor({ children }: { children: ReactNode }) {
   const [cursor] = useState(createCursor);
   return <Context value={cursor}>{children}</Context>;

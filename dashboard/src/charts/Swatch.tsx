@@ -1,7 +1,7 @@
 import styles from "./charts.module.css";
 import { penOf, useLook } from "./palette";
 
-/** A piece of the line with this number in the palette. */
+/** A short line sample in the colour and dash pattern of a palette index. */
 export function Swatch({ colour }: { colour: number }) {
   const pen = penOf(colour, useLook());
   return (

@@ -1,32 +1,32 @@
-// What a chart shows, and how it reads in words.
+// The data of a chart, and its description for screen readers.
 
 import { count, duration } from "@/model/format";
 import { dateAndTime } from "@/model/times";
 
 export type Range = readonly [low: number, high: number];
-/** `resolution` is the least difference that should be seen. */
+/** A value formatter. `resolution` is the smallest difference that the text should show. */
 export type Format = (value: number, resolution?: number) => string;
-/** What x is: a step, Unix milliseconds, or seconds since a start. */
+/** The unit of the x axis: steps, Unix milliseconds, or seconds since a start. */
 export type Axis = "step" | "time" | "elapsed";
 
 export interface Line {
   name: string;
-  /** Ascending. Each line has its own. */
+  /** The x values, in ascending order. Lines need not share them. */
   x: readonly number[];
-  /** null is a gap. NaN and infinities are gaps too, and marked at the edge of the chart. */
+  /** The value at each x. null leaves a gap; so do NaN and infinities, which are also marked at the chart's edge. */
   y: readonly (number | null)[];
-  /** Drawn over `y`, which then is faint. */
+  /** The smoothed values, drawn over a faded `y`. */
   smooth?: readonly (number | null)[];
-  /** Its number in the palette; by default its place among the lines. */
+  /** The palette index; by default the line's index among the lines. */
   colour?: number;
 }
 
 export interface Mark {
   x: number;
-  /** Where a band ends. */
+  /** The x at which the mark ends, which makes it a band. */
   until?: number;
   kind: "failure" | "anomaly" | "rollback" | "skipped" | "checkpoint" | "chosen";
-  /** Shown when the cursor is near. */
+  /** The text to show when the cursor is near the mark. */
   text: string;
 }
 
@@ -48,11 +48,11 @@ export function rangeOf(values: Iterable<number>): Range | null {
 export const extentOf = (lines: readonly Line[]) =>
   rangeOf(lines.flatMap(({ x }) => [...x.slice(0, 1), ...x.slice(-1)]));
 
-/** The values that lie in a range of x. */
+/** Return the non-null y values whose x is within `range`. */
 export const valuesIn = (lines: readonly Line[], range: Range) =>
   lines.flatMap(({ x, y }) => y.filter((value, i): value is number => value !== null && isWithin(x[i] ?? NaN, range)));
 
-/** How many of the ascending `xs` are less than `x`. */
+/** Return how many of the ascending `xs` are less than `x`. */
 export function countBelow(xs: readonly number[], x: number): number {
   let [low, high] = [0, xs.length];
   while (low < high) {
@@ -63,7 +63,7 @@ export function countBelow(xs: readonly number[], x: number): number {
   return low;
 }
 
-/** The index of the nearest of the ascending `xs`; -1 if there are none. */
+/** Return the index of the value nearest to `x` in the ascending `xs`, or -1 if `xs` is empty. */
 export function nearest(xs: readonly number[], x: number): number {
   const after = countBelow(xs, x);
   return (xs[after] ?? Infinity) - x < x - (xs[after - 1] ?? -Infinity) ? after : after - 1;
@@ -76,7 +76,7 @@ export function placeOf(axis: Axis, x: number): string {
 
 const MAX_DESCRIBED = 8;
 
-/** The text alternative of a chart. */
+/** Return a chart's text alternative for screen readers. */
 export function describe(label: string, lines: readonly Line[], axis: Axis, range: Range, format: Format): string {
   const [from, to] =
     axis === "step" ? [`step ${count(range[0])}`, count(range[1])] : range.map((x) => placeOf(axis, x));

@@ -1,31 +1,31 @@
-// Where values lie on an axis, and its ticks. A diverging loss reaches 1e308, and a converged one differs in the tenth digit.
+// Axis scales and ticks that handle extremes: a diverging loss reaches 1e308, a converged one varies in the 10th digit.
 
 import type { Format, Range } from "./line";
 
 export interface Scale {
-  /** From 0 at the low end to 1 at the high end. */
+  /** Return a value's position on the axis, from 0 at the low end to 1 at the high end. */
   at(value: number): number;
   ticks: number[];
 }
 
 const MARGIN = 0.06;
-/** Values that differ by less than this share of their size are drawn as equal. */
+/** The relative difference below which values are drawn as equal. */
 const LEAST_SPAN = 1e-12;
 
 const finite = (value: number) => Math.max(-Number.MAX_VALUE, Math.min(Number.MAX_VALUE, value));
 
-/** At most `wanted` + 1 round numbers in a range. */
+/** Return at most `wanted` + 1 evenly spaced round numbers within a range. */
 export function roundTicks([low, high]: Range, wanted: number): number[] {
   const rough = high / wanted - low / wanted;
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = power * ([1, 2, 5].find((factor) => factor * power >= rough) ?? 10);
   const first = Math.ceil(low / step);
-  // Counted, not added up: a step may be too small to change a large value.
+  // Multiply instead of adding repeatedly: a step may be too small to change a large value.
   const ticks = Array.from({ length: wanted + 1 }, (_, i) => Number(((first + i) * step).toPrecision(15)));
   return ticks.filter((tick) => tick <= high);
 }
 
-/** With a margin, except at `min` and `max`. Those give way to values beyond them. */
+/** Return a linear scale with a margin at each end, except at `min` and `max`. Values beyond those extend the scale. */
 export function linearScale([least, most]: Range, wanted: number, min?: number, max?: number): Scale {
   const [from, to] = [Math.min(least, min ?? least), Math.max(most, max ?? most)];
   const isFlat = to - from <= Math.max(Math.abs(to) * LEAST_SPAN, 1e-300);
@@ -35,7 +35,7 @@ export function linearScale([least, most]: Range, wanted: number, min?: number, 
   return { at: (value) => (value / 2 - low / 2) / (high / 2 - low / 2), ticks: roundTicks([low, high], wanted) };
 }
 
-/** Of values above 0. */
+/** Return a logarithmic scale for a range of positive values. */
 export function logScale([least, most]: Range, wanted: number): Scale {
   const span = Math.log10(most) - Math.log10(least);
   const room = span > LEAST_SPAN ? span * MARGIN : 0.5;
@@ -51,7 +51,7 @@ export function logScale([least, most]: Range, wanted: number): Scale {
   return { at, ticks: ticks.filter((tick) => at(tick) >= 0 && at(tick) <= 1) };
 }
 
-/** With all their digits where the format would make two ticks look alike. */
+/** Format the ticks, or print all their digits if `format` would give two of them the same label. */
 export function tickLabels(ticks: readonly number[], format: Format): string[] {
   const labels = ticks.map((tick) => format(tick));
   return new Set(labels).size === labels.length ? labels : ticks.map(String);

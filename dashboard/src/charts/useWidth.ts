@@ -1,6 +1,6 @@
 import { useCallback, useState } from "react";
 
-/** The width of the element that gets the returned ref; 0 until it is known. */
+/** Return a ref and the width of the element that it is attached to, which is 0 until measured. */
 export function useWidth() {
   const [width, setWidth] = useState(0);
   const ref = useCallback((element: HTMLElement | null) => {

@@ -5,7 +5,7 @@ import { Dialog } from "@/ui/Dialog";
 import { Problem } from "@/ui/Notice";
 import { saveFile } from "@/ui/saveFile";
 
-/** A link to the API would lead to whichever web server has the demo. This saves the recorded file instead. */
+/** A click handler for API links that saves the recorded file. The link itself would lead to the demo's web server. */
 export function Downloads() {
   const [error, setError] = useState<unknown>(null);
   useEffect(() => {

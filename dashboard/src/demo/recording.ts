@@ -1,4 +1,4 @@
-// What a real cluster once answered, as tests/dashboard/recorder stores it.
+// The recorded responses of a real cluster, in the format that tests/dashboard/recorder writes.
 
 import type { Schema } from "@/api/client";
 import { ApiError } from "@/api/errors";
@@ -11,17 +11,17 @@ export interface Answer {
 
 export interface RecordingFile {
   recorded_at: string;
-  /** What happened, in a sentence or two. */
+  /** A sentence or two on what happened during the recording. */
   summary: string;
-  /** The job with the failures. */
+  /** The ID of the job that had the failures. */
   main_job: string;
-  /** By path and query. */
+  /** The responses, keyed by path and query string. */
   responses: Record<string, Answer>;
 }
 
-/** A recording is so small and so short that these change no answer. */
+/** The query parameters that lookups ignore. A recording is too small and too short for them to change a response. */
 const WITHOUT_EFFECT = ["consistency", "limit", "failed_within_s"];
-/** The status of what a node has not implemented, so that pages do not ask again. */
+/** The HTTP status for a request that was not recorded: Not Implemented, which pages do not retry. */
 export const NOT_RECORDED = 501;
 
 export const notRecorded = (what = "This") =>
@@ -38,7 +38,7 @@ export class Recording {
     return this.#answers.get(keyOf(url));
   }
 
-  /** The document of a successful response. Throws `ApiError` for a recorded refusal, and where nothing is recorded. */
+  /** Return the JSON body recorded for `url`. Throw `ApiError` if the response was an error or was not recorded. */
   read<T>(url: string): T {
     const answer = this.find(url);
     if (!answer) throw notRecorded();
@@ -47,7 +47,7 @@ export class Recording {
   }
 }
 
-/** The same however a URL is encoded, and in whichever order its parameters are. */
+/** Return a URL's lookup key, which is independent of its percent-encoding and of the order of its parameters. */
 function keyOf(url: string): string {
   const { pathname, searchParams } = new URL(url, "http://recording");
   for (const name of WITHOUT_EFFECT) searchParams.delete(name);

@@ -1,4 +1,4 @@
-// Stands in for a node.
+// Responds to API requests from a recording, in place of a node.
 
 import { ApiError } from "@/api/errors";
 import { audit } from "./answers/audit";
@@ -13,7 +13,7 @@ import { notRecorded, type Recording } from "./recording";
 const FORBIDDEN = 403;
 const REFUSAL = "This is a recording, so nothing in it can be changed or run. On your own cluster it works.";
 
-/** Reads with too many possible queries to record each. An answer gets the part of the path in brackets. */
+/** Handlers for GET routes with too many possible queries to record. Each gets its pattern's captured group. */
 const COMPUTED: [RegExp, (recording: Recording, query: URLSearchParams, name: string) => unknown][] = [
   [/^\/api\/experiments$/, search],
   [/^\/api\/experiments\/groups$/, groups],
@@ -27,7 +27,7 @@ const COMPUTED: [RegExp, (recording: Recording, query: URLSearchParams, name: st
   [/^\/api\/datasets\/([^/]+)\/samples$/, samples],
 ];
 
-/** Throws `ApiError` for a change, and for what the recording cannot answer. `prefix` is the demo's folder. */
+/** Respond from the recording. Throw `ApiError` for a write or an unrecorded request. `prefix` is the demo's path. */
 export async function respond(recording: Recording, request: Request, prefix = ""): Promise<Response> {
   const url = new URL(request.url);
   url.pathname = url.pathname.slice(prefix.length);

@@ -11,7 +11,7 @@ import { Downloads } from "./Downloads";
 import { NOT_RECORDED, Recording, type RecordingFile } from "./recording";
 import { respond } from "./respond";
 
-/** Returns what to show, with `app` in it. */
+/** Load the recording at `url` and serve requests from it. Return `app` with the demo's banner, or an error notice. */
 export async function startDemo(url: string, app: ReactNode): Promise<ReactNode> {
   const file: RecordingFile | null = await fetch(url)
     .then((response) => (response.ok ? response.json() : null))
@@ -22,7 +22,7 @@ export async function startDemo(url: string, app: ReactNode): Promise<ReactNode>
   stopClock(Date.parse(file.recorded_at));
   replaceNode((request) =>
     respond(recording, request, prefix()).catch((error) => {
-      // The test of the recording looks for this line, and the browser's list of requests has none.
+      // tests/dashboard/test_demo.py looks for this message, and the browser's network log omits these requests.
       if (error instanceof ApiError && error.status === NOT_RECORDED) console.info(`Not recorded: ${request.url}`);
       throw error;
     }),

@@ -1,4 +1,4 @@
-// The addresses with which pages link to each other. People share them, so each has to keep working.
+// The URLs with which pages link to each other. People share them, so each has to keep working.
 
 import { chosenColumns } from "./chosenColumns";
 
@@ -10,17 +10,17 @@ function address(path: string, query: Query = {}): string {
 }
 
 export const to = {
-  /** With the columns that were chosen, unless `query` names others, or with null the default ones. */
+  /** Link to the runs table with the user's chosen columns. `query.columns` overrides them; null means the defaults. */
   runs: (query?: Query) => address("/runs", { columns: chosenColumns(), ...query }),
   job: (id: string, query?: { incident?: number }) => address(`/jobs/${id}`, query),
-  /** `step` is marked, and brought into view. */
+  /** Link to a job's charts, with `step` marked and brought into view. */
   charts: (id: string, query?: { step?: number | null; metric?: string }) => address(`/jobs/${id}/charts`, query),
-  /** `at` is a time in RFC 3339; the log opens at the first line from then on. */
+  /** Link to a job's log, opened at the first line at or after `at`, an RFC 3339 time. */
   logs: (id: string, query?: { at?: string; rank?: number | null }) => address(`/jobs/${id}/logs`, query),
   compare: (ids: readonly string[]) => `/compare?runs=${ids.join(",")}`,
-  /** A form that begins with the specification of `clone`, or continues `job` from its checkpoint of `step`. */
+  /** Link to the submit form, prefilled from job `clone`, or set to continue `job` from its checkpoint at `step`. */
   submit: (query?: { clone?: string; job?: string; step?: number }) => address("/submit", query),
   node: (name: string) => `/nodes/${encodeURIComponent(name)}`,
-  /** With a `job`, the page shows which hosts read the files in that. */
+  /** Link to a dataset. With `job`, the page shows which hosts read the files in that job. */
   dataset: (reference: string, project: string, job?: string) => address(`/datasets/${reference}`, { project, job }),
 };

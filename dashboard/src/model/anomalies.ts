@@ -1,4 +1,4 @@
-// Failures that crash nothing, in words.
+// Display text for anomalies: failures that crash nothing, such as a loss spike.
 
 import type { Schema } from "@/api/client";
 import { count } from "./format";
@@ -14,10 +14,10 @@ const TITLES: Partial<Record<Schema["FailureKind"], string>> = {
 };
 const MOST_RANGES = 6;
 
-/** Nothing for a crash. */
+/** Return the title of an anomaly, or undefined for other kinds of failure, such as a crash. */
 export const anomalyTitle = (kind: Schema["FailureKind"]) => TITLES[kind];
 
-/** Such as "steps 4, 10 to 12"; each range is a first and a last step. */
+/** Format `[first, last]` step ranges as text, such as "steps 4, 10 to 12". */
 export function stepsInWords(ranges: readonly (readonly number[])[]): string {
   const words = ranges.map(([first, last]) => (first === last ? count(first) : `${count(first)} to ${count(last)}`));
   const more = words.length > MOST_RANGES ? `, and ${count(words.length - MOST_RANGES)} more` : "";

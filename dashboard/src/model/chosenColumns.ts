@@ -1,8 +1,8 @@
-// The columns that links to the table of runs ask for, so that a choice outlasts a look at another page.
+// Remembers the columns chosen for the runs table, so that links from other pages restore them.
 
 const KEY = "columns";
 
-/** Null forgets them. Where the browser refuses storage, only the address has them. */
+/** Store the chosen columns, or clear them with null. If the browser blocks storage, only the URL keeps them. */
 export function rememberColumns(columns: string | null) {
   try {
     if (columns === null) localStorage.removeItem(KEY);
@@ -10,7 +10,7 @@ export function rememberColumns(columns: string | null) {
   } catch {}
 }
 
-/** Those of the table that is shown, which may come from somebody's link; else those last chosen in this browser. */
+/** Return the columns in the open runs table's URL (perhaps a shared link), else the last chosen in this browser. */
 export function chosenColumns(): string | null {
   try {
     const query = /^#\/runs(?:\?(.*))?$/.exec(location.hash);

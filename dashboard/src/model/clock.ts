@@ -1,6 +1,6 @@
 // Times are compared with the clock of the node that responds, not with this machine's.
 
-/** The Date header has whole seconds, so a smaller difference says nothing. */
+/** The change in clock offset that is ignored as noise, because the Date header has only whole seconds. */
 const RESOLUTION_MS = 2000;
 
 let nodeAheadMs = 0;
@@ -11,10 +11,10 @@ export function setClock(httpDate: string | null) {
   if (Math.abs(aheadMs - nodeAheadMs) > RESOLUTION_MS) nodeAheadMs = aheadMs;
 }
 
-/** For the demo, whose data is all of one moment. */
+/** Freeze `now()` at `at`. The demo uses this because all of its data is from one moment. */
 export function stopClock(at: number) {
   stoppedAt = at;
 }
 
-/** In Unix milliseconds. */
+/** Return the current time by the node's clock, in Unix milliseconds. */
 export const now = () => stoppedAt ?? Date.now() + nodeAheadMs;

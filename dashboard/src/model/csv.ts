@@ -2,7 +2,7 @@ import { isLargeInteger } from "@/api/largeIntegers";
 
 export type Cell = string | number | bigint | boolean | null | undefined;
 
-/** A spreadsheet would take such a text for a formula, also behind white space. */
+/** The pattern of text that a spreadsheet would treat as a formula, even after leading white space. */
 const FORMULA = /^(\s*[=+\-@＝＋－＠]|[\t\r\n])/;
 
 function field(cell: Cell): string {
@@ -10,10 +10,10 @@ function field(cell: Cell): string {
   return `"${(FORMULA.test(cell) ? `'${cell}` : cell).replaceAll('"', '""')}"`;
 }
 
-/** A large integer arrives as text, whose minus sign would count as the start of a formula. */
+/** Convert a parameter to a cell. A large integer arrives as a string, whose minus sign would look like a formula. */
 export const parameterCell = (value: Cell) =>
   typeof value === "string" && isLargeInteger(value) ? BigInt(value) : value;
 
-/** As in RFC 4180, with the byte order mark by which Excel knows UTF-8. Text stays text. */
+/** Format rows as RFC 4180 CSV, with a byte order mark so that Excel detects UTF-8. Text never becomes a formula. */
 export const toCsv = (rows: readonly (readonly Cell[])[]) =>
   `\ufeff${rows.map((row) => `${row.map(field).join(",")}\r\n`).join("")}`;

@@ -1,4 +1,4 @@
-// Jobs that register, verify or prepare a dataset. The steps of their ranks count bytes.
+// Jobs that register, verify or prepare a dataset. Their ranks report the number of bytes read as their step.
 
 import type { Schema } from "@/api/client";
 
@@ -6,10 +6,10 @@ const DATASET_PROGRAM = "python -P -m distroml.runtime.dataset_jobs";
 
 export const isDatasetProgram = (script: unknown) => typeof script === "string" && script.startsWith(DATASET_PROGRAM);
 
-/** Such a job has its orders from a dataset command, not from its specification. */
+/** Return whether this is a dataset job, whose task comes from a dataset command, not from its specification. */
 export const worksOnDataset = (job: Schema["JobView"]) => isDatasetProgram(job.spec.script);
 
-/** Null until the files are listed. `done` is null if the job has no ranks that could tell. */
+/** Return a job's progress in bytes, or null until its files are listed. `done` is null if no rank can report it. */
 export function bytesRead({ metrics, status, workers }: Schema["JobView"]) {
   const total = metrics.total_bytes;
   if (!total) return null;

@@ -1,4 +1,4 @@
-// Numbers and durations for people.
+// Formats numbers and durations for display.
 
 import { now } from "./clock";
 import type { Instant } from "./times";
@@ -9,12 +9,12 @@ const NONE = "–";
 const WHOLE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const TENTHS = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
 const SIGNIFICANT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 4 });
-/** Beyond these, a difference comes from rounding. */
+/** The most significant digits to show. Differences beyond them are rounding errors. */
 const MOST_DIGITS = 12;
 
 export const count = (n: Maybe) => (n == null ? NONE : WHOLE.format(n));
 
-/** A metric's value, with a few digits, or with as many as tell apart two values that differ by `resolution`. */
+/** Format a metric value with a few digits, or with enough to distinguish values that differ by `resolution`. */
 export function figure(value: Maybe, resolution = 0): string {
   if (value == null) return NONE;
   if (Number.isNaN(value)) return "NaN";
@@ -28,14 +28,14 @@ export function figure(value: Maybe, resolution = 0): string {
   return (size >= 1000 ? WHOLE : size >= 100 ? TENTHS : SIGNIFICANT).format(value);
 }
 
-/** Of a share from 0 to 1. */
+/** Format a fraction from 0 to 1 as a percentage. */
 export const percent = (share: Maybe) => (share == null ? NONE : `${TENTHS.format(100 * share)} %`);
 
 export function duration(seconds: Maybe): string {
   if (seconds == null) return NONE;
   if (seconds < 0.9995) return `${Math.round(seconds * 1000)} ms`;
   if (seconds < 59.5) return `${seconds.toFixed(seconds < 9.95 ? 1 : 0)} s`;
-  const whole = Math.round(seconds); // rounded first: never 60 s beside minutes
+  const whole = Math.round(seconds); // round first, to avoid "1 min 60 s"
   const minutes = Math.floor(whole / 60);
   if (minutes < 60) return `${minutes} min ${whole % 60} s`;
   return minutes < 2880 ? `${Math.floor(minutes / 60)} h ${minutes % 60} min` : `${Math.floor(minutes / 1440)} days`;
@@ -53,10 +53,10 @@ export const capital = (text: string) => text.charAt(0).toUpperCase() + text.sli
 
 export const plural = (n: number, noun: string) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
 
-/** The parts that are not empty, in one line. */
+/** Join the truthy parts with " · ". */
 export const joined = (...parts: (string | number | false | null | undefined)[]) => parts.filter(Boolean).join(" · ");
 
-/** In one unit, so that a column of them stays narrow and calm. */
+/** Format how long ago `time` was, in a single unit so that a table column stays narrow and rarely changes. */
 export function ago(time: Instant): string {
   const seconds = (now() - new Date(time).getTime()) / 1000;
   if (seconds < 10) return "just now";

@@ -23,30 +23,30 @@ const TONES: Record<JobStatus | Schema["NodeStatus"] | "STOPPED", Tone> = {
   LOST: "bad",
   LEFT: "idle",
 };
-/** Of the findings of `distroml doctor`. */
+/** The colour tone for each severity of a `distroml doctor` finding. */
 export const SEVERITY_TONES = { error: "bad", warning: "warn", note: "idle" } as const;
 const DONE: JobStatus[] = ["COMPLETED", "FAILED", "CANCELLED"];
 const WAITS: JobStatus[] = ["QUEUED", "RECOVERING"];
-/** A shorter wait is over before anybody has read of it. */
+/** The shortest wait for data that is shown. A shorter wait would end before anybody could read about it. */
 const LEAST_DATA_WAIT_S = 1;
 
-/** A newer node may have statuses that this page does not know. */
+/** Return the colour tone of a status, or "idle" for an unknown status, which a newer node may send. */
 export const toneOf = (status: string): Tone => (TONES as Record<string, Tone>)[status] ?? "idle";
 
 export const isDone = (job: HasStatus) => DONE.includes(job.status);
 
-/** Whether its reason says why it does not train. */
+/** Return whether a job is queued, recovering or paused. Its `reason` then says why it is not training. */
 export const isWaiting = (job: HasStatus) => WAITS.includes(job.status) || job.status === "PAUSED";
 
-/** How it ended, such as STOPPED, or its status while it is active. */
+/** Return a job's outcome, such as STOPPED, or its status while it is active. */
 export const standing = (job: HasStatus & { outcome?: string | null }): string => job.outcome ?? job.status;
 
-/** Whether a worker stands still for a registered dataset. */
+/** Return whether a worker is blocked waiting for a registered dataset. */
 export const waitsForData = (worker: { data_waiting_s?: number | null }) =>
   (worker.data_waiting_s ?? 0) >= LEAST_DATA_WAIT_S;
 
-/** Whether nobody has asked it to end. */
+/** Return whether a job is active and has not been asked to stop. */
 export const goesOn = (job: HasStatus & { stop_requested: boolean }) => !isDone(job) && !job.stop_requested;
 
-/** A reason without the generation that it begins with. */
+/** Strip the "generation N: " prefix from a reason. */
 export const bareReason = (reason: string) => reason.replace(/^generation \d+: /, "");

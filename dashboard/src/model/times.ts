@@ -1,6 +1,6 @@
-// Times of day and dates: in the browser's zone and language, and always with 24 hours, as logs have them.
+// Formats dates and times in the browser's time zone and language, always with a 24-hour clock, as in logs.
 
-/** RFC 3339 as the API has it, or Unix milliseconds. */
+/** A point in time: an RFC 3339 string, as the API sends, or Unix milliseconds. */
 export type Instant = string | number;
 
 export function timeFormat(options: Intl.DateTimeFormatOptions): (time: Instant) => string {
@@ -12,7 +12,7 @@ export const dateAndTime = timeFormat({ dateStyle: "medium", timeStyle: "medium"
 export const monthAndDay = timeFormat({ month: "short", day: "numeric" });
 export const toTheSecond = timeFormat({ timeStyle: "medium" });
 
-/** Such as UTC+5:30. With daylight saving time, it depends on the date. */
+/** Return the browser's UTC offset at `time`, such as "UTC+5:30". With daylight saving time, it depends on the date. */
 export function zoneAt(time: Instant): string {
   const ahead = -Math.round(new Date(time).getTimezoneOffset());
   const [hours, minutes] = [Math.floor(Math.abs(ahead) / 60), Math.abs(ahead) % 60];

@@ -7,7 +7,7 @@ import { useCaller } from "./caller";
 import styles from "./session.module.css";
 import { signOut } from "./useSession";
 
-/** In the header: who is signed in. */
+/** The signed-in user's name and a sign-out button, for the header. */
 export function Account() {
   const caller = useCaller();
   const leaving = useMutation({ mutationFn: signOut });

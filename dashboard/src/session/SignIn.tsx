@@ -9,7 +9,7 @@ import { goToProvider } from "./provider";
 import styles from "./session.module.css";
 import { type Session, signIn } from "./useSession";
 
-/** Stands in for every page until there is a session. The address stays, so a link leads to its page afterwards. */
+/** The sign-in form, which replaces every page until there is a session. The URL is kept, so deep links still work. */
 export function SignIn({ session: { hasEnded, refusal } }: { session: Session }) {
   const oidc = api.useQuery("get", "/api/sign-in").data?.oidc;
   const token = useRef<HTMLInputElement>(null);

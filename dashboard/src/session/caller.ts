@@ -1,4 +1,4 @@
-// Who is signed in, and what to offer them. The node decides again at each request.
+// The signed-in user and their roles, which decide what the pages offer. The node still authorizes each request.
 
 import { createContext, use } from "react";
 import type { Schema } from "@/api/client";
@@ -7,7 +7,7 @@ export type Caller = Schema["CallerView"];
 export type Role = Schema["Role"];
 
 export const ALL_PROJECTS = "*";
-/** Each includes the ones before it. */
+/** The roles in ascending order. Each includes the permissions of the roles before it. */
 export const ROLES: readonly Role[] = ["read", "submit", "admin"];
 
 export const CallerContext = createContext<Caller | null>(null);
@@ -18,7 +18,7 @@ export function useCaller(): Caller {
   return caller;
 }
 
-/** `may(caller, "admin", ALL_PROJECTS)` asks for an administrator of the cluster. */
+/** Return whether the caller has at least `role` in `project`. Pass `ALL_PROJECTS` to test for a cluster-wide role. */
 export function may(caller: Caller, role: Role, project: string): boolean {
   return [project, ALL_PROJECTS].some((name) => {
     const held = caller.roles[name];
@@ -26,7 +26,7 @@ export function may(caller: Caller, role: Role, project: string): boolean {
   });
 }
 
-/** Whether the caller has the role in at least one project. */
+/** Return whether the caller has the role in at least one project. */
 export const maySomewhere = (caller: Caller, role: Role) =>
   Object.keys(caller.roles).some((project) => may(caller, role, project));
 

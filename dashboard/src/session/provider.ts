@@ -1,14 +1,14 @@
-// The way to the organisation's identity provider and back. The node talks to the provider; no token reaches this page.
+// Sign-in through the organisation's identity provider. The node talks to the provider; no token reaches this page.
 
 import { dataOf, http } from "@/api/client";
 import { prefix } from "@/api/location";
 
-/** Where the node's callback sends the browser, with the provider's response as the query. */
+/** The route to which the node's callback redirects, with the provider's response as the query string. */
 const RETURNED = "#/sign-in?";
-/** The address that was open. It stays in this tab, so neither the node nor the provider can choose another. */
+/** The storage key of the URL to return to. The URL stays in this tab, so neither node nor provider can change it. */
 const ADDRESS_KEY = "address before the sign-in";
 
-/** The node cannot see under which path a proxy serves it, and the provider has to send the browser back there. */
+/** Return the path prefix as a parameter. The provider must redirect there, but a proxy hides it from the node. */
 const place = () => ({ query: { prefix: prefix() || undefined } });
 
 export async function goToProvider() {
@@ -19,7 +19,10 @@ export async function goToProvider() {
 
 let finished: Promise<{ refusal?: unknown } | undefined> | undefined;
 
-/** Undefined unless this page was loaded on the way back. A code works once, so all calls share one request. */
+/**
+ * Finish the sign-in if the provider has just redirected to this page; otherwise resolve to undefined.
+ * An authorization code works only once, so all calls share one request.
+ */
 export function finishAtProvider() {
   finished ??= finish();
   return finished;
@@ -36,7 +39,7 @@ async function finish() {
   ].map((name) => query.get(name) ?? "");
   const address = inStorage((storage) => storage.getItem(ADDRESS_KEY));
   inStorage((storage) => storage.removeItem(ADDRESS_KEY));
-  location.replace(address?.startsWith("#/") ? address : "#/"); // which also takes the code out of the history
+  location.replace(address?.startsWith("#/") ? address : "#/"); // also removes the code from the history
   try {
     await http.POST("/api/sign-in/finish", { params: place(), body: { state, code, error, error_description } });
     return {};
@@ -45,7 +48,7 @@ async function finish() {
   }
 }
 
-/** A browser may refuse storage; the sign-in then ends at the overview. */
+/** Call `use` with session storage, ignoring errors. If the browser blocks storage, sign-in ends at the overview. */
 function inStorage<T>(use: (storage: Storage) => T): T | undefined {
   try {
     return use(sessionStorage);

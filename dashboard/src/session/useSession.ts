@@ -13,18 +13,18 @@ const NOT_KEPT =
   "The sign-in is valid, but the browser did not keep the session. Allow cookies for this address, and use HTTPS if the node does.";
 
 export interface Session {
-  /** Null if the cluster asks for a sign-in. */
+  /** The current user, or null if the cluster requires a sign-in first. */
   caller: Caller | null;
-  /** Somebody was signed in here, and did not sign out. */
+  /** Whether a session in this tab has ended without the user signing out here. */
   hasEnded: boolean;
   /** Why the sign-in at the identity provider has failed. */
   refusal?: unknown;
 }
 
-/** Changes when the page has to start afresh. */
+/** Return a key for the caller and their roles. When the key changes, the page must reset its state. */
 export const identityOf = (caller: Caller | null) => JSON.stringify(caller);
 
-/** Also notices what another tab has done, since all tabs share the cookie. */
+/** Poll the session, and recheck it after a 401. Tabs share the cookie, so this notices changes in other tabs too. */
 export function useSession() {
   const session = useQuery({ queryKey, queryFn: load, ...every(SESSION_MS) });
   const { refetch } = session;
@@ -46,13 +46,13 @@ async function load({ signal }: { signal: AbortSignal }): Promise<Session> {
   return { caller, hasEnded: !caller && Boolean(before.caller?.accounts) };
 }
 
-/** Before the next caller's page is drawn, so that it never has what the last one was shown. */
+/** Clear cached responses, except the session. Call before rendering for a new user, who must not see the old data. */
 function forgetAnswers() {
   queryClient.removeQueries({ predicate: (query) => query.queryKey[0] !== queryKey[0] });
   queryClient.getMutationCache().clear();
 }
 
-/** Trades the token for a cookie that scripts cannot read. The token itself is kept nowhere. */
+/** Exchange the token for a session cookie that scripts cannot read. The token itself is not stored. */
 export async function signIn(token: string) {
   if (!/^[!-~]+$/.test(token)) {
     throw new ApiError("A token is one word of ASCII characters. Paste it again, with nothing around it.");
@@ -68,6 +68,6 @@ export async function signOut() {
   await http.DELETE("/api/session");
   await queryClient.cancelQueries({ queryKey });
   forgetAnswers();
-  rememberColumns(null); // they name metrics and parameters of the caller's projects
+  rememberColumns(null); // the columns name metrics and parameters of the caller's projects
   queryClient.setQueryData<Session>(queryKey, { caller: null, hasEnded: false });
 }

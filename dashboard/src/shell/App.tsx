@@ -17,14 +17,14 @@ export function App() {
   const caller = session.data?.caller ?? null;
   const { pathname } = useLocation();
   const main = useRef<HTMLElement>(null);
-  const subject = pathname.split("/", 3).join("/"); // the tabs of a job keep focus and position
+  const subject = pathname.split("/", 3).join("/"); // switching a job's tabs keeps focus and scroll position
   const shown = useRef(subject);
 
-  useEffect(() => preloadPage(pathname), [pathname]); // while the session is checked
+  useEffect(() => preloadPage(pathname), [pathname]); // load the page's code while the session is checked
   useEffect(() => {
     if (shown.current === subject) return;
     shown.current = subject;
-    if (caller) main.current?.focus({ preventScroll: true }); // the sign-in keeps it in its field
+    if (caller) main.current?.focus({ preventScroll: true }); // the sign-in form keeps the focus in its field
     scrollTo(0, 0);
   }, [subject, caller]);
 

@@ -5,7 +5,7 @@ import { Page } from "@/ui/Page";
 type Props = { resetKey: string; children: ReactNode };
 type State = { resetKey?: string; message: string | null };
 
-/** Keeps the header usable when a page fails, as when its script has gone with the node or with an upgrade. */
+/** An error boundary that keeps the header usable if a page fails, as when an outage or upgrade removes its script. */
 export class CrashBoundary extends Component<Props, State> {
   override state: State = { message: null };
 

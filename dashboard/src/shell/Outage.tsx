@@ -10,7 +10,7 @@ import { otherNodes, type Staleness, stalenessOf } from "./staleness";
 const LOOK_MS = 1000;
 const NODES_MS = 60_000;
 
-/** Says when what the page shows is old, and offers the same page at other nodes. */
+/** A banner that warns of stale data or a missing leader, with links to the same page on other nodes. */
 export function Outage() {
   const leader = useLeader();
   const nodes = api.useQuery("get", "/api/cluster/nodes", {}, every(NODES_MS)).data?.nodes;

@@ -1,4 +1,4 @@
-// Which page an address shows. Each is loaded when it is first needed.
+// The routes. Each page's code is loaded when it is first needed.
 
 import { Link, matchPath, Route, Routes } from "react-router";
 import { onDemand } from "@/ui/onDemand";

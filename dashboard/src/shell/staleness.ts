@@ -5,11 +5,11 @@ const MAX_OFFERED = 4;
 
 export interface Staleness {
   message: string;
-  /** By the node's clock. */
+  /** The time of the last successful fetch, in Unix milliseconds by the node's clock. */
   updatedAt: number;
 }
 
-/** Of the oldest data that is still shown although asking for it again has failed. */
+/** Return the error and fetch time of the oldest data still shown after a failed refetch, or null if there is none. */
 export function stalenessOf(queries: readonly { error: unknown; dataUpdatedAt: number }[]): Staleness | null {
   const [oldest] = queries
     .filter(({ error, dataUpdatedAt }) => error && !isFinal(error) && dataUpdatedAt)
@@ -19,7 +19,10 @@ export function stalenessOf(queries: readonly { error: unknown; dataUpdatedAt: n
 
 type Node = { name: string; http: string; self: boolean; status: string; leader: boolean };
 
-/** Those that were last known to serve, the leader first. A node of an earlier version may give any text as its URL. */
+/**
+ * Return a few other nodes that were last known to be alive, the leader first.
+ * Skip nodes without an HTTP(S) URL: an earlier version may report any text as its URL.
+ */
 export function otherNodes(nodes: readonly Node[]): Node[] {
   return nodes
     .filter((node) => !node.self && node.status === "ALIVE" && /^https?:\/\//.test(node.http))

@@ -20,7 +20,7 @@ export function Panel({ children }: { children: ReactNode }) {
   return <div className={`${styles.card} pad`}>{children}</div>;
 }
 
-/** In place of a list: why it is empty, and what to do. */
+/** A placeholder for an empty list, which says why it is empty and what to do. */
 export function Empty({ children }: { children: ReactNode }) {
   return <p className={styles.empty}>{children}</p>;
 }

@@ -3,7 +3,7 @@ import { createPortal } from "react-dom";
 import { Form, type FormProps } from "./Form";
 import styles from "./ui.module.css";
 
-/** Open for as long as it is rendered. The browser keeps the focus in it, and returns it afterwards. */
+/** A modal dialog, open while it is rendered. The browser traps the focus in it, and restores it afterwards. */
 export function Dialog({ title, onClose, children }: { title: string; onClose(): void; children: ReactNode }) {
   const element = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => {
@@ -30,14 +30,14 @@ export function Dialog({ title, onClose, children }: { title: string; onClose():
 interface ActionProps<T> extends Omit<FormProps<T>, "onCancel"> {
   /** The text of the button that opens the dialog. */
   label: string;
-  /** Its name for screen readers, where a table has one such button in each row. */
+  /** The button's name for screen readers, for tables that have such a button in each row. */
   ariaLabel?: string;
   title: string;
   primary?: boolean;
   disabled?: boolean;
 }
 
-/** A button that asks before it acts. Its children are the dialog's text and fields. */
+/** A button that opens a confirmation dialog. Its children are the dialog's text and fields. */
 export function Action<T>({ label, ariaLabel, title, primary, disabled, onDone, ...form }: ActionProps<T>) {
   const [isOpen, setOpen] = useState(false);
   const close = () => setOpen(false);

@@ -10,12 +10,15 @@ export interface FormProps<T> {
   danger?: boolean;
   submit(values: FormData): Promise<T>;
   onDone?(result: T): void;
-  /** With it, there is a second button. */
+  /** The handler of the Back button, which is shown only if this is set. */
   onCancel?(): void;
   children?: ReactNode;
 }
 
-/** Submits once at a time. A refusal is shown in it, and what was typed stays. After a success the page reloads its data. */
+/**
+ * A form that allows one submission at a time. A failure shows the error and keeps the input.
+ * A success refetches the page's data.
+ */
 export function Form<T>({ confirm, danger, submit, onDone, onCancel, children }: FormProps<T>) {
   const mutation = useMutation({
     mutationFn: submit,
@@ -55,7 +58,7 @@ export function Form<T>({ confirm, danger, submit, onDone, onCancel, children }:
 interface FieldProps {
   label: string;
   hint?: ReactNode;
-  /** Spread the argument into the control. */
+  /** Render the input control, which must spread `control` into its props. */
   children(control: { id: string; "aria-describedby": string | undefined }): ReactNode;
 }
 
@@ -74,10 +77,10 @@ export function Field({ label, hint, children }: FieldProps) {
   );
 }
 
-/** Puts short fields side by side. */
+/** A layout that puts short fields side by side. */
 export function FieldPairs({ children }: { children: ReactNode }) {
   return <div className={styles.pairs}>{children}</div>;
 }
 
-/** The text of a form's field. */
+/** Return the trimmed text of a form field. */
 export const textOf = (values: FormData, name: string) => String(values.get(name) ?? "").trim();

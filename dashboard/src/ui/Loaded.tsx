@@ -8,7 +8,7 @@ interface Props<T> {
   children(data: T): ReactNode;
 }
 
-/** Shows a query's data. That stays while the node is unavailable; the header then says how old it is. */
+/** A query's data, error or loading state. Data stays while the node is unavailable; the header then shows its age. */
 export function Loaded<T>({ query: { data, error }, children }: Props<T>) {
   if (data !== undefined && !isFinal(error)) return children(data);
   if (error) return <Problem error={error} />;

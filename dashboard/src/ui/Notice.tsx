@@ -11,7 +11,7 @@ export function Notice({ tone = "warn", children }: { tone?: Tone; children: Rea
   );
 }
 
-/** An error, which screen readers announce; nothing without one. */
+/** An error message that screen readers announce. Nothing is rendered without an error. */
 export function Problem({ error }: { error: unknown }) {
   return error ? (
     <div className={styles.notice} data-tone="bad" role="alert">

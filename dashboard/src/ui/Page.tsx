@@ -2,10 +2,10 @@ import { type ReactNode, useEffect } from "react";
 
 interface Props {
   title: string;
-  /** Stands beside the heading, such as a status. */
+  /** The content beside the heading, such as a status. */
   badge?: ReactNode;
   actions?: ReactNode;
-  /** Follows the title in the browser's tab. */
+  /** The text after the title in the browser's tab. */
   state?: string;
   children: ReactNode;
 }

@@ -10,12 +10,12 @@ export function Pill({ tone = "idle", children }: { tone?: Tone; children: React
   );
 }
 
-/** Of a job or a node. */
+/** A coloured badge with the status of a job or a node. */
 export function Status({ status }: { status: string }) {
   return <Pill tone={toneOf(status)}>{status.toLowerCase()}</Pill>;
 }
 
-/** `value` is from 0 to 1. */
+/** A progress bar for a `value` from 0 to 1. */
 export function Progress({ value, label, tone = "go" }: { value: number; label: string; tone?: Tone }) {
   return <progress className={styles.progress} data-tone={tone} value={value} aria-label={label} />;
 }

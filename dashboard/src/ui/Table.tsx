@@ -4,15 +4,15 @@ import styles from "./ui.module.css";
 export interface Column<T> {
   heading: string;
   cell(row: T): ReactNode;
-  /** A number is aligned right; text wraps. */
+  /** The kind of content: numbers are right-aligned, and text wraps. */
   kind?: "number" | "text";
-  /** Only screen readers get the heading, as above buttons. */
+  /** Whether the heading is for screen readers only, as for a column of buttons. */
   unseen?: boolean;
 }
 
 interface Props<T> {
   label: string;
-  /** Those that are false are left out. */
+  /** The columns to show. Entries that are `false` are skipped. */
   columns: readonly (Column<T> | false)[];
   rows: readonly T[];
   keyOf(row: T, index: number): Key;
@@ -46,7 +46,7 @@ export function Table<T>({ label, columns, rows, keyOf }: Props<T>) {
   );
 }
 
-/** The look of a table, for one that makes its own rows. It scrolls sideways where it does not fit. */
+/** A styled table for callers that render their own rows. The table scrolls sideways if it does not fit. */
 export function TableFrame({ label, children }: { label: string; children: ReactNode }) {
   return (
     // biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard scrolls only what has the focus

@@ -1,7 +1,7 @@
 import { NavLink } from "react-router";
 import styles from "./ui.module.css";
 
-/** The parts of a page, each with an address of its own. */
+/** A tab bar that links to the parts of a page, each with its own URL. */
 export function Tabs({ label, tabs }: { label: string; tabs: readonly (readonly [path: string, name: string])[] }) {
   return (
     <nav className={styles.tabs} aria-label={label}>
@@ -21,7 +21,7 @@ interface ChoiceProps<T> {
   onChange(value: T): void;
 }
 
-/** One of a few options, side by side. */
+/** A row of buttons for selecting one of a few options. */
 export function Choice<T extends string>({ label, options, value, onChange }: ChoiceProps<T>) {
   return (
     <fieldset className={styles.choice} aria-label={label}>

@@ -1,7 +1,7 @@
 import { ago } from "@/model/format";
 import { dateAndTime, type Instant, withZone } from "@/model/times";
 
-/** With its date, or with `relative` how long ago. */
+/** A timestamp, shown as date and time, or with `relative` as how long ago it was. */
 export function Time({ at, relative = false }: { at: Instant | null | undefined; relative?: boolean }) {
   if (at == null) return "–";
   return (

@@ -1,8 +1,8 @@
 import { type ComponentType, useEffect, useState } from "react";
 
 /**
- * A component whose script is loaded when it is first shown. React's own `lazy` needs Suspense, which holds content back
- * for 300 ms once it has shown its fallback; a job's tab would wait for that twice before it asks for its data.
+ * Return a component whose code is loaded when it is first rendered. React's `lazy` needs Suspense, which delays
+ * content by 300 ms once it has shown its fallback; a job's tab would wait for that twice before fetching its data.
  */
 export function onDemand<Props extends object>(load: () => Promise<{ default: ComponentType<Props> }>) {
   let loaded: ComponentType<Props> | undefined;
@@ -25,7 +25,7 @@ export function onDemand<Props extends object>(load: () => Promise<{ default: Co
     if (error) throw error;
     return Component ? <Component {...props} /> : <div aria-busy="true" />;
   }
-  /** Loads it while something else is still awaited. A failure is reported when it is shown. */
+  /** Start loading the code early, while something else is pending. A failure is reported only on rendering. */
   OnDemand.preload = () => void get().catch(() => {});
   return OnDemand;
 }

@@ -1,6 +1,6 @@
 import { type Cell, toCsv } from "@/model/csv";
 
-/** Has the browser download what the page has made. */
+/** Make the browser download `content` as a file. */
 export function saveFile(name: string, content: Blob) {
   const link = Object.assign(document.createElement("a"), { href: URL.createObjectURL(content), download: name });
   link.click();

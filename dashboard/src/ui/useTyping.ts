@@ -2,7 +2,7 @@ import { useEffect, useEffectEvent, useState } from "react";
 
 const PAUSE_MS = 300;
 
-/** Holds back what is typed into a field until typing pauses, or until `flush`. `typed` is null while nothing is held. */
+/** Debounce a text field: call `apply` when typing pauses, or on `flush`. `typed` is the pending text, or null. */
 export function useTyping(apply: (text: string) => void) {
   const [typed, setTyped] = useState<string | null>(null);
   function flush() {

@@ -8,7 +8,7 @@ import { curveOf } from "./model/curve";
 import { PAGE_POINTS, unthinned } from "./model/unthinned";
 import { useSetting } from "./setting";
 
-/** About as many as a spreadsheet opens. */
+/** The row limit of an export, about as many rows as a spreadsheet can open. */
 const MAX_ROWS = 1_000_000;
 const NAMES_PER_REQUEST = 16;
 

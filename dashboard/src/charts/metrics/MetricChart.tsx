@@ -10,7 +10,7 @@ import { type Moment, useSetting } from "./setting";
 import { useCurves } from "./useCurves";
 
 export const HEIGHTS = { small: 180, large: 300 };
-/** A failure often comes a little after the last point. The axis grows by this share at most to show it. */
+/** The largest fraction by which the x axis extends to show a mark. A failure often comes just after the last point. */
 const REACH = 0.25;
 
 function markOf({ step, lastStep, time, ...mark }: Moment, axis: Axis, curve: Curve | undefined): Mark {
@@ -38,11 +38,11 @@ function withMarks([low, high]: Range, marks: readonly Mark[]): Range | null {
 interface Props {
   metric: string;
   size: keyof typeof HEIGHTS;
-  /** Follows the remarks. */
+  /** Extra text after the remarks below the chart. */
   note?: string;
 }
 
-/** One metric, fetched and shown as the page's setting says. */
+/** A chart of one metric, fetched and displayed according to the page's `SettingContext`. */
 export function MetricChart({ metric, size, note }: Props) {
   const { source, view, change, moments = [], highlight, hidden } = useSetting();
   const { axis, smoothing } = view;

@@ -7,20 +7,20 @@ import { groupsOf, matching } from "./model/groups";
 import { listText, toggle } from "./model/view";
 import { useSetting } from "./setting";
 
-/** A larger group begins closed, or it would push all that follow out of reach. */
+/** The size above which a group starts collapsed, because it would push the following groups too far down. */
 const MAX_OPEN = 24;
-/** Charts this near to the window are drawn, so that they are there when they come into view. */
+/** The margin around the viewport within which charts are drawn, so that they are ready when scrolled into view. */
 const AHEAD = "250px";
-/** So few are all drawn, also for printing and for screen readers. */
+/** The number of charts up to which all are drawn even off screen, for printing and for screen readers. */
 const FEW = 12;
 
 interface Props {
   names: readonly string[];
-  /** Asks for a large chart of a metric. It has to keep its identity. */
+  /** The callback that enlarges a metric's chart. Its identity must be stable across renders. */
   onChoose(name: string): void;
 }
 
-/** The metrics that the search finds, in groups. Only those in view are fetched and drawn. */
+/** A grouped grid of charts for the metrics that match the search. Only charts in view are fetched and drawn. */
 export function MetricGrid({ names, onChoose }: Props) {
   const { view, change } = useSetting();
   const groups = useMemo(() => {

@@ -29,7 +29,7 @@ export function MetricSearch({ among }: { among: number }) {
   );
 }
 
-/** The controls that apply to all charts of a page, between the page's own. */
+/** The controls for all charts of a page, placed between the page's own controls `first` and `children`. */
 export function Toolbar({ first, children }: { first?: ReactNode; children?: ReactNode }) {
   const { view, change } = useSetting();
   return (

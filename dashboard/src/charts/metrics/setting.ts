@@ -4,22 +4,22 @@ import type { Mark } from "../line";
 import type { Source } from "./model/source";
 import { type View, viewOf } from "./model/view";
 
-/** Something that happened at a step, to be marked on any axis. Without a `time`, it gets that of the nearest point. */
+/** An event at a step, to be marked on any kind of x axis. `time` defaults to the time of the nearest point. */
 export interface Moment extends Omit<Mark, "x" | "until"> {
   step: number;
-  /** Makes it a band. */
+  /** The event's last step, which makes the mark a band. */
   lastStep?: number;
   time?: number;
 }
 
-/** What all charts of a page have in common. */
+/** The data source and display options that all charts of a page share. */
 export interface Setting {
   source: Source;
   view: View;
-  /** Without it, the charts cannot be zoomed. */
+  /** The function that updates the URL's query parameters. Without it, the charts cannot be zoomed. */
   change?: ReturnType<typeof useAddress>[1];
   moments?: readonly Moment[];
-  /** Numbers in the palette. */
+  /** The palette index of the highlighted curve. `hidden` holds palette indexes too. */
   highlight?: number | null;
   hidden?: ReadonlySet<number>;
 }

@@ -7,15 +7,15 @@ import type { Axis, Range } from "../line";
 import { refined, stepsToRefine } from "./model/curve";
 import type { Source, Wish } from "./model/source";
 
-/** The last points of a job may reach this node a little after its end. */
+/** How long to keep polling after a job ends, since its last points may reach this node a little later. */
 const AFTER_END_MS = 6000;
-/** Charts that were scrolled past must not fill the memory. */
+/** How long unused curves stay cached. Charts that were scrolled past must not fill the memory. */
 const KEPT_MS = 30_000;
 
 export const mayReport = (job: { status: JobStatus; finished_at?: string | null }) =>
   !isDone(job) || now() - Date.parse(job.finished_at ?? "") < AFTER_END_MS;
 
-/** Options of a query that is repeated for as long as `refreshMs` says. All ask on the same beat, and so together. */
+/** Return query options that poll at `refreshMs`, aligned to the clock so that all such queries refetch together. */
 export const onBeat = (refreshMs: Source["refreshMs"]) => ({
   refetchInterval(query: { state: { error: unknown } }) {
     const ms = refreshMs();
@@ -33,7 +33,7 @@ function useWish(source: Source, metric: string, wish: Wish, enabled = true) {
   });
 }
 
-/** The whole curves at once, and finer points of the range as soon as they have come. */
+/** Fetch a metric's whole curves first, then merge in higher-resolution points for `range` when they arrive. */
 export function useCurves(source: Source, metric: string, axis: Axis, range: Range | null, large: boolean) {
   const points = Math.round(Math.max(128, Math.min(1000, 4000 / source.curves))) * (large ? 2 : 1);
   const whole = useWish(source, metric, { steps: null, points });

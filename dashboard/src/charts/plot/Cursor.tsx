@@ -8,7 +8,7 @@ import { isDrawable, MARGINS, type Picture, shareOf } from "./picture";
 import { moved, type Reading, readingsAt, snap, zoomed } from "./reading";
 
 const MAX_READINGS = 8;
-/** As shares of the chart's width. */
+/** The shortest drag that zooms, and the distance that counts as near the cursor, as fractions of the chart's width. */
 const [LEAST_DRAG, NEAR] = [0.015, 0.015];
 
 const percent = (share: number) => `${100 * share}%`;
@@ -19,12 +19,12 @@ interface Props {
   onZoom?(range: Range | null): void;
 }
 
-/** Lies over the plotting area: reads values by pointer and keys, and selects a range. */
+/** An overlay on the plot area for reading values by pointer or keyboard, and for selecting a range to zoom to. */
 export function Cursor({ label, picture, onZoom }: Props) {
   const { lines, range, axis, read, scale, log } = picture;
   const [low, high] = range;
   const [x, setX] = useCursor();
-  /** The pointer's height from 0 to 1, while this is the chart that is being read. */
+  /** The pointer's height from 0 to 1, or null unless the user is pointing at this chart or has focused it. */
   const [active, setActive] = useState<number | null>(null);
   const [drag, setDrag] = useState<Range | null>(null);
   const look = useLook();

@@ -1,11 +1,11 @@
-// Lines and marks on the canvas. uPlot's own series would need the same x for all lines, and take NaN for a number.
+// Draws lines and marks on the canvas. uPlot's own series need the same x for all lines, and treat NaN as a number.
 
 import type uPlot from "uplot";
 import { isNumber, type Line, touches } from "../line";
 import { type Look, penOf } from "../palette";
 import { isDrawable, type Picture, shareOf } from "./picture";
 
-/** A line with so few points shows each of them. */
+/** The number of points up to which a line shows a dot for each. */
 const FEW_POINTS = 24;
 const MANY_LINES = 8;
 

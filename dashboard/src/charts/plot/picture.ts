@@ -1,9 +1,9 @@
-// All that is needed to draw a chart, worked out from its lines.
+// Computes a chart's range, scale, labels and margins from its lines.
 
 import { type Axis, type Format, isNumber, type Line, type Mark, type Range, rangeOf, valuesIn } from "../line";
 import { linearScale, logScale, type Scale, tickLabels } from "../scale";
 
-/** Around the plotting area, in pixels. The left margin depends on the labels. */
+/** The margins around the plot area, in pixels. The left margin depends on the labels. */
 export const MARGINS = { top: 10, right: 28, bottom: 26 };
 const PIXELS_PER_TICK = 34;
 const LABEL = { least: 46, perCharacter: 7, gap: 12 };
@@ -18,9 +18,9 @@ export interface Drawing {
   /** The ends of the value axis, such as 0 and a capacity. Values beyond them are still shown. */
   min?: number;
   max?: number;
-  /** The number in the palette of the line that stands out. */
+  /** The palette index of the highlighted line. */
   highlight?: number | null;
-  /** Whether values are read with the name of their line; by default, if there are several. */
+  /** Whether the cursor shows the line's name with each value; by default only for several lines. */
   named?: boolean;
 }
 
@@ -29,7 +29,7 @@ export interface Picture extends Drawing {
   scale: Scale;
   labels: string[];
   left: number;
-  /** For the cursor: values that are drawn apart also read differently. */
+  /** Format a value for the cursor, with enough digits to distinguish values that are drawn a pixel apart. */
   read(value: number): string;
 }
 
@@ -49,5 +49,5 @@ export function pictureOf(drawing: Drawing, [from, to]: Range): Picture {
   return { ...drawing, range, scale, labels, left, read: (value) => format(value, perPixel) };
 }
 
-/** From 0 at the left edge to 1 at the right. */
+/** Return the position of `x` in a range, from 0 at the left edge to 1 at the right. */
 export const shareOf = (x: number, [low, high]: Range) => (x - low) / (high - low);

@@ -1,4 +1,4 @@
-// What the cursor points at, and where keys take it.
+// Finds the values under the cursor, and moves the cursor by keyboard.
 
 import { countBelow, isWithin, type Line, nearest, type Range } from "../line";
 
@@ -10,14 +10,14 @@ export interface Reading {
   smooth?: number | null;
 }
 
-/** The point of any line in the range that is nearest to `x`. */
+/** Return the x of the point nearest to `x` on any line within `range`, or null if there is none. */
 export function snap(lines: readonly Line[], x: number, range: Range): number | null {
   const near = lines.flatMap(({ x: xs }) => xs.slice(Math.max(0, countBelow(xs, x) - 1), countBelow(xs, x) + 1));
   const candidates = near.filter((one) => isWithin(one, range)).sort((a, b) => a - b);
   return candidates[nearest(candidates, x)] ?? null;
 }
 
-/** The nearest value of each line. One that ends more than `slack` before `x`, or begins after it, has none. */
+/** Return each line's value nearest to `x`. Skip a line if `x` is more than `slack` beyond either of its ends. */
 export function readingsAt(lines: readonly Line[], x: number, slack: number): Reading[] {
   return lines.flatMap((line, number) => {
     const i = nearest(line.x, x);
@@ -28,7 +28,7 @@ export function readingsAt(lines: readonly Line[], x: number, slack: number): Re
   });
 }
 
-/** Where a key moves the cursor; undefined for any other key. */
+/** Return the cursor's x after a key press, or undefined if the key is not a navigation key. */
 export function moved(key: string, lines: readonly Line[], x: number, range: Range): number | null | undefined {
   const [low, high] = range;
   if (key === "Home" || key === "End") return snap(lines, key === "Home" ? low : high, range);
@@ -45,7 +45,7 @@ export function moved(key: string, lines: readonly Line[], x: number, range: Ran
   return isWithin(next, range) ? next : x;
 }
 
-/** A range that is `factor` times as long, in which `x` keeps its place. */
+/** Return the range scaled by `factor` around `x`, which keeps its position on screen. */
 export const zoomed = ([low, high]: Range, x: number, factor: number): Range => [
   x - (x - low) * factor,
   x + (high - x) * factor,

@@ -10,7 +10,7 @@ const UNITS = [
   ["min", 60],
 ] as const;
 
-/** Of an axis of steps or of elapsed time. */
+/** Return the ticks and labels for an x axis of steps or of elapsed time. */
 export function xTicks(axis: Axis, [low, high]: Range, width: number): { ticks: number[]; labels: string[] } {
   const wanted = Math.max(2, Math.floor(width / PIXELS_PER_TICK));
   if (axis === "step") {

@@ -2,7 +2,7 @@ import type { Schema } from "@/api/client";
 import { notRecorded, type Recording } from "../recording";
 import { allowOnly } from "./query";
 
-/** The recorded jobs have a few files each, and no folders. */
+/** List a job's files that match the search. The recorded jobs have only a few files each, and no folders. */
 export function files(recording: Recording, query: URLSearchParams, jobId: string): Schema["JobFileList"] {
   allowOnly(query, "path", "search", "folders", "limit", "cursor");
   if (query.get("path") || query.get("cursor")) throw notRecorded("This folder");

@@ -1,4 +1,4 @@
-// Runs with the same value of a field, and the mean and range of their numbers.
+// Groups runs by the value of a field, and computes the mean and range of their numeric columns.
 
 import type { Schema } from "@/api/client";
 import { standing } from "@/model/statuses";

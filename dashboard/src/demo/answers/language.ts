@@ -1,4 +1,5 @@
-// Filters and orders of runs, such as `metrics.loss < 0.5 and tags.size = small`, as distroml/http/experiments has them.
+// Parses run filters, such as `metrics.loss < 0.5 and tags.size = small`, and sort orders.
+// Mirrors distroml/http/experiments.
 
 import type { Schema } from "@/api/client";
 import { ApiError } from "@/api/errors";
@@ -8,11 +9,11 @@ import { matcher } from "./query";
 type Run = Schema["RunView"];
 export type Value = string | number | boolean;
 export interface Field {
-  /** The same however the field is spelled. */
+  /** The field's canonical name, the same however its prefix is spelled. */
   key: string;
   isTime?: boolean;
   of(run: Run): Value | null;
-  /** The value that a text in a filter stands for. */
+  /** Parse a literal in a filter as a value of this field. */
   parse(text: string): Value;
 }
 
@@ -58,7 +59,7 @@ class Scanner {
     throw new ApiError(`${this.parameter}, at character ${place}: expected ${what}.`, INVALID, this.parameter);
   }
 
-  /** A word, or a text in quotes, in which a quote is written twice. */
+  /** Consume a bare word or a quoted string, in which a quote is escaped by doubling it. */
   word(pattern: RegExp, what: string): string {
     const quoted = this.take(/'(?:[^']|'')*'|"(?:[^"]|"")*"|`(?:[^`]|``)*`/);
     if (!quoted) return this.expect(pattern, what);
@@ -93,14 +94,14 @@ function attribute(key: string): Field | undefined {
   return plain && { ...field, of: (run) => run[plain] };
 }
 
-/** Tags are text, and 9 comes before 10. */
+/** Convert a numeric or boolean value to a number. Tags are strings, but "9" must sort before "10". */
 function typed(value: Value): Value {
   if (typeof value !== "string") return Number(value);
   if (/^(true|false)$/i.test(value)) return Number(value.toLowerCase() === "true");
   return value.trim() && !Number.isNaN(Number(value)) ? Number(value) : value;
 }
 
-/** Below, at or above 0; NaN for a number and a text. */
+/** Compare two values. Return -1, 0 or 1, or NaN if one is a number and the other is text. */
 function orderOf(left: Value, right: Value): number {
   const [a, b] = [typed(left), typed(right)];
   return typeof a === typeof b ? Number(a > b) - Number(a < b) : Number.NaN;
@@ -116,7 +117,7 @@ export function parseFilter(text: string): (run: Run) => boolean {
   return (run) => conditions.every((holds) => holds(run));
 }
 
-/** As in SQL, a run that lacks a field meets no condition on it except `is null`. */
+/** Parse one condition into a predicate. As in SQL, a run that lacks the field matches only `is null`. */
 function condition(scanner: Scanner): (run: Run) => boolean {
   const field = scanner.field();
   if (scanner.take(/is\b/)) {
@@ -149,7 +150,7 @@ function testOf(scanner: Scanner, field: Field): (held: Value) => boolean {
   return (held) => (holds ? holds(orderOf(held, value)) : orderOf(held, value) === 0);
 }
 
-/** A comma list. In an order, `sign` is -1 for a field that is descending. */
+/** Parse a comma-separated list of fields. `sign` is -1 for a field to be sorted in descending order. */
 export function parseFields(text: string, parameter: string): (Field & { sign: number })[] {
   const scanner = new Scanner(text, parameter);
   const fields = [];
@@ -166,7 +167,7 @@ export function parseSort(text: string): (a: Run, b: Run) => number {
   return (a, b) => orders.map(({ of, sign }) => byValue(of(a), of(b), sign)).find(Boolean) ?? 0;
 }
 
-/** In either direction numbers come first, then text, then what is missing. */
+/** Compare two values for sorting. In either direction, numbers come first, then text, then nulls. */
 export function byValue(a: Value | null, b: Value | null, sign = 1): number {
   const rank = (value: Value | null) => (value === null ? 2 : Number(typeof typed(value) === "string"));
   return rank(a) - rank(b) || (a === null || b === null ? 0 : sign * orderOf(a, b));

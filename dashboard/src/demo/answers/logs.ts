@@ -1,4 +1,4 @@
-// Pages, searches and downloads of a log, from all of its lines. A cursor is the number of lines before it.
+// Serves pages, searches and downloads from a complete recorded log. A cursor is the number of lines before it.
 
 import type { Schema } from "@/api/client";
 import { notRecorded, type Recording } from "../recording";
@@ -16,7 +16,7 @@ function filterOf(query: URLSearchParams): (line: Line) => boolean {
   const fold = (text: string) => (query.get("match_case") === "true" ? text : text.toLowerCase());
   const [rank, text] = [numberIn(query, "rank"), fold(query.get("text") ?? "")];
   const [since, until] = [Date.parse(query.get("since") ?? ""), Date.parse(query.get("until") ?? "")];
-  // A time that is not given is NaN, with which no comparison holds.
+  // An omitted `since` or `until` is NaN, so comparisons with it are false.
   const isInTime = (at: number) => !(at < since || at >= until);
   return (one) => one.rank === (rank ?? one.rank) && fold(one.line).includes(text) && isInTime(Date.parse(one.at));
 }

@@ -15,7 +15,7 @@ export const SEARCH = [
   ...["sort", "columns", "offset", "limit", "cursor"],
 ];
 
-/** Newest first. */
+/** Return the recorded runs that match the query's filters, newest first. */
 export function selected(recording: Recording, query: URLSearchParams): Run[] {
   const statuses = query.getAll("status").flatMap((list) => list.toUpperCase().split(","));
   const isNamed = matcher(query.get("name") ?? "*", "*?");
@@ -47,7 +47,7 @@ function hasWords({ name, job_id, run_id, submitted_by, group, notes, tags }: Ru
     .every((word) => text.includes(word));
 }
 
-/** Runs have all of their fields, whatever `columns` names. */
+/** Return one sorted page of the matching runs. Each run has all of its fields, regardless of `columns`. */
 export function search(recording: Recording, query: URLSearchParams): Schema["RunList"] {
   allowOnly(query, ...SEARCH);
   const runs = selected(recording, query).sort(parseSort(query.get("sort") ?? ""));
@@ -55,11 +55,11 @@ export function search(recording: Recording, query: URLSearchParams): Schema["Ru
   return { runs: items, total: runs.length, next_cursor };
 }
 
-/** For the lists of jobs and of their summaries, which take the same parameters. */
+/** Return a handler for the list of jobs or of job summaries, which take the same parameters. */
 export function listOf(path: string, member: string) {
   return (recording: Recording, query: URLSearchParams) => {
     allowOnly(query, ...SELECTORS, "evicted", "limit", "cursor");
-    // The recorded cluster is far below its limit of jobs.
+    // No job was evicted: the recorded cluster is far below its job limit.
     const ids = query.get("evicted") === "true" ? [] : selected(recording, query).map((run) => run.job_id);
     const all = recording.read<Record<string, { job_id: string }[]>>(path);
     const { items, next_cursor } = pageOf(all[member]?.filter((one) => ids.includes(one.job_id)) ?? [], query);

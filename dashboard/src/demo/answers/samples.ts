@@ -5,7 +5,7 @@ import { numberIn } from "./query";
 const FIRST = 50;
 const DRAWS = 3;
 
-/** The recording has the first samples of each dataset, the longest, and a few random draws. */
+/** Return a dataset preview. The recording has only the first samples, the longest, and a few random draws. */
 export function samples(recording: Recording, query: URLSearchParams, reference: string): Schema["Preview"] {
   const read = (more: string) =>
     recording.read<Schema["Preview"]>(`/api/datasets/${reference}/samples?project=${query.get("project")}&${more}`);

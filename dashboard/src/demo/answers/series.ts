@@ -1,4 +1,4 @@
-// Ranges of curves, and comparisons, from the whole curves. Those are short, and are never thinned.
+// Serves step ranges and run comparisons from the complete recorded curves, which are short and never downsampled.
 
 import type { Schema } from "@/api/client";
 import { notRecorded, type Recording } from "../recording";
@@ -29,7 +29,7 @@ export function metrics(recording: Recording, query: URLSearchParams, jobId: str
   return { ...whole, series: names.map((name) => rangeOf(whole.series, name, from, to)) };
 }
 
-/** The recording has a comparison of each run by itself, with its best values. */
+/** Compare runs by merging their recorded single-run comparisons, which hold each run's best values. */
 export function compare(recording: Recording, wish: Schema["CompareRequest"]): Comparison {
   const known = recording.read<Schema["RunList"]>("/api/experiments").runs;
   const alone = wish.run_ids.map((id) => {
@@ -58,7 +58,7 @@ export function compare(recording: Recording, wish: Schema["CompareRequest"]): C
   return { runs, ...paramsOf(runs), metric_names, metrics: names.map(compared) };
 }
 
-/** Those that most runs have come first, and among these the losses. */
+/** Return the runs' metric names, the most common first. Among equally common names, losses come first. */
 function metricNames(runs: readonly Run[]): string[] {
   const all = runs.flatMap((run) => Object.keys(run.metrics));
   const weight = (name: string) => 2 * all.filter((one) => one === name).length + Number(name.includes("loss"));

@@ -1,5 +1,5 @@
-// All JSX is compiled against this folder (vite.config.ts), so that no page can forget `visible`: without it, a file
-// or a tag could pass for another.
+// All JSX is compiled against this folder (vite.config.ts), so that no page can forget to call `visible`. Without it,
+// control characters could make one file name or tag look like another.
 
 import { type ElementType, Fragment } from "react";
 import { visible } from "@/model/text";
@@ -9,7 +9,7 @@ function marked(children: unknown): unknown {
   return Array.isArray(children) ? children.map(marked) : children;
 }
 
-/** One of React's functions that make an element, with `visible` applied to the text that it shows. */
+/** Wrap one of React's element factories so that it applies `visible` to text children. */
 export function marking<Rest extends unknown[], Made>(
   make: (type: ElementType, props: unknown, ...rest: Rest) => Made,
 ) {

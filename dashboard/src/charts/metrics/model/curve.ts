@@ -1,4 +1,4 @@
-// A metric's series as the API has it, and as a line of a chart.
+// Converts a metric's series from the API into a line of a chart.
 
 import type { Schema } from "@/api/client";
 import { count, plural } from "@/model/format";
@@ -8,9 +8,9 @@ import { smoothed } from "./smoothing";
 export interface Point {
   step: number;
   value: number;
-  /** In Unix milliseconds; NaN if it is not known. */
+  /** The point's time in Unix milliseconds, or NaN if unknown. */
   time: number;
-  /** Of the values that this point stands for, and their weight. Thinning keeps only the extremes. */
+  /** The mean and weight of the values that this point represents. Downsampling keeps only extremes in `value`. */
   mean: number;
   weight: number;
 }
@@ -20,10 +20,10 @@ export interface Curve {
   name: string;
   colour: number;
   points: Point[];
-  /** Of the steps that were asked for: whether points were left out, and from which step on the nodes have all. */
+  /** Whether the requested steps were downsampled. `wholeFrom` is the first of them stored at full resolution. */
   isThinned: boolean;
   wholeFrom: number;
-  /** Where elapsed time begins, in Unix milliseconds. */
+  /** The zero of the elapsed time axis, in Unix milliseconds. */
   origin: number;
 }
 
@@ -50,7 +50,7 @@ export function xOf({ step, time }: Pick<Point, "step" | "time">, axis: Axis, or
   return axis === "step" ? step : axis === "time" ? time : (time - origin) / 1000;
 }
 
-/** The steps for which to fetch finer points; null if the curves have all points of that range. */
+/** Return the step range to fetch at a higher resolution, or null if the curves already have all points in `range`. */
 export function stepsToRefine(curves: readonly Curve[], axis: Axis, range: Range): Range | null {
   const thinned = curves.filter((curve) => curve.isThinned);
   if (!thinned.length) return null;
@@ -66,14 +66,14 @@ export function stepsToRefine(curves: readonly Curve[], axis: Axis, range: Range
   );
 }
 
-/** The whole curve, with the finer points of some steps in place of its own. */
+/** Return `whole` with its points in a step range replaced by the higher-resolution points of `part`. */
 export function refined(whole: Curve, part: Curve | undefined, [from, to]: Range): Curve {
   if (!part) return whole;
   const [before, after] = [
     whole.points.filter(({ step }) => step < from),
     whole.points.filter(({ step }) => step > to),
   ];
-  // Weights are in steps wherever a curve is thinned.
+  // In a downsampled curve, a point's weight is the number of steps that it covers.
   const inside = part.points.map((point, i) => ({
     ...point,
     weight: whole.isThinned ? point.step - (part.points[i - 1]?.step ?? point.step - 1) : point.weight,
@@ -81,7 +81,7 @@ export function refined(whole: Curve, part: Curve | undefined, [from, to]: Range
   return { ...part, origin: whole.origin, points: [...before, ...inside, ...after] };
 }
 
-/** `smoothing` is from 0 to 1, and relative to the steps in the range. */
+/** Convert a curve into a chart line. `smoothing` is from 0 to 1, relative to the number of steps in `range`. */
 export function lineOf(
   { name, colour, points, origin }: Curve,
   axis: Axis,
@@ -91,7 +91,7 @@ export function lineOf(
   const xs = points.map((point) => xOf(point, axis, origin));
   const shown = rangeOf(points.flatMap(({ step }, i) => (!range || isWithin(xs[i] ?? NaN, range) ? step : [])));
   const smooth = smoothing && shown ? smoothed(points, smoothing, shown[1] - shown[0]) : undefined;
-  // After a recovery, steps that were not done again yet are older than those before them.
+  // Sort by x: after a recovery, steps that have not been repeated yet have earlier times than the steps before them.
   const order = [...xs.keys()].filter((i) => isNumber(xs[i])).sort((a, b) => (xs[a] ?? 0) - (xs[b] ?? 0));
   return {
     name,
@@ -102,7 +102,7 @@ export function lineOf(
   };
 }
 
-/** What the picture alone would hide. `values` are those that are in view. */
+/** Return notes on what the chart cannot show, such as omitted points. `values` are the values in view. */
 export function remarksOn(curves: readonly Curve[], values: readonly number[], log: boolean): string[] {
   const isThinned = curves.some((curve) => curve.isThinned);
   const outlined = curves.filter(({ wholeFrom, points }) => wholeFrom > (points[0]?.step ?? Infinity));

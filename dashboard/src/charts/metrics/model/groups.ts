@@ -1,18 +1,18 @@
-// Which metrics a search finds, and under which headings they stand.
+// Searches metric names, and groups them by prefix.
 
 import { chooseMetric } from "@/model/metrics";
 import { inNaturalOrder } from "@/model/text";
 
 export interface Group {
-  /** With its separator; empty for the metrics that have none. */
+  /** The names' common prefix, including its separator; empty for the ungrouped metrics. */
   prefix: string;
   names: string[];
 }
 
-/** `train_loss` and `train_time` are no group yet, but `class_0` to `class_99` are. */
+/** The minimum group size for a `_` prefix: `class_0` to `class_99` qualify, `train_loss` and `train_time` do not. */
 const LEAST_WITH_UNDERSCORE = 6;
 
-/** Names that contain all words, in any case; `|` separates alternatives. */
+/** Return the names that contain all words of `search`, ignoring case; `|` separates alternatives. */
 export function matching(names: readonly string[], search: string): string[] {
   const alternatives = search
     .toLowerCase()
@@ -24,7 +24,7 @@ export function matching(names: readonly string[], search: string): string[] {
 
 const prefixOf = (name: string) => (/^[^/]+\//.exec(name) ?? /^[^._]+[._]/.exec(name))?.[0] ?? "";
 
-/** The group with the main loss comes first, and that loss first in it. */
+/** Group metric names by prefix. The main loss comes first in its group, and that group comes first. */
 export function groupsOf(names: readonly string[]): Group[] {
   const sizes = new Map<string, number>();
   for (const prefix of names.map(prefixOf)) sizes.set(prefix, (sizes.get(prefix) ?? 0) + 1);

@@ -7,10 +7,10 @@ interface Sample {
   weight: number;
 }
 
-/** At full strength, a value's influence falls to 1/e within this share of the steps in view. */
+/** The smoothing width at full strength: the fraction of the visible steps over which a weight decays to 1/e. */
 const WIDEST = 0.06;
 
-/** For each sample, the weighted mean of those before it and itself, whose weights fade with their distance in steps. */
+/** Return the running weighted mean up to and including each sample. Weights decay with the distance in steps. */
 function running(samples: readonly Sample[], width: number) {
   let [mean, weight, at] = [0, 0, samples[0]?.step ?? 0];
   return samples.map((sample) => {
@@ -18,7 +18,7 @@ function running(samples: readonly Sample[], width: number) {
     at = sample.step;
     if (isNumber(sample.mean)) {
       weight += sample.weight;
-      // As a correction, so that a constant stays exactly that.
+      // Update the mean incrementally, so that a constant series stays exactly constant.
       mean = weight === sample.weight ? sample.mean : mean + (sample.mean - mean) * (sample.weight / weight);
     }
     return { mean, weight };
@@ -26,8 +26,9 @@ function running(samples: readonly Sample[], width: number) {
 }
 
 /**
- * An exponential average over both sides of each point, so it does not lag. It goes by steps, not by points: thinning
- * does not change it, and rare evaluations stay as they are. A value that is not finite stays a gap, and spoils no other.
+ * Smooth the samples with an exponential average that is two-sided, so it does not lag. Distance is measured in steps,
+ * not points, so downsampling does not change the result and infrequent evaluations stay as they are.
+ * A non-finite value stays a gap and does not affect the others.
  */
 export function smoothed(samples: readonly Sample[], strength: number, stepsInView: number): (number | null)[] {
   const width = Math.max(strength ** 2 * WIDEST * stepsInView, Number.MIN_VALUE);

@@ -1,21 +1,21 @@
-// Where charts get their curves.
+// The interface through which charts fetch their curves.
 
 import type { Range } from "../../line";
 import type { Curve } from "./curve";
 
 export interface Wish {
-  /** null: all. */
+  /** The step range to fetch, or null for all steps. */
   steps: Range | null;
-  /** For each curve. */
+  /** The maximum number of points per curve. */
   points: number;
 }
 
 export interface Source {
-  /** Tells its curves from those of other sources in the cache. */
+  /** The part of the query key that distinguishes this source's curves in the cache. */
   key: readonly unknown[];
   /** How many curves a chart has at most. */
   curves: number;
-  /** How often to ask again now; false once nothing changes any more. */
+  /** Return the current polling interval, or false once the curves can no longer change. */
   refreshMs(): number | false;
   read(metric: string, wish: Wish): Promise<Curve[]>;
 }
@@ -25,7 +25,7 @@ const MAX_BATCH = 16;
 
 type ReadMany = (metrics: string[], wish: Wish) => Promise<Map<string, Curve[]>>;
 
-/** Charts that ask at about the same time share a request, since each response also names all metrics. */
+/** Return a `read` that merges near-simultaneous calls into one request, as each response repeats all metric names. */
 export function batched(readMany: ReadMany): Source["read"] {
   const open = new Map<string, { metrics: Set<string>; result: ReturnType<ReadMany> }>();
   return async (metric, wish) => {
