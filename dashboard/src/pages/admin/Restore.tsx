@@ -7,7 +7,7 @@ import { Time } from "@/ui/Time";
 
 const REFRESH_MS = 10_000;
 
-/** Asks an administrator of the cluster to confirm a restore. It shows nothing unless one waits for that. */
+/** A notice that asks a cluster administrator to confirm a restore. Hidden unless a restore is unconfirmed. */
 export function Restore() {
   const restore = api.useQuery("get", "/api/cluster/restore", {}, every(REFRESH_MS)).data?.unconfirmed;
   if (!restore) return null;

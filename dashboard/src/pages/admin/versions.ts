@@ -3,7 +3,7 @@ import type { Schema } from "@/api/client";
 type Node = Schema["NodeVersion"];
 export type Group = Omit<Node, "name" | "role"> & { key: string; names: string[] };
 
-/** Nodes that run the same, so that hundreds fit into a few rows. Those that hold the upgrade back come first. */
+/** Group nodes by version, so that hundreds fit into a few rows. Groups that block the upgrade come first. */
 export function groupsOf(nodes: readonly Node[]): Group[] {
   const groups = new Map<string, Group>();
   for (const { name, version, newest_level, holds_back } of nodes) {

@@ -52,7 +52,7 @@ export default function ComparePage() {
 function Fetched({ ids }: { ids: string[] }) {
   const query = useComparison(ids);
   const { data, error } = query;
-  // A shared address outlives the runs that are removed.
+  // A shared URL may name a run that has since been removed.
   const others = ids.filter((id) => !(error && messageOf(error).includes(`no run '${id}'`)));
   const actions = data && !error && (
     <button type="button" onClick={() => saveCsv("runs.csv", tableOf(runsOf(data.runs), data.metric_names))}>

@@ -7,7 +7,7 @@ import type { Run, Value } from "./runs";
 
 const DIFFERING = "Parameters that differ";
 
-/** Never rounded: two values that differ must look different. */
+/** Render a parameter's value unrounded: two values that differ must look different. */
 const exactly = (value: Value | undefined) => <span className="mono">{String(value ?? "–")}</span>;
 
 export function Parameters({ comparison, runs }: { comparison: Comparison; runs: readonly Run[] }) {

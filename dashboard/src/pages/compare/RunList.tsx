@@ -9,7 +9,7 @@ interface Props {
   runs: readonly Run[];
   hidden: ReadonlySet<number>;
   pinned: number | null;
-  /** The run that is under the pointer. */
+  /** Called with the index of the run under the pointer, or with null when the pointer leaves. */
   onPoint(index: number | null): void;
 }
 
@@ -52,7 +52,7 @@ export function RunList({ runs, hidden, pinned, onPoint }: Props) {
   );
 }
 
-/** A run in a table. */
+/** A run's colour swatch and label, for a table cell. */
 export function RunName({ run }: { run: Run }) {
   return (
     <span className={styles.runName}>

@@ -1,4 +1,4 @@
-// The requests of the page. Each asks only for what is shown, since a curve costs as much as its best value.
+// The compare page's queries. Each requests only what is shown, since a best value costs as much as a whole curve.
 
 import { useQuery } from "@tanstack/react-query";
 import { useMemo } from "react";
@@ -10,7 +10,7 @@ import { labelsOf } from "./runs";
 
 export type Comparison = Schema["Comparison"];
 
-/** The API's limits. */
+/** The most runs and metrics that the API compares in one request. */
 export const [MAX_RUNS, MAX_METRICS] = [32, 32];
 const REFRESH_MS = 5000;
 
@@ -20,7 +20,7 @@ const refreshMs = (comparison: Comparison | undefined) => () => Boolean(comparis
 
 const idsOf = ({ runs }: Comparison) => runs.map((run) => run.job_id);
 
-/** Runs with their parameters and newest values. */
+/** Query the given runs with their parameters and latest metric values. */
 export function useComparison(ids: string[]) {
   return useQuery({
     queryKey: ["comparison", ids],
@@ -29,7 +29,7 @@ export function useComparison(ids: string[]) {
   });
 }
 
-/** Final and best values of some metrics. */
+/** Query each run's final and best values of `metrics`. */
 export function useBests(comparison: Comparison, metrics: string[]) {
   const ids = idsOf(comparison);
   return useQuery({
@@ -39,7 +39,7 @@ export function useBests(comparison: Comparison, metrics: string[]) {
   });
 }
 
-/** A run's colour is its place in the address. */
+/** Return the charts' data source for the compared runs. A run's position in the URL decides its colour. */
 export function useRunSource(comparison: Comparison): Source {
   const list = idsOf(comparison).join();
   const read = useMemo(

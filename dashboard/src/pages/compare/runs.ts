@@ -6,14 +6,14 @@ import { standing } from "@/model/statuses";
 export type Value = string | number | boolean | null;
 
 export type Run = Schema["RunView"] & {
-  /** Its place in the comparison, and so its number in the palette. */
+  /** The run's position in the comparison, which is also its index in the colour palette. */
   index: number;
   label: string;
 };
 
 const ID_CHARACTERS = 6;
 
-/** Names, each with the end of its job's id if another run has the same. */
+/** Return each run's name, followed by the end of its job id if another run has the same name. */
 export const labelsOf = (runs: readonly { name: string; job_id: string }[]) =>
   runs.map(({ name, job_id }) =>
     runs.filter((other) => other.name === name).length > 1 ? `${name} ${job_id.slice(-ID_CHARACTERS)}` : name,
@@ -28,21 +28,21 @@ export function finalOf(values: Schema["RunMetric"] | null | undefined): number 
   return values ? (values.final ?? Number(values.not_finite.final ?? NaN)) : null;
 }
 
-/** The runs that share the best value. */
+/** Return the runs that tie for the metric's best value. */
 export function bestAmong(metric: Schema["ComparedMetric"], runs: readonly Run[]): Run[] {
   const bestOf = (run: Run) => metric.runs[run.index]?.best;
   const best = Math[metric.best_is](...runs.flatMap((run) => bestOf(run) ?? []));
   return runs.filter((run) => bestOf(run) === best);
 }
 
-/** Those without a finite value come last. */
+/** Sort runs by their best value of the metric, best first. Runs without a finite value come last. */
 export function bestFirst(metric: Schema["ComparedMetric"], runs: readonly Run[]): Run[] {
   const sign = metric.best_is === "min" ? 1 : -1;
   const rankOf = (run: Run) => sign * (metric.runs[run.index]?.best ?? sign * Infinity);
   return runs.toSorted((a, b) => rankOf(a) - rankOf(b) || 0);
 }
 
-/** A row for each run, with all parameters and the last value of each metric. */
+/** Return CSV rows: a header, then each run with all its parameters and the last value of each metric. */
 export function tableOf(runs: readonly Run[], metrics: readonly string[]): Cell[][] {
   const params = [...new Set(runs.flatMap((run) => Object.keys(run.params)))].sort();
   const heading = ["job", "name", "project", "status", "steps", "duration_s"];

@@ -1,6 +1,6 @@
 import type { ReactNode } from "react";
 
-/** A quiet line below the main one. */
+/** A secondary line of small, muted text. */
 export function Note({ children }: { children: ReactNode }) {
   return <div className="small soft">{children}</div>;
 }

@@ -1,4 +1,4 @@
-// Which host has which files, in the cluster or in the job that the address names.
+// Shows which host has which files of a dataset, for the cluster or for the job named in the URL.
 
 import { Link } from "react-router";
 import { api, type Schema } from "@/api/client";

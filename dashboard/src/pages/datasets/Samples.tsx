@@ -1,4 +1,4 @@
-// Some samples of a dataset. Anybody may have written them: they are shown as text, and never run or followed.
+// A preview of a dataset's samples. They are untrusted, so they are shown as text and never run or followed as links.
 
 import { Fragment, useRef } from "react";
 import { api, type Schema } from "@/api/client";
@@ -20,7 +20,7 @@ export function Samples({ dataset }: { dataset: Dataset }) {
   const query = api.useQuery("get", "/api/datasets/{name}/samples", ofDataset(dataset, { n: SAMPLES, ...wanted }), {
     staleTime: Number.POSITIVE_INFINITY, // a version never changes, and reading it may cost money
   });
-  /** Where the page before each one began: a response may have fewer samples than were asked for. */
+  /** A map from each page's offset to that of the previous page: a response may have fewer samples than requested. */
   const before = useRef(new Map<number, number>());
   const at = wanted.at ?? 0;
   const next = (query.data?.samples.at(-1)?.id ?? dataset.samples) + 1;
@@ -42,7 +42,7 @@ export function Samples({ dataset }: { dataset: Dataset }) {
           <button type="button" disabled={at === 0} onClick={back}>
             Previous
           </button>
-          {/* While a page loads, `disabled` would take the focus from it. */}
+          {/* `disabled` would take the focus from the button while a page loads. */}
           <button
             type="button"
             aria-disabled={!query.data || undefined}

@@ -67,7 +67,7 @@ export function Tasks({ tasks }: { tasks: Task[] }) {
   );
 }
 
-/** A task outlives its job, and is listed without that too. */
+/** The progress of a task's job in bytes read. Empty if the job is gone, since a task outlives its job. */
 function BytesRead({ jobId }: { jobId: string }) {
   const job = api.useQuery("get", "/api/jobs/{job_id}", { params: { path: { job_id: jobId } } }, every()).data;
   if (!job) return null;

@@ -2,7 +2,7 @@ import type { Schema } from "@/api/client";
 
 export type Dataset = Schema["DatasetDetails"];
 
-/** The parameters of a request about one version, also where the address names only the newest. */
+/** Return the request parameters for this exact dataset version, even if the page's URL names no version. */
 export const ofDataset = <Query extends object>({ reference, project }: Dataset, query: Query) => ({
   params: { path: { name: reference }, query: { project, ...query } },
 });

@@ -1,10 +1,10 @@
 type Version = { project: string; name: string };
 
-/** The last version of each dataset. The API lists them by project, name and number. */
+/** Return the newest version of each dataset. This relies on the API's order: by project, name and version number. */
 export const newestOf = <T extends Version>(versions: readonly T[]) =>
   versions.filter((one, i) => versions[i + 1]?.name !== one.name || versions[i + 1]?.project !== one.project);
 
-/** Those whose reference, project or place holds the text, in any case. */
+/** Return the versions whose reference, project or URL contains `text`, ignoring case. */
 export function matching<T extends Version & { reference: string; url: string }>(versions: readonly T[], text: string) {
   const wanted = text.trim().toLowerCase();
   return versions.filter((one) =>

@@ -32,7 +32,7 @@ const CONNECTION: Record<StreamState, string> = {
 
 export default function JobPage() {
   const { jobId = "", "*": tab } = useParams();
-  useEffect(() => TABS.find(([path]) => path.slice(1) === tab)?.[2].preload(), [tab]); // while the job is read
+  useEffect(() => TABS.find(([path]) => path.slice(1) === tab)?.[2].preload(), [tab]); // while the job loads
   return <LiveJob key={jobId} jobId={jobId} />;
 }
 

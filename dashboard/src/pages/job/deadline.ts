@@ -1,4 +1,4 @@
-/** Calls `act` once for any number of requests, by the earliest time that one of them has asked for. */
+/** Create a timer that merges any number of `within(ms)` calls into one call of `act`, at the earliest deadline. */
 export function deadline(act: () => unknown) {
   let timer: ReturnType<typeof setTimeout> | undefined;
   let dueAt = Number.POSITIVE_INFINITY;

@@ -3,7 +3,7 @@ import { isDone } from "@/model/statuses";
 
 export type Job = Schema["JobView"];
 
-/** The page keeps `job` current. */
+/** The props of every tab of the job page, which keeps `job` up to date. */
 export interface TabProps {
   job: Job;
 }
@@ -13,7 +13,7 @@ type Resources = Pick<
   "workers" | "step" | "total_steps" | "epoch" | "eta_s" | "reason" | "protection"
 >;
 
-/** The job with what its stream has said of its workers. A job that has ended has none. */
+/** Merge a resource message from the stream into the job. A finished job has no workers, and stays unchanged. */
 export function withResources(job: Job, news: Resources): Job {
   const { workers, step, total_steps, epoch, eta_s, reason, protection = null } = news;
   return isDone(job)
@@ -21,7 +21,7 @@ export function withResources(job: Job, news: Resources): Job {
     : { ...job, workers, step, total_steps, epoch, eta_s, protection, reason: reason || job.reason };
 }
 
-/** Whether the rest of the document, such as its metrics or its generation, may have changed too. */
+/** Return whether the step or workers changed, in which case the job's metrics, generation etc. may be stale too. */
 export function hasMovedOn(job: Pick<Job, "step" | "workers">, news: Pick<Resources, "step" | "workers">): boolean {
   const places = ({ workers }: typeof job) => workers.map(({ node, phase }) => `${node} ${phase}`).join();
   return news.step !== job.step || places(news) !== places(job);

@@ -1,4 +1,4 @@
-// Keeps the job's document current: by its stream, and by polling while none is open.
+// Keeps a job's data up to date through its event stream, and by polling while no stream is open.
 
 import type { QueryKey } from "@tanstack/react-query";
 import { useEffect, useMemo, useState } from "react";
@@ -14,9 +14,12 @@ import { hasMovedOn, type Job, withResources } from "./job";
 type Message = Schema["StateMessage" | "CheckpointMessage" | "ResourceMessage" | "EndMessage"];
 
 const TYPES = ["state", "checkpoint", "resource"] as const;
-/** A recovery is several changes within a moment; one request covers them. */
+/** The refetch delay after a state change. A recovery is a burst of changes, and one request covers them all. */
 const AFTER_CHANGE_MS = 150;
-/** The newest metrics come with the document: as messages, they could be thousands a second. */
+/**
+ * The refetch delay after a step.
+ * The latest metrics are fetched with the job: a stream could send thousands a second.
+ */
 const AFTER_STEP_MS = 1500;
 
 const keyOf = (jobId: string): QueryKey =>
@@ -32,7 +35,7 @@ export function useLiveJob(jobId: string) {
   const reload = useMemo(
     () =>
       deadline(async () => {
-        // One request at a time, so that a slow node gets to answer. One that is under way may miss the change.
+        // Send one request at a time, so that a slow node can answer. One already in flight may miss the change.
         if (queryClient.isFetching({ queryKey: keyOf(jobId), exact: true })) await refetch({ cancelRefetch: false });
         await refetch({ cancelRefetch: false });
       }),
@@ -47,7 +50,7 @@ export function useLiveJob(jobId: string) {
       if (message.type !== "resource") return reload.within(AFTER_CHANGE_MS);
       const known = queryClient.getQueryState<Job>(keyOf(jobId));
       if (!known?.data) return;
-      // A response that is under way may be older than this message, and would replace it.
+      // A response in flight may be older than this message, and would overwrite it.
       const isOutdated = known.fetchStatus !== "idle" || known.error || hasMovedOn(known.data, message);
       if (isOutdated && !document.hidden) reload.within(AFTER_STEP_MS);
       if (!known.error) queryClient.setQueryData<Job>(keyOf(jobId), withResources(known.data, message));

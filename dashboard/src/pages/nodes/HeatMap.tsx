@@ -18,7 +18,7 @@ import {
   wholePercent,
 } from "./nodes";
 
-/** A square for each node. It is one stop for the Tab key; the arrow keys move within it. */
+/** A heat map with a square for each node. The grid is a single tab stop; the arrow keys move within it. */
 export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
   const [query, change] = useAddress();
   const measure = chosen(MEASURES, query.get("by"));
@@ -66,7 +66,7 @@ interface CellProps {
   onPoint(name: string): void;
 }
 
-/** Memoized, and not the router's link, so that a key does not render a thousand of them again. */
+/** One node's square. Memoized, and not a router `Link`, so that a key press does not rerender a thousand squares. */
 const Cell = memo(function Cell({ host, measure, isStop, onFocus, onPoint }: CellProps) {
   const { node } = host;
   const share = shareOf(node, measure);

@@ -8,11 +8,11 @@ interface Props {
   share: number | null;
   /** Whether being nearly full is bad, as it is for memory and disks. */
   warns?: boolean;
-  /** By default the percentage. */
+  /** The text above the bar; by default the percentage. */
   children?: ReactNode;
 }
 
-/** A figure over a bar. */
+/** A usage bar with its value above it. */
 export function Meter({ label, share, warns = false, children }: Props) {
   if (share === null) return <span className="soft">–</span>;
   return (

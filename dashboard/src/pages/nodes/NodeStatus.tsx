@@ -1,7 +1,7 @@
 import { Pill, Status } from "@/ui/Status";
 import { isGone, isHeard, type Node } from "./nodes";
 
-/** The status that the cluster has agreed on, unless that says "alive" of a node which is silent. */
+/** A node's status badges. A silent node shows "not heard", even if the cluster still considers it alive. */
 export function NodeStatus({ node }: { node: Node }) {
   return (
     <>

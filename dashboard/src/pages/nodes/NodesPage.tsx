@@ -14,10 +14,10 @@ import { NodeTable } from "./NodeTable";
 import { byMeasure, chosen, type Host, hostsOf, isGone, isTroubled, MEASURES, matches } from "./nodes";
 import styles from "./nodes.module.css";
 
-/** From so many nodes on there is a heat map, and the page asks less often. */
+/** The node count from which the page shows a heat map and polls less often. */
 const MANY = 50;
 const MANY_NODES_MS = 10_000;
-/** The GPUs of 500 nodes take 1.5 MB. */
+/** The poll interval for the GPUs of a large cluster. The response for 500 nodes is 1.5 MB. */
 const MANY_GPUS_MS = 30_000;
 const PAGE_SIZE = 25;
 const FILTERS = [
@@ -118,7 +118,7 @@ function Hosts({ all }: { all: readonly Host[] }) {
   );
 }
 
-/** The address follows the typing a moment later, so it sets the text only while nobody types. */
+/** The node search input. The URL lags behind typing, so `value` sets the text only while the input has no focus. */
 function Search({ value, onChange }: { value: string; onChange(value: string): void }) {
   const input = useRef<HTMLInputElement>(null);
   useEffect(() => {

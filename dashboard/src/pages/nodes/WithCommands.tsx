@@ -1,4 +1,4 @@
-/** A sentence of the API, with the commands that it quotes set as code. */
+/** A message from the API, with its quoted `distroml` commands rendered as code. */
 export function WithCommands({ text }: { text: string }) {
   const parts = text.split(/'(distroml [^']+)'/).map((part, place) => ({ part, place }));
   return parts.map(({ part, place }) => (place % 2 ? <code key={place}>{part}</code> : part));

@@ -1,11 +1,11 @@
-// The heat map's shades, and where its keys lead.
+// The heat map's shades and keyboard navigation.
 
 export const SHADES = 5;
 
-/** 0 only for nothing at all; then 1 to SHADES in equal steps. */
+/** Map a fraction to a shade: 0 only for exactly zero, otherwise 1 to SHADES in equal steps. */
 export const shadeOf = (share: number) => Math.min(SHADES, Math.ceil(share * SHADES));
 
-/** The cell that a key leads to, among `count` in rows of `columns`; null for another key. */
+/** Return the cell that a key moves to, in a grid of `count` cells in `columns` columns; null for an unhandled key. */
 export function cellAfter(key: string, from: number, count: number, columns: number): number | null {
   const steps = new Map([
     ["ArrowLeft", -1],

@@ -1,4 +1,4 @@
-// What a node's record means for an operator: its load, what is wrong with it, and whether a search finds it.
+// Derives a node's load, its problems and its search matches from its API record.
 
 import type { Schema } from "@/api/client";
 import { isRecording } from "@/api/transport";
@@ -13,7 +13,7 @@ export type Driver = Schema["GpuNodeView"];
 export type OfNode = { detail: Schema["NodeDetail"] };
 export type Measure = "slots" | "cpu" | "memory" | "disk";
 
-/** A node with all that the API lists beside it. */
+/** A node with its GPUs and the state of their driver. */
 export interface Host {
   node: Node;
   gpus: readonly Gpu[];
@@ -32,22 +32,25 @@ export const MEASURES = [
   ["disk", "Disk"],
 ] as const;
 
-/** Learners hear of each other up to 10 s late. */
+/** The heartbeat age above which a node counts as silent. Raft learners hear of each other up to 10 s late. */
 const SILENT_S = 15;
-/** From here on `distroml doctor` warns of a disk. */
+/** The usage fraction that counts as nearly full: the threshold at which `distroml doctor` warns about a disk. */
 export const NEARLY_FULL = 0.9;
 
 export const isGone = (node: Node) => node.status === "LOST" || node.status === "LEFT";
 
-/** Whether what it last reported still describes it. Without a majority, nobody can mark a dead node as lost. */
+/** Return whether the node's last report is current. Without a majority, a dead node cannot be marked as lost. */
 export const isHeard = (node: Node) =>
   !isGone(node) && node.connected && node.heartbeat_age_s !== null && node.heartbeat_age_s <= SILENT_S;
 
-/** The address of its own dashboard, unless that is this one or cannot respond. Older nodes may give any text. */
+/**
+ * Return the URL of a node's own dashboard, or null if that is this dashboard or cannot respond.
+ * The scheme is checked because older nodes may report any text.
+ */
 export const dashboardOf = (node: Node) =>
   !isRecording() && !node.self && !isGone(node) && /^https?:\/\//.test(node.http) ? node.http : null;
 
-/** From 0 to 1; null if it is not known now. */
+/** Return the node's usage of a resource, from 0 to 1, or null if it is currently unknown. */
 export function shareOf(node: Node, measure: Measure): number | null {
   const part = (used: number | null, all: number | null | undefined) =>
     used !== null && all ? Math.min(1, used / all) : null;
@@ -60,7 +63,7 @@ export function shareOf(node: Node, measure: Measure): number | null {
 
 export const wholePercent = (share: number | null) => (share === null ? "–" : `${Math.round(100 * share)} %`);
 
-/** Why it takes no rank; null if it does. */
+/** Return why the GPU cannot take a rank, or null if it can. */
 export function faultOf(gpu: Gpu): Remark | null {
   if (gpu.state !== "HEALTHY") {
     return { tone: gpu.state === "QUARANTINED" ? "bad" : "warn", text: gpu.state.toLowerCase() };
@@ -69,7 +72,7 @@ export function faultOf(gpu: Gpu): Remark | null {
   return gpu.missing ? { tone: "bad", text: "missing" } : null;
 }
 
-/** What its status does not say. */
+/** Return the warnings and notes about a node that its status does not convey. */
 export function remarksOn({ node, gpus, driver }: Host): Remark[] {
   const { heartbeat_age_s: age, apart_from: apart } = node;
   const others = apart.includes("*") ? "any other node" : apart.join(", ");
@@ -94,13 +97,13 @@ export function remarksOn({ node, gpus, driver }: Host): Remark[] {
   return all.flatMap(([tone, text]) => (text ? [{ tone, text: capital(text) }] : []));
 }
 
-/** What an operator has asked for, such as a drain, is no trouble. */
+/** Return whether a node has a problem. A state that an operator requested, such as a drain, does not count. */
 export function isTroubled(host: Host): boolean {
   const remarks = [...remarksOn(host), ...(isGone(host.node) ? [] : host.gpus.map(faultOf))];
   return remarks.some((one) => one && one.tone !== "idle") || (shareOf(host.node, "disk") ?? 0) > NEARLY_FULL;
 }
 
-/** By name, with node-2 before node-10. */
+/** Join nodes with their GPUs and drivers, and sort them by name, with node-2 before node-10. */
 export function hostsOf(nodes: readonly Node[], listed: Schema["GpuList"] | undefined): Host[] {
   const gpus = new Map<string, Gpu[]>(nodes.map(({ name }) => [name, []]));
   for (const gpu of listed?.gpus ?? []) gpus.get(gpu.node)?.push(gpu);
@@ -110,7 +113,7 @@ export function hostsOf(nodes: readonly Node[], listed: Schema["GpuList"] | unde
     .sort((a, b) => inNaturalOrder(a.node.name, b.node.name));
 }
 
-/** Whether each word is somewhere in its name, status, role, version, labels, remarks, GPUs or their jobs. */
+/** Return whether each word is in the node's name, status, role, version, labels, remarks, GPUs or their jobs. */
 export function matches(host: Host, search: string): boolean {
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
   if (!words.length) return true;
@@ -124,11 +127,11 @@ export function matches(host: Host, search: string): boolean {
   return words.every((word) => text.toLowerCase().includes(word));
 }
 
-/** The highest first, and last those of which it is not known. */
+/** Sort hosts by their usage of a resource, highest first and unknown last. */
 export const byMeasure = (hosts: readonly Host[], measure: Measure) =>
   [...hosts].sort((a, b) => (shareOf(b.node, measure) ?? -1) - (shareOf(a.node, measure) ?? -1));
 
-/** The option that an address names, or the first. */
+/** Return the option that a URL parameter names, or else the first option. */
 export function chosen<T extends string>(
   options: readonly [readonly [T, string], ...(readonly [T, string])[]],
   named: string | null,

@@ -8,11 +8,11 @@ import { useAddress } from "@/ui/useAddress";
 
 const ENDED_COLUMNS = ["status", "step", "loss", LABELS, "project", "restarts", "duration_s", "finished_at"];
 
-/** With `?project=`, those of one project. */
+/** The lists of active and recent jobs. `?project=` limits them to one project. */
 export function Jobs() {
   const [address] = useAddress();
   const project = address.get("project") || undefined;
-  const counts = api.useQuery("get", "/api/cluster/resources", {}).data?.jobs; // Figures keeps it current
+  const counts = api.useQuery("get", "/api/cluster/resources", {}).data?.jobs; // <Figures> keeps this current
   if (!project && counts && !Object.values(counts).some(Boolean)) {
     return (
       <Card title="Jobs">
@@ -35,7 +35,7 @@ export function Jobs() {
           </>
         }
       >
-        {/* Those that have started come first, so that a long queue does not hide them. */}
+        {/* Started jobs come first, so that a long queue does not hide them. */}
         <RunList label={active} query={{ project, active: true, sort: "-started_at" }} empty="No job runs or waits." />
       </Card>
       <Card title={recent} controls={<Link to={to.runs({ project })}>Search and compare</Link>}>

@@ -1,4 +1,4 @@
-// How the list of what needs attention is arranged.
+// Groups the overview's list of items that need attention.
 
 import type { Schema } from "@/api/client";
 import { capital } from "@/model/format";
@@ -9,7 +9,7 @@ export interface Group {
   kind: string;
   title: string;
   items: Item[];
-  /** How many more there are than the API lists. */
+  /** The number of items of this kind that the response left out. */
   omitted: number;
 }
 
@@ -24,7 +24,7 @@ const TITLES = new Map([
   ["gpus", "GPUs"],
 ]);
 
-/** By kind, in the order of each kind's first item, which puts errors first. */
+/** Group items by kind, in the order of each kind's first item, which puts errors first. */
 export function groupsOf({ items, omitted }: Schema["AttentionList"]): Group[] {
   return [...new Set(items.map((item) => item.kind))].map((kind) => ({
     kind,

@@ -31,7 +31,7 @@ interface Row {
   details: string;
 }
 
-/** Shows which slots would be missing or idle if all waiting jobs were placed now. Pools grow and shrink by that. */
+/** A table of the slots that would be missing or idle if all waiting jobs were placed now. Pools scale by this. */
 export function Forecast() {
   const { data, error } = api.useQuery("get", "/api/cluster/forecast", {}, every(POLL_MS));
   return (

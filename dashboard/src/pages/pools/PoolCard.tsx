@@ -79,7 +79,7 @@ function Problems({ pool: { name, removing, problems = [] } }: { pool: Pool }) {
 const isCalm = (host: Host) => host.status === "RUNNING" && !host.only_copy;
 const hasNode = (host: Host) => host.status === "RUNNING" || host.status === "DRAINING";
 
-/** Lists first the hosts with which something is going on, since a pool may have a thousand. */
+/** A table of a pool's hosts. There may be a thousand, so hosts not running or with a file's only copy come first. */
 function Hosts({ pool: { name, hosts } }: { pool: Pool }) {
   const [showsAll, setShowsAll] = useState(false);
   const ordered = [...hosts.filter((host) => !isCalm(host)), ...hosts.filter(isCalm)];

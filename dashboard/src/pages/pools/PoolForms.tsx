@@ -1,4 +1,4 @@
-// What an administrator of the cluster does with pools.
+// The forms with which a cluster administrator manages pools.
 
 import { useState } from "react";
 import { http, type Schema } from "@/api/client";
@@ -13,7 +13,7 @@ export function NewPool({ taken }: { taken: readonly string[] }) {
   const texts = textsOf();
   function submit(values: FormData) {
     const name = textOf(values, "name");
-    // The same request would change that pool, and replace its idle hosts.
+    // A PUT with a taken name would update the existing pool, and replace its idle hosts.
     if (taken.includes(name)) throw new Error(`There is a pool '${name}' already. Edit it, or choose another name.`);
     return setPool(name, patchOf(texts, values));
   }
@@ -28,7 +28,7 @@ export function NewPool({ taken }: { taken: readonly string[] }) {
 }
 
 export function PoolActions({ pool }: { pool: Schema["PoolView"] }) {
-  // The values at opening: the pool is polled, and what somebody else changes meanwhile must not look typed.
+  // The values when the dialog opened. The pool is polled, and others' changes must not count as the user's edits.
   const [texts, setTexts] = useState<Texts | null>(null);
   const close = () => setTexts(null);
   const { name, removing } = pool;

@@ -25,7 +25,7 @@ export function textsOf(settings: Schema["PoolSettings"] = {}): Texts {
   };
 }
 
-/** Returns only what was edited, so that it does not undo what somebody else has changed meanwhile. */
+/** Return a patch of only the edited settings, so that it does not undo others' concurrent changes. */
 export function patchOf(before: Texts, values: FormData): Schema["PoolPatch"] {
   const edited = Object.entries(before).flatMap(([name, old]) => {
     const text = String(values.get(name)).trim();

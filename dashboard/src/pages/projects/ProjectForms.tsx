@@ -1,4 +1,4 @@
-// What an administrator of the cluster does with projects.
+// The forms with which a cluster administrator manages projects.
 
 import { type ComponentProps, useState } from "react";
 import { http } from "@/api/client";
@@ -29,7 +29,7 @@ export function NewProject() {
 }
 
 export function EditProject({ project }: { project: Project }) {
-  // The values at opening: the project is polled, and what somebody else changes meanwhile must not look typed.
+  // The values when the dialog opened. The project is polled, and others' changes must not count as the user's edits.
   const [open, setOpen] = useState<{ part: "Quota" | "Settings"; texts: Texts } | null>(null);
   const close = () => setOpen(null);
   const { name } = project;

@@ -14,7 +14,7 @@ import { Tokens } from "./Tokens";
 import { Usage } from "./Usage";
 
 const REFRESH_MS = 5000;
-/** More would push usage and tokens out of reach. */
+/** The number of projects shown at first. More would push the usage and token cards too far down the page. */
 const FIRST_SHOWN = 12;
 
 export default function ProjectsPage() {

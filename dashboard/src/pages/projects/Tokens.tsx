@@ -116,7 +116,7 @@ function TokenTable({ tokens, onRevoked }: { tokens: readonly Token[]; onRevoked
         confirm="Revoke token"
         danger
         submit={async () => {
-          // Here and not in `onDone`: the row may be gone before slow nodes have been waited for.
+          // Report here, not in `onDone`: the row may unmount while the request still waits for slow nodes.
           const revoked = await dataOf(http.DELETE("/api/tokens/{token_id}", { params: { path: { token_id } } }));
           onRevoked(revoked.unconfirmed_nodes);
         }}

@@ -59,7 +59,7 @@ function UsageOf({ history, resource }: { history: History; resource: Resource }
   const unit = UNITS[resource];
   const all = sum(uses.map(({ total }) => total));
   const first = Math.min(...uses.map(({ hours }) => hours.findIndex(Boolean)));
-  // At the viewer's midnight, since the chart labels local time and must show each day under its own date.
+  // Plot days at the viewer's midnight, since the chart labels local time and must show each under its own date.
   const x = history.days.map((day) => Date.parse(`${day}T00:00`));
   return (
     <div className={styles.usage}>

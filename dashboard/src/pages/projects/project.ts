@@ -1,4 +1,4 @@
-// A project's settings as the fields of forms, and back.
+// Converts between a project's settings and the fields of its forms.
 
 import type { Schema } from "@/api/client";
 import { bytes, count } from "@/model/format";
@@ -14,7 +14,7 @@ export interface Limit {
   name: keyof Quota;
   label: string;
   format(amount: number): string;
-  /** In forms it is typed in GiB. */
+  /** Whether forms take this limit in GiB. */
   inGib?: boolean;
 }
 
@@ -49,7 +49,7 @@ export const settingsTexts = (project: Project): Texts => ({
   worker_cpus: textOfAmount(project.worker_cpus),
 });
 
-/** Only what was changed in the form, so that the rest is neither rounded nor set back over somebody else's change. */
+/** Return a patch of only the edited fields, so that the rest is not rounded and others' changes are not undone. */
 export function patchOf(before: Texts, values: FormData): Schema["ProjectPatch"] {
   function changed<T>(name: string, read: (text: string) => T): T | undefined {
     const text = String(values.get(name) ?? "").replaceAll("\r\n", "\n");
@@ -71,7 +71,7 @@ export function patchOf(before: Texts, values: FormData): Schema["ProjectPatch"]
   };
 }
 
-/** The settings that differ from the defaults, in words. */
+/** Describe the project's settings that differ from the defaults. */
 export function policiesOf({ weight, preemption, worker_cpus, worker_memory_bytes, stores = [] }: Project): string[] {
   const causes = [preemption?.by_priority && "by priority", preemption?.over_share && "over its share"].filter(Boolean);
   const limits = [worker_cpus && `${worker_cpus} CPUs`, worker_memory_bytes && bytes(worker_memory_bytes)].filter(

@@ -7,12 +7,12 @@ export type History = Schema["UsageHistory"];
 export type Resource = "slot" | "gpu";
 
 const HOUR_S = 3600;
-/** More lines than this cannot be told apart. */
+/** The most lines in the usage chart. More could not be told apart. */
 const MAX_LINES = 6;
 
 export interface Use {
   name: string;
-  /** By day. */
+  /** The hours used on each day. */
   hours: number[];
   total: number;
 }
@@ -21,7 +21,7 @@ export const sum = (values: readonly number[]) => values.reduce((a, b) => a + b,
 
 const use = (name: string, hours: number[]): Use => ({ name, hours, total: sum(hours) });
 
-/** The projects that have used any, the largest first. */
+/** Return the usage of each project that has used the resource, largest first. */
 export const usesOf = ({ projects }: History, resource: Resource): Use[] =>
   projects
     .map((one) =>
@@ -33,7 +33,7 @@ export const usesOf = ({ projects }: History, resource: Resource): Use[] =>
     .filter(({ total }) => total > 0)
     .sort((a, b) => b.total - a.total);
 
-/** With the smallest as one, if there are too many. */
+/** Merge the smallest projects into one "others" entry if there are more than MAX_LINES. */
 export function fewest(uses: readonly Use[]): readonly Use[] {
   if (uses.length <= MAX_LINES) return uses;
   const rest = uses.slice(MAX_LINES - 1);

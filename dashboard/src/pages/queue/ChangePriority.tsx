@@ -6,7 +6,7 @@ const MAX_PRIORITY = 1000;
 
 interface Props {
   job: { job_id: string; name: string; project: string; priority: number };
-  /** The job of its project that has the next turn, where that is known. */
+  /** The job that is first in the same project's queue, if known. */
   first?: { job_id: string; name: string; priority: number };
 }
 

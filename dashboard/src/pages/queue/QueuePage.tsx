@@ -24,7 +24,7 @@ export default function QueuePage() {
     "get",
     "/api/queue",
     { params: { query: { project, offset, limit: PAGE_JOBS } } },
-    // Ages move on even if the queue stays the same.
+    // Rerender on every poll, since waiting times grow even if the queue stays the same.
     { ...every(), placeholderData: keepPreviousData, notifyOnChangeProps: "all" },
   );
   const projects = new Set([...(query.data?.shares ?? []).map((one) => one.project), ...(project ? [project] : [])]);

@@ -10,7 +10,7 @@ export function WaitsFor({ job: { wait, blocks, project } }: { job: QueuedJob })
   const { label, tone, before } = wordingOf(wait.kind);
   const rest = unnamed(wait);
   const isBlocked = wait.blocked_by.length > 0 || rest !== "";
-  // The reason would only repeat the link, with an id.
+  // Omit the reason where it would only repeat the pill, or the link with a job id.
   const isSaid = wait.kind === "starting" || (isBlocked && (wait.kind === "behind" || wait.kind === "dependency"));
   return (
     <div className={styles.wait}>

@@ -10,7 +10,7 @@ type Wait = Schema["QueueWaitView"];
 interface Wording {
   label: string;
   tone: Tone;
-  /** Stands before the jobs that are in its way. */
+  /** The words before the list of blocking jobs, such as "held by". */
   before?: string;
 }
 
@@ -27,11 +27,11 @@ const WORDINGS: Record<Wait["kind"], Wording> = {
   dependency: { label: "another job", tone: "idle", before: "starts after" },
 };
 
-/** A newer node may have kinds that this page does not know. */
+/** Return the wording for a kind of wait. An unknown kind, which a newer node may send, is shown as it is. */
 export const wordingOf = (kind: string): Wording =>
   Object.hasOwn(WORDINGS, kind) ? WORDINGS[kind as Wait["kind"]] : { label: kind, tone: "idle" };
 
-/** The jobs in its way that are not named. */
+/** Describe the blocking jobs that the response does not name, such as " and 3 more". */
 export function unnamed({ kind, blocked_by, blocked_by_more, blocked_by_others }: Wait): string {
   const others = kind === "behind" ? "a job of another project" : "jobs of other projects";
   const parts = [blocked_by_more && `${count(blocked_by_more)} more`, blocked_by_others && others].filter(Boolean);

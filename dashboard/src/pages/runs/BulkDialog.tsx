@@ -9,11 +9,11 @@ import dialogs from "./dialogs.module.css";
 import type { Run } from "./fields";
 import styles from "./runs.module.css";
 
-/** Fixed when the dialog opens: what is confirmed is what was read. */
+/** A bulk action and its runs, fixed when the dialog opens so that the user confirms exactly what they read. */
 export interface Plan {
   action: BulkAction;
   runs: readonly Run[];
-  /** How many are selected, also those that it leaves alone. */
+  /** The number of selected runs, including those that the action skips. */
   selected: number;
 }
 
@@ -24,7 +24,7 @@ export interface Outcome extends Plan {
 interface Props {
   plan: Plan;
   onClose(): void;
-  /** Also where the dialog was closed before all was done. */
+  /** Called when all requests have finished, even if the dialog was closed earlier. */
   onDone(outcome: Outcome): void;
 }
 

@@ -10,7 +10,7 @@ import styles from "./runs.module.css";
 import { useView } from "./useView";
 import { MAX_COLUMNS } from "./view";
 
-/** Of each kind. Typing finds the others. */
+/** The most columns listed for each kind. The search finds the others. */
 const MAX_LISTED = 100;
 
 const differs = ({ values }: { values: string[] }) => values.length !== 1;
@@ -43,11 +43,11 @@ function ColumnsDialog({ names: { data: names, error }, onClose }: Props & { onC
     rememberColumns(chosen);
     change({ columns: chosen }, { replace: true });
   }
-  // An empty list would mean the default ones.
+  // An empty list would select the default columns.
   const set = (fields: string[]) => choose(fields.join() || "name");
   const without = (field: string) => columns.filter((one) => one !== field);
 
-  /** A new one comes after the loss and its like, where it is in view. */
+  /** Add a column. A metric, parameter or tag goes after the last such column or the loss, where it is in view. */
   function add(field: string) {
     const at = columns.findLastIndex((one) => one === "loss" || one.includes(".")) + 1;
     set(at && field.includes(".") ? columns.toSpliced(at, 0, field) : [...columns, field]);

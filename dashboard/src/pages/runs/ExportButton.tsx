@@ -35,7 +35,7 @@ function ExportDialog({ total, onClose }: { total: number; onClose(): void }) {
   async function allRuns(columns: string | undefined): Promise<Run[]> {
     fetching.current = new AbortController();
     const { signal } = fetching.current;
-    const runs = new Map<string, Run>(); // one whose value changes meanwhile may be on two pages
+    const runs = new Map<string, Run>(); // by id: a run whose sort value changes meanwhile may be on two pages
     let cursor: string | undefined;
     do {
       setFetched(runs.size);

@@ -11,7 +11,7 @@ export interface FilterProps {
   onChange(value: string): void;
   onFocus(): void;
   names: Names | undefined;
-  /** Why the node refused `value`. */
+  /** The error with which the API rejected `value`. */
   error: Error | null;
 }
 
@@ -21,7 +21,7 @@ export function FilterInput({ value, onChange, onFocus, names, error }: FilterPr
   const input = useRef<HTMLInputElement>(null);
   const [text, setText] = useState(value);
   const [applied, setApplied] = useState(value);
-  /** Null while the suggestions are closed. */
+  /** The cursor position that the suggestions are for, or null while they are closed. */
   const [cursor, setCursor] = useState<number | null>(null);
   const [active, setActive] = useState(-1);
   if (applied !== value) {

@@ -45,7 +45,10 @@ export function GroupBy({ names }: { names: Names | undefined }) {
   );
 }
 
-/** `isCurrent` is false while the groups are those of the view before, whose aggregates may be of other columns. */
+/**
+ * A table of run groups.
+ * `isCurrent` is false while `groups` are from the previous view, whose aggregates may be for other columns.
+ */
 export function GroupTable({ groups, isCurrent }: { groups: readonly Group[]; isCurrent: boolean }) {
   const { view, show, change } = useView();
   const columns = view.columns.filter((field) => field !== view.by).map(columnOf);

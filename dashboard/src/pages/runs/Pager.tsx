@@ -4,13 +4,13 @@ import styles from "./table.module.css";
 import { useView } from "./useView";
 import { PAGE_SIZE } from "./view";
 
-/** `isCurrent` is false while `total` is still that of the view before. */
+/** The table's pagination controls. `isCurrent` is false while `total` is still from the previous view. */
 export function Pager({ total, noun, isCurrent }: { total: number; noun: string; isCurrent: boolean }) {
   const { view, change } = useView();
   const last = Math.ceil(total / PAGE_SIZE);
   const isBeyond = isCurrent && view.page > last;
 
-  // The runs of the last page may have been removed.
+  // Go back to the last page if this one no longer exists, as when its runs were removed.
   useEffect(() => {
     if (isBeyond) change({ page: last > 1 ? last : null }, { replace: true });
   }, [isBeyond, last, change]);

@@ -13,7 +13,7 @@ export const kindOf = (column: RunColumn) => (column.isNumber ? "number" : undef
 
 interface HeadingsProps {
   columns: readonly RunColumn[];
-  /** What stands above the checkboxes. */
+  /** The header of the checkbox column. */
   first?: ReactNode;
   sorting?: { sort: string; onSort(sort: string): void };
 }
@@ -62,7 +62,7 @@ const STEPS: Record<string, number> = { ArrowDown: 1, ArrowUp: -1 };
 interface RowsProps {
   runs: readonly Run[];
   columns: readonly RunColumn[];
-  /** With it, each row has a checkbox. Arrow keys move among these, and Shift selects a range. */
+  /** The selection state. If given, each row has a checkbox; arrow keys move among them, and Shift selects a range. */
   selection?: Selection;
 }
 
@@ -85,7 +85,7 @@ export function RunRows({ runs, columns, selection }: RowsProps) {
     if (event.shiftKey) selection?.set(idsBetween(at, at + step), true);
   }
 
-  /** A wider target for the mouse; the keyboard has the link. */
+  /** Open a run when its row is clicked, as a wider target for the mouse. Keyboard users have the link. */
   function open({ target, ctrlKey, metaKey }: MouseEvent, run: Run) {
     const isOnControl = target instanceof Element && target.closest(`a, .${styles.choose}`);
     if (!isOnControl && !ctrlKey && !metaKey && !getSelection()?.toString()) void navigate(to.job(run.job_id));

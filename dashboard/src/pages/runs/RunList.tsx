@@ -15,15 +15,15 @@ const COLUMNS = ["status", "step", "loss", LABELS, "project", "workers", "restar
 
 interface Props {
   label: string;
-  /** As for GET /api/experiments, such as `{ active: true, limit: 8 }`. */
+  /** The query parameters for GET /api/experiments, such as `{ active: true, limit: 8 }`. */
   query: NonNullable<paths["/api/experiments"]["get"]["parameters"]["query"]>;
-  /** The fields after the name. */
+  /** The columns to show after the name column. */
   columns?: readonly string[];
-  /** What to say where no run matches. */
+  /** The message shown when no run matches. */
   empty: ReactNode;
 }
 
-/** A few runs for another page, kept current. */
+/** A short, live table of runs for embedding in other pages. */
 export function RunList({ label, query, columns = COLUMNS, empty }: Props) {
   const params = { query: { limit: 8, columns: rowColumns(columns), ...query } };
   const shown = [NAME, ...columns.map(columnOf)];

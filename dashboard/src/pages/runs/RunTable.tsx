@@ -5,7 +5,7 @@ import { Headings, RunRows } from "./Rows";
 import { useSelection } from "./useSelection";
 import { useView } from "./useView";
 
-/** One page of runs, to sort and to select from. */
+/** A sortable table of one page of runs, with checkboxes to select them. */
 export function RunTable({ runs }: { runs: readonly Run[] }) {
   const { view, show } = useView();
   const selection = useSelection();

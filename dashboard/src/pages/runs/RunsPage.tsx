@@ -47,7 +47,7 @@ export default function RunsPage() {
   useChanges("/api/experiments", "/api/experiments/groups");
 
   const { error, isPending, isPlaceholderData } = view.by ? groups : runs;
-  // After the rows, since the node reads every job for it.
+  // Fetch the field names after the rows, since the node reads every job to list them.
   const names = api.useQuery(
     "get",
     "/api/experiments/names",

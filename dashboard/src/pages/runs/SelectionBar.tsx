@@ -12,7 +12,7 @@ import { MAX_SELECTED, useSelection } from "./useSelection";
 
 const MAX_COMPARED = 32;
 
-/** What can be done with the selected runs, on whichever page they are. */
+/** A bar with the actions on the selected runs, including runs on other pages. */
 export function SelectionBar() {
   const caller = useCaller();
   const navigate = useNavigate();

@@ -1,4 +1,4 @@
-// The controls that choose among runs.
+// The controls that search and filter the table of runs.
 
 import { useCaller } from "@/session/caller";
 import { useProjects } from "@/session/useProjects";

@@ -1,4 +1,4 @@
-// What can be done with several runs at once. Each is a request of its own, and may fail alone.
+// Bulk actions on runs. Each run gets its own request, which may fail independently.
 
 import { http } from "@/api/client";
 import { isFinal, messageOf } from "@/api/errors";
@@ -11,12 +11,12 @@ const AT_ONCE = 4;
 
 export interface BulkAction {
   verb: string;
-  /** As in "Stopped 3 runs". */
+  /** The verb's past tense, as in "Stopped 3 runs". */
   past: string;
   effect: string;
   danger?: boolean;
   applies(run: Run): boolean;
-  /** `values` are those of the dialog's fields. */
+  /** Send the request for one run. `values` holds the dialog's form fields. */
   request(run: Run, values: FormData): Promise<unknown>;
 }
 
@@ -78,7 +78,7 @@ export const ACTIONS: readonly BulkAction[] = [
   },
 ];
 
-/** Returns the failures, in the order of the runs. Once the node is unavailable, the rest is not tried. */
+/** Call `request` for each run, and return the failures in run order. Skip the rest once the node is unavailable. */
 export async function forEach(runs: readonly Run[], request: (run: Run) => Promise<unknown>): Promise<Failure[]> {
   const messages = new Map<Run, string>();
   const waiting = [...runs];

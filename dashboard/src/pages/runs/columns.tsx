@@ -15,11 +15,11 @@ import { LABELS } from "./view";
 export interface RunColumn {
   field: string;
   heading: string;
-  /** Stands above the heading, such as "metric". */
+  /** A small label above the heading, such as "metric". */
   kind?: string;
   isNumber?: boolean;
   cell(run: Run): ReactNode;
-  /** Of a group's mean and range. */
+  /** Format a group's mean and range in this column. */
   format?(value: number): string;
 }
 
@@ -66,7 +66,7 @@ export function columnOf(field: string): RunColumn {
   return { field, heading: name, kind: SINGULAR[kind], isNumber: kind !== "tags", cell };
 }
 
-/** Parameters are shown exactly: two runs may differ in the last digit. */
+/** Render a value as text, unrounded: the parameters of two runs may differ only in the last digit. */
 export function textCell(value: Value | undefined): ReactNode {
   if (value === undefined) return NONE;
   const isTiny = typeof value === "number" && value !== 0 && Math.abs(value) < 0.001;
@@ -110,7 +110,7 @@ function Name({ run }: { run: Run }) {
 }
 
 function Standing({ run }: { run: Run }) {
-  // "waiting to be scheduled; needs 4 slots": the pill says the first part.
+  // Drop the first part of "waiting to be scheduled; needs 4 slots", which the status pill already says.
   const reason = run.status === "QUEUED" ? run.reason.replace(/^[^;]*; /, "") : run.reason;
   const note = joined((isWaiting(run) || run.status === "FAILED") && reason, waitsForData(run) && "waits for data");
   return (

@@ -5,7 +5,7 @@ import { standing } from "@/model/statuses";
 import { KINDS, type Kind, lossOf, namedBy, type Run, valueIn } from "./fields";
 
 export const MAX_ROWS = 20_000;
-/** Metrics, parameters and tags together. */
+/** The most metric, parameter and tag columns in an export, counted together. */
 export const MAX_NAMES = 500;
 
 type Named = { kind: Kind; name: string };
@@ -31,7 +31,7 @@ const OF_RUNS: Record<string, (run: Run) => Cell> = {
   notes: (run) => run.notes,
 };
 
-/** What the runs have of these kinds, the most common first. */
+/** Return the names of the runs' metrics, parameters and tags, limited to `kinds`, the most common first. */
 export function namesIn(runs: readonly Run[], kinds: readonly Kind[] = KINDS): Named[] {
   const found = new Map<string, Named & { runs: number }>();
   for (const kind of kinds) {
@@ -44,13 +44,13 @@ export function namesIn(runs: readonly Run[], kinds: readonly Kind[] = KINDS): N
   return [...found.values()].sort((a, b) => b.runs - a.runs);
 }
 
-/** The metrics and parameters among the columns, and all tags. */
+/** Return the names of the metrics and parameters in `columns`, and of all tags. */
 export function namesShown(runs: readonly Run[], columns: readonly string[]): Named[] {
   const chosen = columns.flatMap((field) => namedBy(field) ?? []);
   return [...chosen.filter(({ kind }) => kind !== "tags"), ...namesIn(runs, ["tags"])];
 }
 
-/** With a row of headings. A tag without a value is `true`, which tells it from a missing one. */
+/** Return the runs as CSV rows under a header. A tag without a value is `true`, to tell it from a missing tag. */
 export function rowsOf(runs: readonly Run[], names: readonly Named[]): Cell[][] {
   const readers = Object.values(OF_RUNS);
   const named = (run: Run, { kind, name }: Named) => {

@@ -1,4 +1,4 @@
-// What filters, orders and columns name, spelled as the API spells it: `status`, `metrics.loss`, `params."a, b"`.
+// Field names for filters, sort orders and columns, in the API's syntax: `status`, `metrics.loss`, `params."a, b"`.
 
 import type { Schema } from "@/api/client";
 import { metricsOf } from "@/model/metrics";
@@ -13,10 +13,10 @@ export type Kind = (typeof KINDS)[number];
 export const QUOTED = /'(?:[^']|'')*'?|"(?:[^"]|"")*"?|`(?:[^`]|``)*`?/;
 const ITEM = new RegExp(`(?:${QUOTED.source}|[^,])+`, "g");
 
-/** The items of a comma list, in which names may hold commas between quotes. */
+/** Split a comma-separated list of fields. Quoted names may contain commas. */
 export const splitFields = (list: string) => (list.match(ITEM) ?? []).map((item) => item.trim()).filter(Boolean);
 
-/** Null for a field of the run itself, such as `status`. */
+/** Split a field such as `metrics.loss` into kind and name. Return null for a built-in field such as `status`. */
 export function namedBy(field: string): { kind: Kind; name: string } | null {
   const kind = KINDS.find((one) => field.startsWith(`${one}.`));
   if (!kind) return null;
@@ -25,7 +25,7 @@ export function namedBy(field: string): { kind: Kind; name: string } | null {
   return { kind, name: quote ? name.slice(1, -1).replaceAll(quote + quote, quote) : name };
 }
 
-/** Undefined where the run has none, also for a name such as `constructor`. */
+/** Return a run's metric, parameter or tag, or undefined if it has none, even for a name such as `constructor`. */
 export function valueIn(run: Run, kind: Kind, name: string): Value | undefined {
   if (!Object.hasOwn(run[kind], name)) return undefined;
   return run[kind][name] ?? metricsOf(run).get(name);

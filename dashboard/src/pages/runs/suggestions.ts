@@ -1,4 +1,4 @@
-// What may follow at the cursor in a filter, and where the node found a filter wrong.
+// Autocompletes filter expressions, and locates the errors that the API reports in them.
 
 import { plural } from "@/model/format";
 import { KINDS, type Names, QUOTED } from "./fields";
@@ -18,7 +18,7 @@ export interface Suggestion {
   hint?: string;
 }
 
-/** `from` is where the word begins that a suggestion replaces. */
+/** Return completions for the text before the cursor. `from` is the start of the word that they replace. */
 export function suggestionsAt(before: string, names: Names | undefined): { from: number; items: Suggestion[] } {
   const tokens = [...before.matchAll(TOKEN)];
   const last = tokens.at(-1);
@@ -49,14 +49,14 @@ function candidates([field, ...rest]: string[], names: Names | undefined): Sugge
   return isOpen ? [] : bare(["and"]);
 }
 
-/** The text with a suggestion in place of the word at the cursor, and the cursor after it. */
+/** Replace the word at the cursor with a suggestion. Return the new text, and the cursor after the suggestion. */
 export function accepted(text: string, from: number, cursor: number, suggestion: string) {
   const head = text.slice(0, from) + suggestion + (suggestion.endsWith("(") ? "" : " ");
   const tail = text.slice(cursor).replace(from < cursor ? /^[^\s<>=!(),]*\s?/ : /^\s/, "");
   return { text: head + tail, cursor: head.length };
 }
 
-/** The node's message, and the filter before and from the place that it means. */
+/** Parse the API's error message and split the filter around the offending word. Return null without a position. */
 export function placeOfError(message: string, filter: string) {
   const [, at, what] = /^filter, at character (\d+): (.*)/.exec(message) ?? [];
   if (at === undefined || what === undefined) return null;

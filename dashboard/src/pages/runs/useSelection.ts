@@ -1,16 +1,16 @@
 import { useAddress } from "@/ui/useAddress";
 
-/** Their ids fit into the request line that proxies allow. */
+/** The most runs that can be selected, so that their ids fit into the request line that proxies allow. */
 export const MAX_SELECTED = 200;
 
 export interface Selection {
-  /** In the order in which they were selected. */
+  /** The selected job ids, in the order of selection. */
   ids: readonly string[];
   has(id: string): boolean;
   set(ids: readonly string[], isOn: boolean): void;
 }
 
-/** The selected jobs. They stay selected on other pages and under other filters. */
+/** Return the selection of jobs, which is kept in the URL and survives changes of page and filter. */
 export function useSelection(): Selection {
   const [address, change] = useAddress();
   const selected = new Set(address.get("selected")?.split(",").filter(Boolean).slice(0, MAX_SELECTED));

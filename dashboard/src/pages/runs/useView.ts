@@ -2,7 +2,7 @@ import { useCaller } from "@/session/caller";
 import { type Changes, useAddress } from "@/ui/useAddress";
 import { choiceOf, viewOf } from "./view";
 
-/** The table's state. `show` changes it and returns to the first page; `change` stays on the page. */
+/** Return the table's state. `show` changes it and goes to the first page; `change` stays on the current page. */
 export function useView() {
   const caller = useCaller();
   const [address, change] = useAddress();

@@ -1,4 +1,4 @@
-// The state of the table as the address has it, and what that asks of the API.
+// Reads the state of the runs table from the URL, and converts it to API query parameters.
 
 import type { Changes } from "@/ui/useAddress";
 import { splitFields } from "./fields";
@@ -6,28 +6,28 @@ import { splitFields } from "./fields";
 export const PAGE_SIZE = 50;
 export const MAX_COLUMNS = 64;
 const MAX_RUNS = 20_000;
-/** Tags and group in one cell. It is no field of the API. */
+/** The column that shows a run's tags and group in one cell. The API has no such field. */
 export const LABELS = "labels";
 
-/** What a saved view keeps. */
+/** The URL parameters that a saved view stores. */
 const SAVED = ["status", "mine", "group", "search", "filter", "sort", "columns", "by"] as const;
-/** Removes all that narrows the list. */
+/** The URL changes that clear the table's filters. */
 export const UNFILTERED: Changes = { status: null, mine: null, group: null, search: null, filter: null };
 
 export interface View {
   project: string;
-  /** active, finished, or statuses of the API such as failed; empty for all. */
+  /** The status filter: "active", "finished", or API statuses such as "failed"; empty for all runs. */
   status: string;
   mine: boolean;
   group: string;
   search: string;
   filter: string;
   sort: string;
-  /** Those after the name. */
+  /** The columns shown after the name column. */
   columns: string[];
   /** The field to group by. */
   by: string;
-  /** The filter of the group whose runs are shown. */
+  /** The filter expression that identifies the expanded group. */
   open: string;
   page: number;
 }
@@ -59,13 +59,16 @@ export const isFiltered = (view: View) => Boolean(view.status || view.mine || vi
 
 export const apiColumns = (columns: readonly string[]) => columns.filter((field) => field !== LABELS);
 
-/** For rows of runs. The script says whether a run's step is one, or counts the bytes of a dataset. */
+/**
+ * Return the `columns` parameter of a request for runs.
+ * Add `params.script`, which tells whether a run's `step` counts training steps or the bytes of a dataset.
+ */
 export function rowColumns(columns: readonly string[]): string {
   const needsScript = columns.includes("step") && columns.length < MAX_COLUMNS;
   return [...new Set([...apiColumns(columns), ...(needsScript ? ["params.script"] : [])])].join();
 }
 
-/** The parameters that choose and order the runs of a view. */
+/** Return the query parameters that filter and sort the runs of a view. */
 export function choiceOf(view: View, callerName: string) {
   const active = view.status === "active" ? true : view.status === "finished" ? false : undefined;
   return {
@@ -85,18 +88,18 @@ export type RunChoice = ReturnType<typeof choiceOf>;
 export const bothFilters = (first: string | undefined, second: string) =>
   first?.trim() ? `${first} and ${second}` : second;
 
-/** The same for two addresses that show the same view, whatever their pages and selections. */
+/** Return a view's canonical query string, which leaves out the page and the selection. */
 export function savedQuery(address: URLSearchParams): string {
   return new URLSearchParams(SAVED.flatMap((name) => address.getAll(name).map((value) => [name, value]))).toString();
 }
 
-/** The field that decides first. */
+/** Return the primary sort field and its direction. */
 export function sortedBy(sort: string): { field: string; descending: boolean } {
   const [first = "-created_at"] = splitFields(sort);
   return { field: first.replace(/^-\s*|\s+(asc|desc)$/gi, ""), descending: /^-|\sdesc$/i.test(first) };
 }
 
-/** After a click on a heading: ascending, descending, then the newest first again. */
+/** Return the sort order after a click on a heading: ascending, then descending, then newest first again. */
 export function nextSort(sort: string, field: string): string {
   const now = sortedBy(sort);
   if (now.field !== field) return field === "created_at" ? "" : field;

@@ -23,11 +23,11 @@ const KINDS = [
 interface Props {
   fields: readonly SpecField[];
   initial: JsonObject;
-  /** Stands above the fields. */
+  /** The content shown above the fields. */
   children?: ReactNode;
 }
 
-/** A specification as fields and as JSON; either can be edited. */
+/** A form that shows a job specification as fields and as JSON; either can be edited. */
 export function SpecForm(props: Props) {
   const [attempt, setAttempt] = useState(0);
   function startOver() {
@@ -42,7 +42,7 @@ function Editor({ fields, initial, children, startOver }: Props & { startOver():
   const { submit, error, isSending, dismiss } = useSubmission();
   /** The JSON as it was typed, until a field is edited. */
   const [typed, setTyped] = useState<{ text: string; problem?: string } | null>(null);
-  /** Counts edits of the JSON, after which inputs with a state of their own begin again. */
+  /** A count of edits to the JSON. Each edit resets the inputs that keep their own state. */
   const [revision, setRevision] = useState(0);
   const [search, setSearch] = useState("");
   const form = useRef<HTMLFormElement>(null);
@@ -94,15 +94,15 @@ function Editor({ fields, initial, children, startOver }: Props & { startOver():
       ref={form}
       className={styles.layout}
       aria-busy={isSending}
-      // Enter in one of so many inputs is too easily pressed to start a job.
+      // Do not submit on Enter: with so many inputs, it would be too easy to start a job by accident.
       onKeyDown={(event) => event.key === "Enter" && event.target instanceof HTMLInputElement && event.preventDefault()}
       onSubmit={(event) => {
         event.preventDefault();
-        setSearch(""); // it could hide the field that a refusal names
+        setSearch(""); // the search could hide the field that a validation error names
         submit(stringify(sent));
       }}
     >
-      {/* Editing a field would overwrite JSON that cannot be read yet. */}
+      {/* Disabled while the JSON is invalid, since editing a field would overwrite it. */}
       <fieldset className={`stack ${styles.fields}`} disabled={Boolean(typed?.problem)} aria-label="Fields">
         {isRestored && (
           <Notice tone="idle">

@@ -3,7 +3,10 @@ import { to } from "@/model/addresses";
 import { Notice } from "@/ui/Notice";
 import type { JsonObject } from "./spec/json";
 
-/** Only the nodes know which files they have, so the form asks instead of guessing from the command. */
+/**
+ * A notice that asks the user to confirm that all nodes have the script, for a job without uploaded code.
+ * Only the nodes know which files they have, so the form asks instead of guessing from the command.
+ */
 export function WithoutCode({ spec }: { spec: JsonObject }) {
   const script = spec.get("script");
   if (typeof script !== "string" || !script.trim() || spec.get("code")) return null;

@@ -4,14 +4,14 @@ import { useCaller } from "@/session/caller";
 import type { Draft } from "./spec/draft";
 import type { JsonObject } from "./spec/json";
 
-/** Outlasts a look at another page and a new sign-in. It is not stored: it may hold the URL of a webhook. */
+/** The unsubmitted draft, which survives navigation and a new sign-in. In memory only: it may hold a webhook URL. */
 let unsent: { owner: string; draft: Draft } | null = null;
 
 export const forgetDraft = () => {
   unsent = null;
 };
 
-/** What the caller last wrote at this address, or else `initial`. */
+/** Hold the form's draft, starting from what the caller last wrote at this URL, or else from `initial`. */
 export function useDraft(initial: JsonObject) {
   const owner = JSON.stringify([useCaller().name, useLocation().search]);
   const [restored] = useState(unsent?.owner === owner ? unsent.draft : null);

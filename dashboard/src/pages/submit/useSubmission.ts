@@ -7,7 +7,7 @@ import { newIdempotencyKey } from "@/api/transport";
 import { to } from "@/model/addresses";
 import { forgetDraft } from "./useDraft";
 
-/** Submits a specification's JSON, and then shows the job. However often it is called, it makes one job of it. */
+/** Return a `submit` function that posts a specification's JSON and opens the job. Repeated calls create one job. */
 export function useSubmission() {
   const navigate = useNavigate();
   const isSending = useRef(false); // the mutation's own state changes only with the next render
@@ -16,7 +16,7 @@ export function useSubmission() {
   const mutation = useMutation({
     gcTime: 0,
     mutationFn(text: string) {
-      // Without a response the job may exist. The same key then returns it, and makes no second one.
+      // If a response was lost, the job may exist. Reusing the idempotency key returns it instead of a duplicate.
       if (attempt.current?.text !== text) {
         attempt.current = { text, key: newIdempotencyKey() };
       }
@@ -26,7 +26,7 @@ export function useSubmission() {
     onSuccess: forgetDraft,
     onError(error) {
       isSending.current = false;
-      // The key would repeat a refusal whose cause has been removed.
+      // Drop the key, which would replay the rejection even after its cause is fixed.
       if (isFinal(error) || (error instanceof ApiError && error.status === 429)) attempt.current = null;
     },
   });

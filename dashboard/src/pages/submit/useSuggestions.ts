@@ -5,7 +5,7 @@ import { kindOf } from "./spec/draft";
 import type { JsonObject } from "./spec/json";
 import type { SpecField } from "./spec/schema";
 
-/** The projects that the caller may submit to, and the datasets of the chosen one. The form works without them. */
+/** Suggest the projects that the caller may submit to, and the chosen one's datasets. The form works without them. */
 export function useSuggestions(fields: readonly SpecField[], spec: JsonObject): Editing["suggestions"] {
   const projects = useProjects("submit");
   const datasets = api.useQuery("get", "/api/datasets").data?.datasets ?? [];

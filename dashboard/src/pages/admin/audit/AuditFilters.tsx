@@ -6,11 +6,11 @@ import { useTyping } from "@/ui/useTyping";
 import styles from "../admin.module.css";
 import type { AuditRecord } from "./records";
 
-/** `records` are those in view; their values are offered while one types. */
+/** The filters of the audit trail. Text inputs suggest values from `records`, the records in view. */
 export function AuditFilters({ records }: { records: readonly AuditRecord[] }) {
   const [address, change] = useAddress();
   const project = address.get("project") ?? "";
-  const projects = new Set([...useProjects("admin"), project].filter(Boolean)); // it may be a removed one
+  const projects = new Set([...useProjects("admin"), project].filter(Boolean)); // `project` may have been removed
   const bound = (name: string) => ({
     value: address.get(name) ?? "",
     onChange: (event: { target: { value: string } }) => change({ [name]: event.target.value, cursor: null }),

@@ -1,4 +1,4 @@
-// Which records of the audit trail an address asks for, and all of them as CSV.
+// Reads the audit trail's filters from the URL, and exports the matching records as CSV.
 
 import type { Schema } from "@/api/client";
 import type { Cell } from "@/model/csv";
@@ -9,7 +9,7 @@ export const FILTERS = ["project", "who", "action", "target", "outcome", "since"
 const COLUMNS = ["at", "who", "token_id", "address", "action", "project", "target", "outcome", "index"] as const;
 const DAY = /^\d{4}-\d\d-\d\d$/;
 
-/** The API's parameters. `since` is a day, which begins at the viewer's midnight. */
+/** Convert the URL's filters to API query parameters. `since` is a day, which begins at the viewer's midnight. */
 export function filtersOf(address: URLSearchParams) {
   const text = (name: string) => address.get(name)?.trim() || undefined;
   const day = text("since") ?? "";
@@ -24,7 +24,7 @@ export function filtersOf(address: URLSearchParams) {
   };
 }
 
-/** Goes through all pages. The cluster keeps at most 20,000 records. */
+/** Fetch every page of audit records and return them as CSV rows. The cluster keeps at most 20,000 records. */
 export async function csvOf(pageAfter: (cursor?: string) => Promise<Schema["AuditPage"]>): Promise<Cell[][]> {
   const rows: Cell[][] = [[...COLUMNS]];
   let cursor: string | undefined;

@@ -12,7 +12,7 @@ import { useAddress } from "@/ui/useAddress";
 
 const LIMIT = 25;
 
-/** Finds the jobs that have left the list of runs at the cluster's limit, and still have their results. */
+/** A searchable table of jobs that were evicted at the cluster's job limit but still have their results. */
 export function EvictedJobs() {
   const [address, change] = useAddress();
   const search = address.get("name") ?? "";

@@ -23,7 +23,7 @@ const STATUSES: Record<Row["status"], [Tone, string]> = {
   deleting: ["idle", "being deleted"],
 };
 
-/** Lists the directories that no checkpoint or commit covers. For one `node`, it shows nothing unless there are some. */
+/** A table of the directories that no checkpoint or commit covers. With `node`, hidden if that node has none. */
 export function LooseFiles({ node }: { node?: string }) {
   const query = api.useQuery(
     "get",

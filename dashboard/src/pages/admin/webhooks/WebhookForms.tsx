@@ -10,7 +10,7 @@ import styles from "../admin.module.css";
 
 const EVENTS: readonly Schema["Occasion"][] = ["job.completed", "job.failed", "job.cancelled", "job.recovered"];
 
-/** `chosen` is the project that the page shows, if it shows one. */
+/** The button and dialog that add a webhook. `chosen` preselects the project that the page shows, if any. */
 export function NewWebhook({ chosen }: { chosen?: string }) {
   const projects = useProjects("submit");
   if (!projects.length) return null;
@@ -91,7 +91,7 @@ interface InProjectProps {
   children(isAdmin: boolean): ReactNode;
 }
 
-/** The choice of a project, and the fields that depend on the caller's role in it. */
+/** A project selector, followed by the fields that depend on the caller's role in that project. */
 function InProject({ projects, chosen, children }: InProjectProps) {
   const [project, setProject] = useState(projects.find((name) => name === chosen) ?? projects[0] ?? "");
   const isAdmin = may(useCaller(), "admin", project);

@@ -26,7 +26,7 @@ interface Props {
   onPoint(index: number | null): void;
 }
 
-/** How results depend on parameters. */
+/** A parallel-coordinates plot and a scatter plot that show how results depend on parameters. */
 export function Plots({ comparison, runs, metric, onPoint }: Props) {
   const [query, change] = useAddress();
   const { highlight = null } = useSetting();
@@ -138,7 +138,7 @@ export function Plots({ comparison, runs, metric, onPoint }: Props) {
 interface ChoiceProps {
   label: string;
   ids: readonly string[];
-  /** Without it, the label stands in its place. */
+  /** The id of the selected dimension. If omitted, `label` is shown as a placeholder. */
   value?: string;
   onChange(id: string): void;
 }

@@ -8,21 +8,21 @@ import type { Value } from "../runs";
 
 export interface ValueAxis {
   kind: "linear" | "log" | "categories";
-  /** From 0 to 1. Each value has a place, so that no run vanishes from a plot. */
+  /** Return a value's position on the axis, from 0 to 1. Every value has one, so that no run vanishes from a plot. */
   at(value: Value): number;
   ticks: { at: number; label: string }[];
 }
 
 const TICKS = 5;
-/** The share of an axis for each of "none", NaN and the infinities. */
+/** The fraction of an axis reserved for each of "none", NaN and the infinities. */
 const SLOT = 0.09;
 const LEAST_LOG_RATIO = 16;
 
-/** Parameters are never rounded. */
+/** Format a value as a label. Parameters are never rounded. */
 export const wordFor = (value: Value) =>
   value === null ? "none" : typeof value === "number" && !isNumber(value) ? figure(value) : String(value);
 
-/** For values such as 1e-5, 1e-4 and 1e-3, most of which a linear axis would crowd at its low end. */
+/** Return whether a log scale suits the values: a linear one would crowd 1e-5, 1e-4 and 1e-3 at its low end. */
 function suitsLog(distinct: readonly number[]): boolean {
   const [low, high] = rangeOf(distinct) ?? [0, 0];
   if (low <= 0 || high / low < LEAST_LOG_RATIO || distinct.length < 3) return false;
@@ -76,7 +76,7 @@ export function axisOf(values: readonly Value[]): ValueAxis {
   };
 }
 
-/** Without its middle, since values that are alike often differ at their end. */
+/** Shorten text to `most` characters by cutting out the middle, since similar values often differ at the end. */
 export function shortened(text: string, most: number): string {
   const characters = [...text];
   if (characters.length <= most) return text;

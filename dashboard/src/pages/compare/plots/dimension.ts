@@ -4,12 +4,12 @@ import { axisOf, type ValueAxis, wordFor } from "./axis";
 
 /** A parameter or metric on an axis. */
 export interface Dimension {
-  /** As in the address and in filters: `params.lr`, `metrics.loss`. */
+  /** The field name used in the URL and in filters, such as `params.lr` or `metrics.loss`. */
   id: string;
   title: string;
   axis: ValueAxis;
   placeOf(run: Run): number;
-  /** Such as "lr 0.1". */
+  /** Return the dimension's title with the run's value, such as "lr 0.1". */
   reading(run: Run): string;
 }
 

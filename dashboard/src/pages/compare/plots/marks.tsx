@@ -1,4 +1,4 @@
-// What both plots are made of.
+// SVG elements and sizes shared by the parallel-coordinates plot and the scatter plot.
 
 import type { ReactNode } from "react";
 import { penOf, useLook } from "@/charts/palette";
@@ -8,7 +8,7 @@ import { type Dimension, readingOf } from "./dimension";
 import styles from "./plots.module.css";
 
 export const PIXELS_PER_CHARACTER = 7;
-/** Titles are larger, and bold. */
+/** The estimated width of a character in a title, which is larger than a label and bold. */
 const PIXELS_PER_TITLE_CHARACTER = 8.5;
 const [LEAST_HEIGHT, PIXELS_PER_LABEL] = [280, 15];
 
@@ -18,13 +18,13 @@ export interface RunMarks {
   onPoint(index: number | null): void;
 }
 
-/** Of upright axes, so that their labels have room. */
+/** Return the height in pixels that vertical axes need to fit their tick labels. */
 export const heightFor = (dimensions: readonly Dimension[]) =>
   Math.max(LEAST_HEIGHT, ...dimensions.map(({ axis }) => axis.ticks.length * PIXELS_PER_LABEL));
 
 interface LabelProps {
   text: string;
-  /** In pixels. */
+  /** The width available for the text, in pixels. */
   room: number;
   x: number;
   y: number;
@@ -76,6 +76,6 @@ export function Runs({ runs, highlight, onPoint, shape }: RunMarks & { shape(run
   );
 }
 
-/** The text alternative of a plot. */
+/** Return a plot's text alternative for screen readers. */
 export const describe = (title: string, runs: readonly Run[], dimensions: readonly Dimension[]) =>
   `${title}. ${runs.map((run) => readingOf(run, dimensions)).join("; ")}`;

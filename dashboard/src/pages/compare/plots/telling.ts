@@ -1,10 +1,10 @@
-// Which parameters the plots begin with.
+// Chooses the parameters that the plots show by default.
 
 import type { Value } from "../runs";
 
 /**
- * Those that tell most about the runs come first: the more values, the better, and numbers before other values.
- * Left out, unless nothing else differs, are texts that only name each run, and what one kind of job has and another lacks.
+ * Return parameter names, the most informative first: those with more distinct values, and on a tie numeric ones.
+ * Unless nothing else differs, omit strings that only name each run, and parameters that only one kind of job has.
  */
 export function mostTelling(differing: ReadonlyMap<string, readonly Value[]>): string[] {
   const all = [...differing].map(([name, values]) => {

@@ -9,9 +9,9 @@ import type { TabProps } from "../job";
 import { ACTIONS, canResubmit, type JobAction, REMOVE } from "./actions";
 import styles from "./actions.module.css";
 
-/** Buttons for what the caller may do with the job as it stands. */
+/** Buttons for the actions that the caller may take on the job in its current state. */
 export function JobActions({ job }: TabProps) {
-  // Kept here, so that a dialog outlasts its button: if the job ends meanwhile, the node's refusal says so.
+  // Kept here so that a dialog outlives its button: if the job ends meanwhile, the dialog shows the API's error.
   const [asked, setAsked] = useState<JobAction | null>(null);
   const navigate = useNavigate();
   const close = () => setAsked(null);

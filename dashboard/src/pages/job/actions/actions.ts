@@ -1,4 +1,4 @@
-// What can be done with a job as it stands, and what each action does to it.
+// The actions on a job: when each is available, and what it does.
 
 import { http } from "@/api/client";
 import { deleteJob, ofJob } from "@/api/jobs";
@@ -7,7 +7,7 @@ import { goesOn, isDone, type JobStatus } from "@/model/statuses";
 import type { Job } from "../job";
 
 export interface JobAction {
-  /** The text of its button. */
+  /** The text of the action's button. */
   label: string;
   title: string;
   confirm: string;
@@ -29,7 +29,7 @@ function howItSaves(job: Job): string {
     : "It saves a checkpoint at the next step.";
 }
 
-/** Whether a new job can go on where this one has ended: with a script's files, or from an adapter's checkpoint. */
+/** Return whether a new job can continue this finished one, from a script's files or an adapter's checkpoint. */
 export const canResubmit = (job: Job) =>
   isDone(job) && !worksOnDataset(job) && (Boolean(job.spec.script) || job.checkpoints.newest_step !== null);
 

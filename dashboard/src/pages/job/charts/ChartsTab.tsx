@@ -18,7 +18,7 @@ import { useCatalogue, useJobSource, useMoments, whyNoCurve } from "./jobCurves"
 import { keyTo } from "./moments";
 import { RankChoice, RankLegend, ranksFrom, separateRanks, whoReports } from "./Ranks";
 
-/** On each side of a step to which a link leads. */
+/** The number of steps shown on each side when zooming to a step that a link points to. */
 const STEPS_AROUND = 50;
 
 export default function ChartsTab({ job }: TabProps) {

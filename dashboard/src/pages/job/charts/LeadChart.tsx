@@ -15,7 +15,7 @@ import { NO_RANKS } from "./Ranks";
 
 const PLAIN = viewOf(new URLSearchParams());
 
-/** The main curve of a job in a card of its own, for its story. */
+/** A card with the chart of the job's main metric, for the story tab. */
 export function LeadChart({ job }: TabProps) {
   const [catalogue, source, moments] = [useCatalogue(job), useJobSource(job, NO_RANKS), useMoments(job)];
   const names = catalogue.data?.names ?? [];

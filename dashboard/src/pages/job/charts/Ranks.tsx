@@ -1,21 +1,24 @@
-// A line for each rank, where several report metrics.
+// Chooses the ranks that get their own chart line when several ranks report metrics.
 
 import { Swatch } from "@/charts/Swatch";
 import type { Job } from "../job";
 import styles from "./charts.module.css";
 
-/** The API's limit, and about as many lines as can be told apart. */
+/** The most ranks charted at once: the API's limit, and about as many lines as can be told apart. */
 const RANKS_AT_ONCE = 32;
 export const NO_RANKS: readonly number[] = [];
 
-/** An adapter's other ranks only repeat what a lost rank 0 had not sent. */
+/**
+ * Return the ranks that can be charted separately.
+ * An adapter job has none: its other ranks only resend what a lost rank 0 had not sent.
+ */
 export const separateRanks = (job: Job, ranks: readonly number[] | null | undefined) =>
   job.spec.script && ranks && ranks.length > 1 ? ranks : NO_RANKS;
 
 export const ranksFrom = (ranks: readonly number[], first: number) =>
   ranks.filter((rank) => rank >= first).slice(0, RANKS_AT_ONCE);
 
-/** Whose values the charts show, if the job has several ranks. */
+/** Return a sentence that says which ranks' values the charts show, or "" for a job with one rank. */
 export function whoReports(job: Job, ranks: readonly number[], shown: readonly number[]): string {
   if (shown.length) return "Ranks other than 0 have only what they pass to distroml.log.";
   if (ranks.length) return "Each step has the value of the lowest rank that reported it.";

@@ -1,4 +1,4 @@
-// What the charts of one job are made of.
+// The queries behind one job's charts: metric names, curves and event markers.
 
 import { useMemo } from "react";
 import { api, dataOf, http } from "@/api/client";
@@ -14,7 +14,7 @@ import { ofIncident, ofSkipped } from "./moments";
 
 const refreshMs = (job: Job) => () => mayReport(job) && POLL_MS;
 
-/** The names of the job's metrics, and the ranks that report any. */
+/** Query the names of the job's metrics, and the ranks that report any. */
 export function useCatalogue(job: Job) {
   // Without a name, the response would have series of 64 metrics.
   const params = { ...ofJob(job).params, query: { name: ["loss"], max_points: 1 } };
@@ -26,7 +26,7 @@ export const whyNoCurve = (job: Job) =>
     ? "The curves appear with the first step."
     : "There is no curve to show: this job has no recorded metrics.";
 
-/** With `ranks`, a curve for each of them that has the metric; its colour is its place among them. */
+/** Return the charts' data source for a job. Each of `ranks` that has the metric gets a curve, coloured by index. */
 export function useJobSource(job: Job, ranks: readonly number[]): Source {
   const { job_id, started_at } = job;
   const read = useMemo(
@@ -58,7 +58,7 @@ export function useJobSource(job: Job, ranks: readonly number[]): Source {
   return { key: [job_id, ranks], curves: ranks.length || 1, refreshMs: refreshMs(job), read };
 }
 
-/** Incidents, batches that are left out, and checkpoints. */
+/** Return the chart markers for the job's incidents, skipped batches and checkpoints. */
 export function useMoments(job: Job): Moment[] {
   const options = onBeat(refreshMs(job));
   const incidents = api.useQuery("get", "/api/jobs/{job_id}/incidents", ofJob(job), options).data?.incidents ?? [];

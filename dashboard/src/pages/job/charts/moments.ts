@@ -1,11 +1,11 @@
-// What is marked on the charts of a job.
+// The event markers on a job's charts, and their legend.
 
 import type { Schema } from "@/api/client";
 import type { Moment } from "@/charts/metrics/setting";
 import { anomalyTitle, stepsInWords } from "@/model/anomalies";
 import { count } from "@/model/format";
 
-/** A rollback also gets a band over the steps that it undid. */
+/** Return an incident's chart markers. A rollback also gets a band over the steps that it undid. */
 export function ofIncident(incident: Schema["IncidentView"]): Moment[] {
   const { cause, highest_step, resume_step, observed_at, reason, remedy } = incident;
   const title = anomalyTitle(cause.kind);

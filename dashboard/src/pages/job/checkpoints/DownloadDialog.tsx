@@ -7,7 +7,7 @@ import { Loaded } from "@/ui/Loaded";
 import type { Job } from "../job";
 
 export function DownloadDialog({ job, step, onClose }: { job: Job; step: number; onClose(): void }) {
-  // A link shows no errors, so the manifest is read first: that finds a store which is away.
+  // A download link cannot show errors, so fetch the manifest first to detect an unreachable store.
   const detail = api.useQuery("get", "/api/jobs/{job_id}/checkpoints/{step}", {
     params: { path: { job_id: job.job_id, step } },
   });

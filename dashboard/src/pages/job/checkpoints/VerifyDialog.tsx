@@ -15,12 +15,12 @@ async function verify(job_id: string, step: number, signal: AbortSignal): Promis
   ).catch((error) => {
     throw error instanceof ApiError ? error : new ApiError("The connection broke before the node was done. Try again.");
   });
-  // A slow response has the status 200 before its outcome is known.
+  // A slow response sends status 200 before its outcome is known, so the body may still be an error.
   if ("detail" in body) throw new ApiError(body.detail, body.status);
   return body as Verification;
 }
 
-/** Verifies for as long as it is open. */
+/** A dialog that verifies a checkpoint. Closing it aborts the verification. */
 export function VerifyDialog({ job, step, onClose }: { job: Job; step: number; onClose(): void }) {
   const { data, error, isFetching, refetch } = useQuery({
     queryKey: ["verify", job.job_id, step],

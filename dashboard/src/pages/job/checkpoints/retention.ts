@@ -1,4 +1,4 @@
-// Why a checkpoint is still there, by the rules of the node's retention.
+// Explains why each checkpoint is kept, following the node's retention rules.
 
 import type { Schema } from "@/api/client";
 import { count } from "@/model/format";
@@ -8,7 +8,7 @@ export type Policy = Schema["Checkpointing"];
 
 export const isSound = (checkpoint: Checkpoint) => checkpoint.status === "COMMITTED";
 
-/** By step. `checkpoints` are the oldest first. */
+/** Return the reasons to keep each checkpoint, keyed by step. `checkpoints` must be sorted oldest first. */
 export function reasonsToKeep(checkpoints: readonly Checkpoint[], policy: Policy): Map<number, string[]> {
   const reasons = new Map(checkpoints.map(({ step }): [number, string[]] => [step, []]));
   const add = (one: Checkpoint | undefined, reason: string) => one && reasons.get(one.step)?.push(reason);

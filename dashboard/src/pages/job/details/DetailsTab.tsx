@@ -86,7 +86,7 @@ function Origin({ job }: TabProps) {
   );
 }
 
-/** The registered datasets that it was pinned to when it was submitted. */
+/** A table of the registered dataset versions that the job was pinned to at submission. */
 function Datasets({ job }: TabProps) {
   const { datasets = [] } = job;
   if (!datasets.length) return null;
@@ -140,7 +140,7 @@ function Trackers({ job }: TabProps) {
               <Pill tone={TRACKER_TONES[status]}>{status.toLowerCase()}</Pill>
               {joined(step !== null && `has step ${count(step)}`, incomplete && "some metrics were lost")}
             </div>
-            {/* The address comes from a user's specification, and that of TensorBoard is a directory. */}
+            {/* Link only HTTP(S) URLs: `link` comes from a user's specification, and TensorBoard's is a directory. */}
             {link &&
               (/^https?:\/\//i.test(link) ? (
                 <a href={link} target="_blank" rel="noreferrer">

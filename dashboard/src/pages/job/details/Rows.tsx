@@ -1,7 +1,7 @@
 import type { ReactNode } from "react";
 import styles from "./details.module.css";
 
-/** Names with their values. */
+/** A description list of name-value rows. */
 export function Rows({ children }: { children: ReactNode }) {
   return <dl className={styles.rows}>{children}</dl>;
 }

@@ -4,7 +4,7 @@ export interface Labels {
   notes: string;
 }
 
-/** Only what was edited, so that what somebody else has changed meanwhile stays. Null removes a tag. */
+/** Return a patch of only the edited labels, so that others' concurrent changes survive. Null removes a tag. */
 export function labelChange(before: Labels, after: Labels) {
   const removed = [...before.tags.keys()].filter((name) => !after.tags.has(name)).map((name) => [name, null] as const);
   const written = [...after.tags].filter(([name, value]) => before.tags.get(name) !== value);

@@ -54,7 +54,7 @@ function Files({ job }: TabProps) {
     "get",
     "/api/jobs/{job_id}/files",
     { params: { path: { job_id: job.job_id }, query: { path, search, cursor, folders: !search, limit: PAGE } } },
-    // Also after the end, which may be known here before the last files are.
+    // Keep polling after the job ends: its last files may be listed only later.
     { ...every(FILES_MS), placeholderData: keepPreviousData },
   );
   const controls = (
@@ -120,7 +120,7 @@ function Files({ job }: TabProps) {
   );
 }
 
-/** It has its own text, since the address changes too late for the cursor to stay in place. */
+/** The file search input. Typed text is local state, since the URL updates too late to keep the cursor in place. */
 function SearchBox({ initial, onChange }: { initial: string; onChange(text: string): void }) {
   const [typed, setTyped] = useState<string | null>(null);
   return (

@@ -14,17 +14,17 @@ import type { Line } from "./excerpt";
 import styles from "./logs.module.css";
 
 const ROW_PX = 20;
-/** More is loaded when the reader is within so many lines of an end. */
+/** The distance, in lines, from either end of the loaded lines at which more are loaded. */
 const AHEAD_LINES = 100;
 const AT_END_PX = 8;
 
 interface Props {
   lines: readonly Line[];
-  /** Changes when `lines` are from another place of the log. */
+  /** A number that changes when `lines` are loaded from another position in the log. */
   opening?: number;
-  /** Without a current line, and without following. */
+  /** Whether to start scrolled to the end when there is no current line, even without following the log. */
   opensAtEnd: boolean;
-  /** Is brought into view when it changes. */
+  /** The id of the selected line, which is scrolled into view when it changes. */
   current?: string;
   isFollowing: boolean;
   /** Whether the last of `lines` is the newest of the log. */
@@ -34,13 +34,13 @@ interface Props {
   row(line: Line, index: number): ReactNode;
   onNear(older: boolean, newer: boolean): void;
   onFollow(isFollowing: boolean): void;
-  /** With the first line that is in view. */
+  /** Called on a key press. `top` is the index of the first visible line. */
   onKey(event: KeyboardEvent, top: number): void;
-  /** In place of no lines. */
+  /** The content shown when there are no lines. */
   children: ReactNode;
 }
 
-/** Draws only the lines in view, and keeps them in place while others come and go at the ends. */
+/** A virtualized list of log lines. Visible lines stay in place while others are added or dropped at either end. */
 export function LogLines({
   lines,
   opening,
@@ -75,7 +75,7 @@ export function LogLines({
   const reveal = useEffectEvent((id: string | undefined, index: number, opening: number | undefined) => {
     const last = revealed.current;
     const isNew = last.opening !== opening;
-    // The list aims at an index for some frames, so it has to be told when older lines come meanwhile.
+    // Scrolling to an index takes several frames, so restart it if older lines are prepended meanwhile.
     if (!isNew && last.id === id && !last.isUnderWay) return;
     const isNear = list.range && list.range.startIndex - 1 <= index && index <= list.range.endIndex + 1;
     const now = { id, opening, isUnderWay: index >= 0 };
@@ -96,7 +96,8 @@ export function LogLines({
     const isAtEnd = scrollTop + clientHeight >= scrollHeight - AT_END_PX;
     const { top, height, byReader } = scrolled.current;
     Object.assign(scrolled.current, { top: scrollTop, height: scrollHeight });
-    // A linked line near the end must stay, and content that shrinks moves the position up too.
+    // Start following only on the user's own scroll, so that a linked line near the end stays in view.
+    // Do not stop following when the content shrinks, which also moves the scroll position up.
     if (isAtEnd && endsNow && byReader && scrollTop > top) props.onFollow(true);
     else if (!isAtEnd && scrollTop < top && scrollHeight >= height) props.onFollow(false);
   }

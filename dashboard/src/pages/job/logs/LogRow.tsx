@@ -7,7 +7,7 @@ import { type Span, spansOf } from "./spans";
 
 interface Props {
   line: Line;
-  /** Where its time leads. */
+  /** The URL that the line's timestamp links to. */
   address: string;
   text: string;
   matchCase: boolean;
@@ -18,7 +18,7 @@ export const LogRow = memo(function LogRow({ line, address, text, matchCase, isC
   let offset = 0;
   return (
     <div className={styles.line} aria-current={isCurrent || undefined}>
-      {/* Not for the Tab key, which would never get out of the log; J and K choose a line. */}
+      {/* Not a tab stop, or Tab would never get out of the log; J and K select a line. */}
       <Link to={address} tabIndex={-1} title={`${withZone(line.at)}: link to this line, with those around it`}>
         {toTheSecond(line.at)}
       </Link>{" "}

@@ -153,7 +153,7 @@ export default function LogsTab({ job }: TabProps) {
   );
 }
 
-/** Of a line among those around it. */
+/** Return the URL that shows a log line in the context of its surrounding lines. */
 function addressOf(query: URLSearchParams, line: Line): string {
   const next = new URLSearchParams([...query].filter(([name]) => !Object.hasOwn(NOWHERE, name)));
   next.set("line", line.id);

@@ -6,7 +6,7 @@ import { bareReason } from "@/model/statuses";
 import type { Job } from "../job";
 import styles from "./logs.module.css";
 
-/** Stands before the first line of a generation, and says why there is a new one where that is known. */
+/** A divider before a generation's first log line, with the reason for the new generation if known. */
 export function Restart({ job, generation }: { job: Job; generation: number }) {
   const { data } = api.useQuery("get", "/api/jobs/{job_id}/incidents", ofJob(job), { staleTime: 2000 });
   const incident = data?.incidents.find((one) => one.next_generation === generation);

@@ -11,7 +11,7 @@ interface Props {
   onStep(direction: Direction): void;
 }
 
-/** Searches when typing pauses. Enter goes from match to match. */
+/** The log's search input, which searches when typing pauses. Enter steps through the matches. */
 export function SearchField({ ref, text, onSearch, onStep }: Props) {
   const { typed, setTyped, flush } = useTyping((value) => value !== text && onSearch(value));
   return (

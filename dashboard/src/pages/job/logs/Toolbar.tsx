@@ -14,7 +14,7 @@ interface Props {
   job: Job;
   view: View;
   searchRef: Ref<HTMLInputElement>;
-  /** The time of the line that is chosen, or else of the last that is loaded. */
+  /** The timestamp of the selected line, or else of the last loaded line. */
   time?: string;
   onStep(direction: Direction): void;
 }
@@ -28,7 +28,7 @@ export function Toolbar({ job, view, searchRef, time, onStep }: Props) {
       <SearchField
         ref={searchRef}
         text={text}
-        // Without a search, the line that was found stays in view.
+        // Clearing the search keeps the line that was found in view.
         onSearch={(q) => change({ q, context: null, ...(q && NOWHERE) }, { replace: Boolean(q && text) })}
         onStep={onStep}
       />
@@ -102,7 +102,7 @@ export function Toolbar({ job, view, searchRef, time, onStep }: Props) {
   );
 }
 
-/** As a field for date and time wants it. */
+/** Format a time, by default now, as the value of a `datetime-local` input. */
 function local(time: string | undefined): string {
   const date = time ? new Date(time) : new Date();
   return new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);

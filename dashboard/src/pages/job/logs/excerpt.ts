@@ -1,4 +1,4 @@
-// The part of a log that the page holds: consecutive pages, which grow at one end and are given up at the other.
+// The part of a log held in memory: consecutive pages, added at one end and dropped at the other.
 
 import type { Schema } from "@/api/client";
 
@@ -18,11 +18,11 @@ export interface Excerpt {
   after: string;
   hasOlder: boolean;
   hasNewer: boolean;
-  /** The last response, for its counts. */
+  /** The most recent response, kept for its line counts. */
   latest: LogPage;
 }
 
-/** `isAtEdge`: the page was read from the very start or end of the log. */
+/** Start an excerpt from one page. `isAtEdge` means that the page was read from the very start or end of the log. */
 export function begin(page: LogPage, direction: Direction, isAtEdge: boolean): Excerpt {
   const [hasOlder, hasNewer] = direction === "backward" ? [page.more, !isAtEdge] : [!isAtEdge, page.more];
   return { parts: [page], lines: page.lines, before: page.before, after: page.after, hasOlder, hasNewer, latest: page };
@@ -30,7 +30,7 @@ export function begin(page: LogPage, direction: Direction, isAtEdge: boolean): E
 
 export function extend(excerpt: Excerpt, page: LogPage, direction: Direction): Excerpt {
   const isForward = direction === "forward";
-  // From the end that is given up to the one that grows.
+  // Ordered from the end where pages are dropped to the end where they are added.
   const parts: Part[] = isForward ? [...excerpt.parts] : excerpt.parts.toReversed();
   const last = parts.at(-1);
   if (last && last.lines.length + page.lines.length <= PAGE_LINES) {
@@ -53,7 +53,7 @@ export function extend(excerpt: Excerpt, page: LogPage, direction: Direction): E
   };
 }
 
-/** The ids of the lines with which a generation after the first begins. The one before it may still write a little. */
+/** Return the ids of the lines that begin generations after the first. Ignore late lines of an earlier generation. */
 export function restartsIn({ lines, hasOlder }: Pick<Excerpt, "lines" | "hasOlder">): Set<string> {
   const ids = new Set<string>();
   let newest = hasOlder ? (lines[0]?.generation ?? 1) : 1;

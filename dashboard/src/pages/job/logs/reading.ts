@@ -1,4 +1,4 @@
-// The requests of the log's tab.
+// The API requests of the logs tab.
 
 import { dataOf, http } from "@/api/client";
 import { ApiError } from "@/api/errors";
@@ -14,7 +14,7 @@ export interface Filter {
   match_case?: boolean;
 }
 
-/** Without any of these, the end. */
+/** A position in the log: a line id, a time or the start. With no field set, the end of the log. */
 export interface Place {
   line?: string;
   at?: string;
@@ -23,9 +23,9 @@ export interface Place {
 
 export interface Opened {
   excerpt: Excerpt;
-  /** The line at the place that was asked for. */
+  /** The id of the line at the requested position. */
   target?: string;
-  /** Why it was opened at its end instead. */
+  /** The reason why the log was opened at its end instead of the requested position. */
   refusal?: string;
 }
 
@@ -51,7 +51,7 @@ export async function open(jobId: string, filter: Filter, place: Place, signal: 
   }
 }
 
-/** The nearest match beyond a line or a time; without either, the last or the first of the log. */
+/** Find the nearest match in `direction` from a line or a time; without either, the log's last or first match. */
 export async function findMatch(
   jobId: string,
   filter: Filter,

@@ -1,4 +1,4 @@
-// A line that was written for a terminal, as pieces of text with their look.
+// Parses a line of terminal output into styled text spans.
 
 import Anser from "anser";
 import { visible } from "@/model/text";
@@ -21,7 +21,7 @@ export interface Search {
 }
 
 const ESC = "\x1b";
-/** Colours and cursor movements; titles and links; character sets and resets. */
+/** ANSI escape sequences: colours and cursor movements; titles and links; character sets and resets. */
 const SEQUENCE = new RegExp(
   `${ESC}(?:\\[[0-?]*[ -/]*[@-~]|[\\]PX^_].*?(?:\x07|${ESC}\\\\)|[ -/]+[0-~]|[0-OQ-WYZ\\\\\`-~])`,
   "g",
@@ -46,7 +46,7 @@ export function spansOf(line: string, search?: Search): Span[] {
   return search?.text ? marked(spans, search) : spans;
 }
 
-/** Programs choose colours for a terminal that they imagine. Only the hue is kept; the theme makes it readable. */
+/** Reduce an RGB colour to its hue. Programs only guess at the terminal, so the theme picks a readable shade. */
 function hueOf(rgb: string | null): Hue | undefined {
   if (!rgb) return undefined;
   const [r = 0, g = 0, b = 0] = rgb.split(",").map(Number);
@@ -57,7 +57,7 @@ function hueOf(rgb: string | null): Hue | undefined {
   return HUES[Math.round(sixth + 6) % 6];
 }
 
-/** A match may run over several spans. */
+/** Split spans at the edges of search matches, and flag the matching pieces. A match may cross several spans. */
 function marked(spans: Span[], { text, matchCase }: Search): Span[] {
   const pattern = new RegExp(text.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&"), matchCase ? "gu" : "giu");
   const whole = spans.map((span) => span.text).join("");

@@ -6,17 +6,17 @@ import { extend } from "./excerpt";
 import { type Filter, type Opened, open, type Place, readPage } from "./reading";
 
 const FOLLOW_MS = 1000;
-/** The last lines of a node that was unavailable may come long after the end. */
+/** The poll interval after the job has ended. An unavailable node may deliver its last lines much later. */
 const AFTER_THE_END_MS = 15_000;
 const RETRY_MS = 3000;
-/** A follower that is further behind skips to the end. */
+/** The most lines fetched per poll. A view that follows the log and falls further behind skips to the end. */
 const FOLLOW_LINES = 2000;
 
 export interface Source {
   jobId: string;
   filter: Filter;
   place: Place;
-  /** Tells it from the ones before. */
+  /** A sequence number that distinguishes this source from earlier ones. */
   number: number;
 }
 
@@ -28,10 +28,10 @@ export interface Wants {
 }
 
 export interface Log extends Partial<Opened> {
-  /** What `excerpt` was opened for. The old one stays until that of a new source has come. */
+  /** The source that `excerpt` was loaded from. The old excerpt stays until that of a new source has loaded. */
   source?: Source;
   error?: unknown;
-  /** Whether the job had ended before the last look for new lines. */
+  /** Whether the job had ended before the last poll for new lines. */
   wasDone?: boolean;
 }
 

@@ -4,7 +4,7 @@ import type { Direction } from "./excerpt";
 import { findMatch } from "./reading";
 import { matching, type View } from "./view";
 
-/** Going from match to match through the whole log. `note` says why nothing has happened, or not yet. */
+/** Step through the search matches of the whole log. `note` reports a pending search, no match, or an error. */
 export function useMatches(jobId: string, view: View, onFound: (line: string) => void) {
   const [said, setSaid] = useState<{ view: View; note: string } | null>(null);
   const running = useRef<{ view: View; abort: AbortController } | null>(null);

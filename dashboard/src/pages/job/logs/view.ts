@@ -1,4 +1,4 @@
-// What the address says about the view.
+// Reads the state of the log view from the URL.
 
 import type { Filter, Place } from "./reading";
 import type { Search } from "./spans";
@@ -26,7 +26,7 @@ export function viewOf(query: URLSearchParams): View {
   };
 }
 
-/** The changes of the address that leave it without a place. */
+/** The query parameter changes that clear the log position from the URL. */
 export const NOWHERE = { line: null, at: null, start: null };
 
 export const matching = ({ rank, search }: View): Filter =>

@@ -26,7 +26,7 @@ export function EventList({ job, timeline, incidents }: Props) {
   const isChosen = (event: (typeof events)[number]) => "failure" in event && event.failure.number === chosen;
   const shown = query.has("events") ? events : events.filter((event, index) => index < AT_FIRST || isChosen(event));
   const newest = incidents.at(-1);
-  // A job that has failed shows its last incident at the top; that one may only be a consequence.
+  // A failed job shows its last incident at the top. That may be a mere consequence, so expand the last with output.
   const telling =
     job.status === "FAILED" && newest && !outputOf(newest.cause).length
       ? incidents.findLast(({ cause }) => outputOf(cause).length)

@@ -13,7 +13,7 @@ import { around } from "./lanes/axis";
 import type { Failure, Incident } from "./past";
 import styles from "./story.module.css";
 
-/** The end of a traceback says most. */
+/** How many of an incident's last output lines to show. The end of a traceback is its most useful part. */
 const LAST_LINES = { fatal: 16, other: 8 };
 
 const PHASES: Record<string, string> = {
@@ -28,7 +28,7 @@ const PHASES: Record<string, string> = {
 interface Props extends TabProps {
   incident: Incident;
   failure: Failure | undefined;
-  /** Why the next generation is as it is. */
+  /** The reason recorded for the generation that followed the incident. */
   continuation?: string;
   isFatal?: boolean;
 }
@@ -116,7 +116,7 @@ interface MomentProps extends TabProps {
   children?: ReactNode;
 }
 
-/** The ways to a moment in the other views of the job. */
+/** Links to a moment of the job in its log, charts and timeline. */
 export function Moment({ job, at, until, rank, step, children }: MomentProps) {
   const [, change] = useAddress();
   function zoom() {

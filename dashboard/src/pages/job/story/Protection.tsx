@@ -12,7 +12,7 @@ function costOf({ loses, save_step }: Forecast): string {
   return `the steps since ${save_step === null ? "the last save" : `the save of step ${count(save_step)}`}`;
 }
 
-/** Says what the loss of a worker would cost now, why, and what to change. */
+/** A notice that says what losing a worker would cost now, why, and what to change. */
 export function Protection({ forecast }: { forecast: Forecast }) {
   const cost = costOf(forecast) + (forecast.may_change_result ? ", and may change the result" : "");
   return (

@@ -22,16 +22,16 @@ interface Props extends TabProps {
   timeline: Timeline | undefined;
 }
 
-/** A script need not say how many steps it has. */
+/** Return whether the job is a script that has not reported its total steps, which is optional. */
 const isEndless = (job: Job) => Boolean(job.spec.script) && !job.total_steps;
 
-/** So that no run with failures has 100 %. */
+/** Round a fraction down to 0.1 %, so that no run with failures shows 100 %. */
 const roundedDown = (share: number) => Math.floor(1000 * share) / 1000;
 
 export function Summary({ job, timeline }: Props) {
   const waitsForData = dataWait(job.workers);
   const stragglers = stragglersOf(job);
-  // What is not stored has a notice of its own.
+  // Drop the message about unstored results from the reason, since it has its own notice.
   const reason = job.unstored?.length === 1 ? job.reason.replace(`; ${job.unstored[0]?.message}`, "") : job.reason;
   const progress = job.status === "COMPLETED" ? 1 : job.total_steps ? job.step / job.total_steps : 0;
   return (
@@ -158,7 +158,7 @@ function TimeFact({ job, timeline }: Props) {
   );
 }
 
-/** A new tag changes the job too, but begins no new wait. */
+/** Return when the job's current wait began. `changed_at` is only a fallback, since even a new tag updates it. */
 const waitsSince = (job: Job, timeline: Timeline | undefined) => timeline?.periods.at(-1)?.began_at ?? job.changed_at;
 
 function StandbyFact({ job }: TabProps) {

@@ -5,10 +5,12 @@ import { Notice } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
 import type { TabProps } from "../job";
 
-/** When a store is away, each node of a job says the same. */
+/** The most messages to show. When a store is unreachable, every node of the job reports the same one. */
 const SHOWN = 3;
 
-/** Says what a job has written that is not stored, so that nobody takes older files for its result. */
+/**
+ * A warning about output that the job wrote but that is not stored, so that nobody takes older files for its result.
+ */
 export function Unstored({ job: { unstored = [] } }: TabProps) {
   if (!unstored.length) return null;
   return (

@@ -1,4 +1,4 @@
-// The past of a job as a list that names each thing once.
+// Turns a job's history into a list of events without duplicates.
 
 import { capital, duration, plural } from "@/model/format";
 import { bareReason, isDone, standing, type Tone, toneOf } from "@/model/statuses";
@@ -15,13 +15,13 @@ export interface Change {
 export type Event = Change | { at: string; failure: Failure; incident: Incident | undefined };
 type Life = Pick<Job, "status" | "outcome" | "generation" | "created_at" | "started_at" | "finished_at">;
 
-/** The incident that has ended a job. One from which it recovered is not why it failed later. */
+/** Return the incident that made the job fail, if any. An incident that the job recovered from does not count. */
 export function fatalOf(job: Pick<Job, "status" | "generation">, incidents: readonly Incident[]) {
   const last = incidents.findLast((one) => one.ends_generation !== false);
   return job.status === "FAILED" && last?.generation === job.generation ? last : undefined;
 }
 
-/** With the anomalies that ended no generation among its failures. */
+/** Return the timeline with the anomalies that ended no generation added to its failures. */
 export function withAnomalies(timeline: Timeline, incidents: readonly Incident[]): Timeline {
   const more = incidents
     .filter((one) => one.ends_generation === false)
@@ -32,7 +32,7 @@ export function withAnomalies(timeline: Timeline, incidents: readonly Incident[]
   return { ...timeline, failures: [...timeline.failures, ...more].sort((a, b) => a.number - b.number) };
 }
 
-/** Newest first. Checkpoints are left to the lanes, since they would push all else out of view. */
+/** Return the job's events, newest first. Checkpoints would crowd out the rest, so only the timeline shows them. */
 export function eventsOf(job: Life, timeline: Timeline, incidents: readonly Incident[]): Event[] {
   const fatal = fatalOf(job, incidents);
   const byNumber = new Map(incidents.map((incident) => [incident.number, incident]));
@@ -54,7 +54,7 @@ export function eventsOf(job: Life, timeline: Timeline, incidents: readonly Inci
   return events.sort((a, b) => a.at.localeCompare(b.at)).reverse();
 }
 
-/** Nothing for a period that belongs to a failure, or in which a generation only began to train. */
+/** Describe the event that began a period. Return undefined if it is part of a failure, or training merely began. */
 function changeOf(period: Period, before: Period | undefined, timeline: Timeline): Omit<Change, "at"> | undefined {
   const generations = timeline.generations;
   const index = generations.findIndex(({ number }) => number === period.generation);
@@ -79,10 +79,10 @@ function lasted({ began_at, ended_at }: Period): string {
   return ended_at ? ` for ${duration((Date.parse(ended_at) - Date.parse(began_at)) / 1000)}` : "";
 }
 
-/** The list says elsewhere which generation it was. */
+/** Strip the generation from a reason, since the event list shows it elsewhere. */
 export const withoutGeneration = (reason: string) => capital(bareReason(reason));
 
-/** What the process said last, without colours and with progress bars as they were left. */
+/** Return the process's traceback or last output lines, without colours and with progress bars in their final state. */
 export function outputOf({ traceback, last_lines }: Incident["cause"]): string[] {
   const lines = traceback ? traceback.trimEnd().split("\n") : (last_lines ?? []);
   return lines.map((line) =>

@@ -1,4 +1,4 @@
-// What the node knows of a job's past.
+// Queries for a job's timeline and incidents.
 
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { dataOf, http, type Schema } from "@/api/client";
@@ -8,18 +8,21 @@ import { every } from "@/api/queries";
 import { isDone } from "@/model/statuses";
 import type { Job } from "../job";
 
-/** `wentOn`: an anomaly that ended no generation. The node lists those only among the incidents. */
+/** A failure on the timeline. `wentOn` marks an anomaly that ended no generation; the API lists it only as incident. */
 export type Failure = Schema["FailureView"] & { wentOn?: true };
 export type Timeline = Omit<Schema["TimelineView"], "failures"> & { failures: Failure[] };
 export type Period = Schema["PeriodView"];
 export type Incident = Schema["IncidentView"];
 
-/** Goodput changes with time alone. */
+/** The timeline's poll interval. Goodput changes over time even if the job does not. */
 const GOODPUT_MS = 5000;
-/** Each change of the job has its own key, and the one before is of no further use. */
+/** Cache options for queries whose key changes with the job: show the old data while loading, then discard it. */
 const UNTIL_NEXT_CHANGE = { placeholderData: keepPreviousData, gcTime: 5000 };
 
-/** `isOld`: the job may have gone on. A node without a leader would only prolong what it last knew, so it is not asked. */
+/**
+ * Query the job's timeline. `isOld` means that it may be stale.
+ * Polling stops while the node has no leader, since the node would only extend the last state that it knew.
+ */
 export function useTimeline(job: Job) {
   const hasNoLeader = useLeader()?.leader === null;
   const { data, error } = useQuery({

@@ -7,7 +7,7 @@ import { Time } from "@/ui/Time";
 import type { TabProps } from "../job";
 import { StackList } from "./StackList";
 
-/** Only on request, since it interrupts every rank for a moment. */
+/** A card that dumps all ranks' stacks. Dumps run only on request, since they briefly interrupt every rank. */
 export function StackDump({ job }: TabProps) {
   const dump = useMutation({ mutationFn: () => dataOf(http.GET("/api/jobs/{job_id}/stacks", ofJob(job))) });
   const button = (

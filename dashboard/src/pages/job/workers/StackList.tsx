@@ -8,7 +8,7 @@ const MOST_OPEN = 2;
 
 interface Props {
   stacks: Schema["Stacks"];
-  /** By rank. */
+  /** Node names, indexed by rank. */
   nodes?: readonly string[];
 }
 

@@ -86,5 +86,5 @@ export function StepTimes({ job }: TabProps) {
   );
 }
 
-/** Steps of small models take a few milliseconds. */
+/** Format a duration, to 0.1 ms if under 10 ms, since the steps of small models take only a few milliseconds. */
 const fine = (seconds: number) => (seconds < 0.00995 ? `${(1000 * seconds).toFixed(1)} ms` : duration(seconds));

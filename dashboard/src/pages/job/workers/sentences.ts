@@ -1,4 +1,4 @@
-// Ranks, and what they wait for, in words.
+// Formats ranks, their waits for data, and the job's strategy as text.
 
 import type { Schema } from "@/api/client";
 import { count, duration, joined } from "@/model/format";
@@ -14,7 +14,7 @@ const ALONG_AXIS: Record<string, string> = {
   tensor: "slices",
 };
 
-/** Such as `ranks 0–3, 7`, or only how many where that would be long. */
+/** Format ranks as ranges, such as `ranks 0–3, 7`, or as a count if there are too many ranges. */
 export function ranksInWords(ranks: readonly number[]): string {
   const ranges: [number, number][] = [];
   for (const rank of [...ranks].sort((a, b) => a - b)) {

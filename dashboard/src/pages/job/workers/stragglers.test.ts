@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 import { ranksInWords, type Worker } from "./sentences";
 import { stragglersOf } from "./stragglers";
 
-/** Two ranks on each node. Those that are faster wait for the slowest. */
+/** Build a job from per-rank timings, with two ranks on each node. Faster ranks idle until the slowest is done. */
 function job(compute: number[], data = compute.map(() => 0.01), communication_s = 0.02) {
   const own = compute.map((seconds, rank) => seconds + (data[rank] ?? 0));
   const workers = compute.map((compute_s, rank): Worker => {

@@ -1,4 +1,4 @@
-// Which ranks hold the others up. All ranks take equally long for a step, so only their own work tells them apart.
+// Detects stragglers. A step takes equally long on all ranks, so only their data and compute times tell them apart.
 
 import type { Schema } from "@/api/client";
 import { capital, count, duration } from "@/model/format";
@@ -10,17 +10,17 @@ export type Timed = Worker & { timing: Schema["StepTiming"] };
 export interface Stragglers {
   ranks: number[];
   sentence: string;
-  /** The others idle for much of each step, and the job's layout does not explain it. */
+  /** Whether the other ranks idle for much of each step, and the job's layout does not explain it. */
   isSevere: boolean;
 }
 
-/** A straggler's own work takes so many times as long as that of the faster ranks, */
+/** The minimum ratio of a straggler's own work time (data and compute) to that of the faster ranks. */
 const LEAST_RATIO = 1.3;
-/** and the difference is so much of a step, */
+/** The minimum extra work time of a straggler, as a fraction of a step. */
 const LEAST_SHARE = 0.1;
-/** and more than a scheduler's jitter. */
+/** The minimum extra work time of a straggler in seconds, to rule out scheduler jitter. */
 const LEAST_EXCESS_S = 0.002;
-/** It idles least: on a scale from the least idle rank to the faster ranks, at most so far up. */
+/** The maximum idle time of a straggler, on a scale from the least idle rank (0) to the faster ranks' median (1). */
 const MOST_IDLE_SHARE = 0.25;
 const SEVERE_IDLE_SHARE = 0.33;
 const MOST_NAMED_NODES = 3;
@@ -28,7 +28,7 @@ const MOST_NAMED_NODES = 3;
 export const ownWork = ({ timing }: Timed) => timing.data_s + timing.compute_s;
 const idleOf = ({ timing }: Timed) => timing.idle_s;
 
-/** The means of a rank that does not train are those of an earlier time. */
+/** Return the workers that are training and have timings. The mean timings of any other worker are stale. */
 export const timedOf = (workers: readonly Worker[]) =>
   workers.filter((worker): worker is Timed => worker.phase === "TRAINING" && worker.timing != null);
 
@@ -73,7 +73,7 @@ function nodesOf(workers: readonly Worker[]): string {
   return `${nodes.length === 1 ? "node" : "nodes"} ${nodes.join(", ")}`;
 }
 
-/** Why ranks may have unequal work, so that no node need be slow. */
+/** Return why the layout may give ranks unequal work even though no node is slow, or null. */
 function excuseOf({ workers, world_size, layout }: Pick<Job, "workers" | "world_size" | "layout">): string | null {
   if (world_size % workers.length)
     return `${workers.length} ranks share the work of ${world_size}, so some have more of it than others.`;

@@ -32,7 +32,7 @@ export function Actions({ node }: { node: Node }) {
 
 const ofNode = ({ name }: Node) => ({ params: { path: { name } } });
 
-/** Of a node that is drained already, it sets the deadline. */
+/** The button and dialog that drain a node, or set the deadline if the node is already drained. */
 function Drain({ node }: { node: Node }) {
   function submit(values: FormData) {
     const minutes = textOf(values, "minutes");

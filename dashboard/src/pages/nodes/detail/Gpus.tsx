@@ -92,7 +92,7 @@ function Drain({ gpu }: { gpu: Gpu }) {
   const verb = drain ? "Drain" : "Undrain";
   return (
     <Action
-      // A dialog that is open must not turn into its opposite when the GPU's state changes.
+      // The key closes an open dialog when the GPU's state changes, so that "Drain" cannot turn into "Undrain".
       key={verb}
       label={verb}
       ariaLabel={`${verb} GPU ${gpu.index}`}

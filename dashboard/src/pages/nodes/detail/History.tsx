@@ -60,7 +60,7 @@ export function History({ detail }: OfNode) {
 
 function Charts({ history, detail: { node, incidents, gpus } }: OfNode & { history: Schema["NodeHistory"] }) {
   const x = history.at.map((seconds) => 1000 * seconds);
-  // Up to now, so that the lines of a node that is down end where it fell silent.
+  // Extend the axis to now, so that the lines of a node that is down visibly end at its last report.
   const range = [x[0] ?? 0, Math.max(x.at(-1) ?? 0, now())] as const;
   const marks = incidents.map(
     (one): Mark => ({ x: Date.parse(one.observed_at), kind: "failure", text: `${one.job_name}: ${one.reason}` }),
@@ -104,7 +104,7 @@ interface GpuChartsProps {
   marks: Mark[];
 }
 
-/** Draws all GPUs of a node into the same charts, so that one that falls behind stands out. */
+/** Charts that overlay all GPUs of a node, so that one that falls behind stands out. */
 function GpuCharts({ histories, gpus, x, range, marks }: GpuChartsProps) {
   const named = histories.map((one) => {
     const instances = histories.filter(({ index }) => index === one.index);

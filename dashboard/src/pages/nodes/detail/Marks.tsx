@@ -6,7 +6,7 @@ import { Table } from "@/ui/Table";
 import { Time } from "@/ui/Time";
 import type { OfNode } from "../nodes";
 
-/** What health checks have blamed on the node, the newest first. */
+/** A table of the faults that health checks have attributed to the node, newest first. */
 export function Marks({ detail: { node, incidents, gpus } }: OfNode) {
   const marks = (node.marks ?? []).map((mark, place) => ({ ...mark, place })).reverse();
   if (!marks.length) return null;

@@ -10,7 +10,7 @@ import { Time } from "@/ui/Time";
 import { faultOf, isGone, isHeard, type OfNode, remarksOn, shareOf, wholePercent } from "../nodes";
 import { WithCommands } from "../WithCommands";
 
-/** An administrator gets the diagnosis, which says all that the remarks do, and what to do. */
+/** Notices about a node's problems. Administrators get the diagnosis, which covers the remarks and adds advice. */
 export function Problems({ detail }: OfNode) {
   const { node, findings } = detail;
   const failed = node.set_aside?.jobs ?? [];
@@ -54,7 +54,7 @@ function drainState(ranks: number, noticeS: number | null | undefined): string {
   return `${ranks === 1 ? "One rank has" : `${ranks} ranks have`} yet to move${left}.`;
 }
 
-/** Only what is true now: the last figures of a node that is down are in its history. */
+/** A node's current resource usage. Hidden for a node that is down, whose last values are in its history. */
 export function Load({ detail: { node, gpus } }: OfNode) {
   if (isGone(node)) return null;
   const heard = isHeard(node);

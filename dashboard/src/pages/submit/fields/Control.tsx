@@ -5,11 +5,11 @@ import { fromText, toText } from "../spec/values";
 import { type Labelled, useEditing } from "./editing";
 import { MapInput } from "./MapInput";
 
-/** These may have several lines. */
+/** The ids of the fields whose text may have several lines. */
 export const LONG_TEXTS = ["script", "notes"];
 const AS_TYPED = { spellCheck: false, autoCapitalize: "none", autoComplete: "off" };
 
-/** The input for one shape of a field. An empty one means the default, which it shows in grey. */
+/** The input for one shape (value type) of a field. An empty input means the default, which it shows in grey. */
 export function Control({ field, shape, labelled }: { field: SpecField; shape: Shape; labelled: Labelled }) {
   const { spec, change, suggestions } = useEditing();
   const value = valueAt(spec, field.path);

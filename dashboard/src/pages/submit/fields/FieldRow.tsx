@@ -15,7 +15,7 @@ function holds(shape: Shape, value: Json): boolean {
   return shape.is === (Array.isArray(value) ? "list" : "scalar");
 }
 
-/** One field, under the name that it has in files and refusals. */
+/** One field of the form, labelled with the name that it has in specification files and validation errors. */
 export function FieldRow({ field }: { field: SpecField }) {
   const { spec, change, refusal } = useEditing();
   const id = useId();
@@ -71,7 +71,7 @@ export function FieldRow({ field }: { field: SpecField }) {
         {joined(
           field.isRequired && "required",
           (shape.is === "section" && shape.fields[0]?.description) || describe(field, kindOf(spec) === "scripts"),
-          shape.is === "scalar" && !/^\d/.test(field.description) && shape.range, // unless that begins with its own
+          shape.is === "scalar" && !/^\d/.test(field.description) && shape.range, // unless the description has it
           field.id.startsWith("hyperparameters.") && defaultOf(field, spec) === undefined && "empty: as in Trainer",
         )}
       </p>
@@ -79,7 +79,7 @@ export function FieldRow({ field }: { field: SpecField }) {
   );
 }
 
-/** The schema describes these two for files and for all kinds of jobs. */
+/** Return a field's hint. `code` and `dataset` get their own: the schema's are for files and all kinds of jobs. */
 function describe(field: SpecField, isScript: boolean): string {
   if (field.id === "code") return "the name of an earlier upload, as in a job's details; empty: no files are sent";
   if (field.id === "dataset" && isScript) return "optional: a registered dataset for distroml.dataset()";

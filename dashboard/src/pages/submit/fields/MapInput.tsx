@@ -4,9 +4,9 @@ import { fromText, toText, withLooseNumber } from "../spec/values";
 import styles from "./fields.module.css";
 
 interface Props {
-  /** Begins the names of its controls for screen readers. */
+  /** The prefix of the controls' accessible names. */
   label: string;
-  /** Of the values, as in JSON Schema. */
+  /** The JSON Schema types of the map's values. */
   types: readonly string[];
   initial: JsonObject;
   onChange(value: JsonObject): void;
@@ -16,11 +16,11 @@ interface Row {
   key: number;
   name: string;
   text: string;
-  /** Stays as it came until its text is edited. */
+  /** The row's JSON value, which stays exactly as given until `text` is edited. */
   value: Json;
 }
 
-/** Names with values. It keeps its own rows, since these may be blank or share a name while somebody types. */
+/** An editor for name-value pairs. Rows are local state, since they may be blank or share a name during typing. */
 export function MapInput({ label, types, initial, onChange }: Props) {
   const [rows, setRows] = useState(() =>
     [...initial].map(([name, value], key): Row => ({ key, name, value, text: toText(value, types) })),

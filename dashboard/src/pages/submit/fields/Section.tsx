@@ -8,7 +8,7 @@ import { useEditing } from "./editing";
 import { FieldRow } from "./FieldRow";
 import styles from "./fields.module.css";
 
-/** All fields but the common ones: those of no section first, then the sections. */
+/** Collapsible sections with all fields but the common ones. Fields that belong to no section come first. */
 export function Sections({ fields, view }: { fields: readonly SpecField[]; view: View }) {
   const listed = fields.filter((field) => isListed(field, view));
   const loose = listed.filter((field) => !isSection(field));
@@ -60,7 +60,7 @@ interface FoldingProps {
   description: string;
   fields: readonly SpecField[];
   view: View;
-  /** It is in use, even if nothing in it is set. */
+  /** Whether this optional section is enabled, even if none of its fields is set. */
   isOn?: boolean;
   children?: ReactNode;
 }

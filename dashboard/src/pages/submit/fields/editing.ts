@@ -1,13 +1,13 @@
 import { createContext, use } from "react";
 import type { Json, JsonObject, Path } from "../spec/json";
 
-/** What all fields of the form share. */
+/** The state that all fields of the form share. */
 export interface Editing {
   spec: JsonObject;
   change(path: Path, value: Json | undefined): void;
-  /** The last refusal, if it names a field. */
+  /** The API's last validation error, if it names a field. */
   refusal: { id: string; message: string } | null;
-  /** What this cluster has for a field, by its id. */
+  /** Suggested values from this cluster, keyed by field id. */
   suggestions: Record<string, readonly string[] | undefined>;
 }
 
@@ -19,7 +19,7 @@ export function useEditing(): Editing {
   return editing;
 }
 
-/** Spread into a control. */
+/** The id and ARIA attributes to spread into a form control. */
 export interface Labelled {
   id: string;
   "aria-describedby": string;

@@ -1,4 +1,4 @@
-// The specification that is being written, and what is sent of it.
+// The draft of a job specification, and its reduction to the fields that are submitted.
 
 import { isSame, type Json, type JsonObject, objectOf, type Path, valueAt, withValue } from "./json";
 import { appliesTo, childrenOf, isOptional, isSection, type Kind, type SpecField } from "./schema";
@@ -6,16 +6,19 @@ import { withLooseNumber } from "./values";
 
 export interface Draft {
   spec: JsonObject;
-  /** What was written for the other kind of job. It is not sent, and comes back with that kind. */
+  /**
+   * The values entered for the other kind of job.
+   * They are not submitted, and return when that kind is chosen again.
+   */
   otherKind: readonly (readonly [Path, Json])[];
 }
 
-/** A fine-tune has the defaults of Hugging Face's Trainer for these, so the schema's own must be written out. */
+/** The fields for which a fine-tune uses the Hugging Face Trainer's defaults, so even schema defaults must be sent. */
 const OF_TRAINER = ["batch_size", "epochs", "lr", "optimizer", "clip_norm"].map((name) => `hyperparameters.${name}`);
 
 export const kindOf = (spec: JsonObject): Kind => (typeof spec.get("script") === "string" ? "scripts" : "adapters");
 
-/** What leaving a field out means in this specification; undefined where only the node knows. */
+/** Return a field's default in this specification, or undefined if only the node knows it. */
 export function defaultOf(field: SpecField, spec: JsonObject): Json | undefined {
   if (field.id === "project") return undefined; // it depends on the caller
   if (field.id === "resources.nodes") return undefined; // writing 1 asks for one node
@@ -24,7 +27,7 @@ export function defaultOf(field: SpecField, spec: JsonObject): Json | undefined 
   return field.default;
 }
 
-/** Only what differs from the defaults. Unknown fields stay, for the node to refuse. */
+/** Drop the values that equal their defaults. Keep unknown fields, so that the node rejects them. */
 export function withoutDefaults(fields: readonly SpecField[], spec: JsonObject, part = spec): JsonObject {
   const kept: JsonObject = new Map();
   for (const [name, written] of part) {
@@ -47,7 +50,7 @@ function tidied({ shapes: [shape] }: SpecField, value: Json): Json {
   return shape.is === "scalar" ? withLooseNumber(value, shape.types) : value;
 }
 
-/** A job's stored specification, which has every field, as somebody would write it. */
+/** Reduce a job's stored specification, which has every field, to what a user would write. */
 export function asWritten(fields: readonly SpecField[], stored: JsonObject): JsonObject {
   const nodes = ["resources", "nodes"];
   const isSpread = !isSame(valueAt(stored, nodes) ?? null, fieldAt(fields, nodes)?.default);
@@ -60,7 +63,7 @@ function fieldAt(fields: readonly SpecField[], [name, ...rest]: Path): SpecField
   return field && rest.length ? fieldAt(childrenOf(field), rest) : field;
 }
 
-/** An empty script stays, or the job would train the default model in its place. */
+/** Return the draft with one value changed. A cleared script stays as "", or the job would train the default model. */
 export function changed(draft: Draft, path: Path, value: Json | undefined): Draft {
   const isScript = path.length === 1 && path[0] === "script";
   return { ...draft, spec: withValue(draft.spec, path, value === undefined && isScript ? "" : value) };
@@ -83,7 +86,7 @@ function notFor(fields: readonly SpecField[], spec: JsonObject, kind: Kind): (re
   });
 }
 
-/** How many values are set at or below a field. */
+/** Count the values that are set at or below a field. */
 export function countSet(field: SpecField, sent: JsonObject): number {
   const value = valueAt(sent, field.path);
   if (value === undefined) return 0;

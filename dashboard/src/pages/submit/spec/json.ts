@@ -1,20 +1,20 @@
-// JSON that stays as it was written. `JSON.parse` would round a seed above 2^53, and turn an option 1.0 into 1.
+// JSON that keeps numbers as written. `JSON.parse` would round a seed above 2^53, and turn an option 1.0 into 1.
 
 export class Numeral {
   constructor(readonly text: string) {}
 }
 
 export type Json = null | boolean | string | Numeral | Json[] | JsonObject;
-/** A Map, since users choose some of the names. */
+/** A JSON object, held as a Map because users choose some of the keys. */
 export type JsonObject = Map<string, Json>;
 export type Path = readonly string[];
 
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 
-/** Throws `SyntaxError`. */
+/** Parse JSON, keeping each number's original text. Throw `SyntaxError` if it is invalid. */
 export function parse(text: string): Json {
   JSON.parse(text); // for an error with the right position
-  // Numbers pass as strings, and a first letter tells the two apart.
+  // Pass numbers through `JSON.parse` as strings. The prefix "n" or "s" tells them from real strings.
   const marked = text.replace(STRING_OR_NUMBER, (token) => (token[0] === '"' ? `"s${token.slice(1)}` : `"n${token}"`));
   return unmarked(JSON.parse(marked));
 }
@@ -26,7 +26,7 @@ function unmarked(value: unknown): Json {
   return new Map(Object.entries(value as object).map(([name, one]) => [name.slice(1), unmarked(one)]));
 }
 
-/** With `indent` null, in one line. */
+/** Serialize a value as indented JSON, or on one line if `indent` is null. */
 export function stringify(value: Json, indent: string | null = ""): string {
   if (value instanceof Numeral) return value.text;
   if (value === null || typeof value !== "object") return JSON.stringify(value);
@@ -44,7 +44,7 @@ export function valueAt(value: Json | undefined, path: Path): Json | undefined {
   return path.reduce((above, name) => objectOf(above).get(name), value);
 }
 
-/** A copy in which `path` has that value, or with undefined none. */
+/** Return a copy of `object` with `path` set to `value`, or removed if `value` is undefined. */
 export function withValue(object: JsonObject, [name = "", ...rest]: Path, value: Json | undefined): JsonObject {
   const below = object.get(name);
   if (value === undefined && valueAt(below, rest) === undefined) return object;

@@ -3,7 +3,7 @@
 import { type JsonObject, valueAt } from "./json";
 import { appliesTo, childrenOf, flattened, isSection, type Kind, type SpecField } from "./schema";
 
-/** These come first. Every other field of the schema is in a section below them. */
+/** The fields shown first for each kind of job. Every other field of the schema is in a section below them. */
 const COMMON: Record<Kind, string[]> = {
   scripts: ["script", "name", "project", "resources.workers", "resources.gpus_per_worker", "code", "dataset"],
   adapters: [
@@ -28,7 +28,7 @@ export function commonFields(fields: readonly SpecField[], kind: Kind): SpecFiel
 
 export interface View {
   kind: Kind;
-  /** A field that is set is shown even if it does not apply, so that it can be removed. */
+  /** The specification to submit. A field set in it is shown even if it does not apply, so that it can be removed. */
   sent: JsonObject;
   search: string;
 }
@@ -41,7 +41,7 @@ export function matches(field: SpecField, search: string): boolean {
     .every((word) => text.includes(word));
 }
 
-/** Whether it is shown below the common fields. */
+/** Return whether a field is shown in the sections below the common fields. */
 export function isListed(field: SpecField, view: View): boolean {
   if (isSection(field)) return childrenOf(field).some((one) => isListed(one, view));
   const applies = appliesTo(field, view.kind) || valueAt(view.sent, field.path) !== undefined;

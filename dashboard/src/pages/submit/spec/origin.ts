@@ -1,4 +1,4 @@
-// From a job to the specification of one that repeats or continues it, by the rules of `distroml resubmit`.
+// Builds the specification that clones or continues a job, by the rules of `distroml resubmit`.
 
 import type { Schema } from "@/api/client";
 import { count } from "@/model/format";
@@ -17,7 +17,7 @@ export interface Origin {
 
 export interface Beginning {
   spec: JsonObject;
-  /** What is taken over and what is not, for people. */
+  /** Notes that tell the user what is carried over from the original job and what is not. */
   notes: string[];
 }
 
@@ -30,7 +30,10 @@ export function cloned(fields: readonly SpecField[], origin: Origin): Beginning 
   return { spec, notes };
 }
 
-/** A script continues with its files, and an adapter from a checkpoint: that of `step`, or else the newest. */
+/**
+ * Build the specification that continues a job.
+ * A script resumes from its files, an adapter from the checkpoint of `step` or else the newest one.
+ */
 export function continued(fields: readonly SpecField[], origin: Origin, step: string | null): Beginning {
   const { job } = origin;
   const { spec, notes } = inherited(fields, origin);
@@ -54,7 +57,7 @@ export function continued(fields: readonly SpecField[], origin: Origin, step: st
 function inherited(fields: readonly SpecField[], { job, spec: stored }: Origin): Beginning {
   const spec = new Map(stored);
   const notes: string[] = [];
-  // As they are now: the specification has those that it was submitted with.
+  // Use the job's current labels: its specification has those from the time of submission.
   spec
     .set("tags", new Map(Object.entries(job.tags)))
     .set("notes", job.notes)
@@ -76,7 +79,7 @@ function inherited(fields: readonly SpecField[], { job, spec: stored }: Origin):
   return { spec: asWritten(fields, spec), notes };
 }
 
-/** A name without a version would now mean the newest one. */
+/** Pin dataset names to the versions that the original job read. A bare name would now mean the newest version. */
 function pinned(dataset: Json | undefined, pins: readonly Schema["PinView"][]): Json {
   const mix = objectOf(objectOf(dataset).get("mix"));
   const versionOf = (name: string) =>

@@ -5,7 +5,7 @@ import { objectOf, parse, valueAt } from "./json";
 import type { Origin } from "./origin";
 import { fieldsOf, type Schemas } from "./schema";
 
-/** The fields that this node knows, which may be more than the page was built with. */
+/** Query the specification's fields from the node's schema, which may have more than the page was built with. */
 export function useSpecFields() {
   return useQuery({
     queryKey: ["spec-fields"],
@@ -18,7 +18,7 @@ export function useSpecFields() {
   });
 }
 
-/** A job as it is when the component appears. */
+/** Fetch a job and its exact specification once, when the component mounts. */
 export function useOrigin(jobId: string) {
   return useQuery({
     queryKey: ["origin", jobId, useId()], // not shared: another page may have read it long ago

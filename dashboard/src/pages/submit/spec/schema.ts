@@ -25,7 +25,7 @@ export interface JsonSchema {
 export type Schemas = Record<string, JsonSchema>;
 export type Kind = "scripts" | "adapters";
 
-/** One shape of a field's value. `types` are those of JSON Schema; of a map, those of its values. */
+/** One form that a field's value may take. `types` are JSON Schema types; for a map, the types of its values. */
 export type Shape =
   | { is: "scalar"; types: string[]; range: string }
   | { is: "list" }
@@ -34,10 +34,10 @@ export type Shape =
 
 export interface SpecField {
   path: Path;
-  /** The path as refusals write it: `resources.workers`. */
+  /** The dotted path, as validation errors write it: `resources.workers`. */
   id: string;
   description: string;
-  /** Undefined if it has none. */
+  /** The schema's default value, or undefined if the field has none. */
   default: Json | undefined;
   isRequired: boolean;
   scope: Kind | "both";
@@ -47,7 +47,7 @@ export interface SpecField {
 }
 
 const ANY = ["boolean", "number", "string", "array", "object", "null"];
-/** A greater limit is that of a machine word, and tells nobody anything. */
+/** The magnitude from which hints omit a limit. Such limits only reflect the size of a machine word. */
 const LEAST_UNTOLD_LIMIT = 1e9;
 
 export function fieldsOf(schemas: Schemas): SpecField[] {
@@ -105,13 +105,13 @@ function rangeOf({ minimum, maximum, exclusiveMinimum, exclusiveMaximum }: JsonS
   return parts.filter(Boolean).join(", ");
 }
 
-/** The fields of a section; none of anything else, such as a value that may be either a name or a section. */
+/** Return a section's fields. Any other field has none, including one that may be either a name or a section. */
 export const childrenOf = ({ shapes: [shape, other] }: SpecField): SpecField[] =>
   shape.is === "section" && !other ? shape.fields : [];
 
 export const isSection = (field: SpecField) => childrenOf(field).length > 0;
 
-/** A section that is left out unless it is asked for, such as `early_stopping`. */
+/** Return whether a section is omitted unless the user enables it, such as `early_stopping`. */
 export const isOptional = (field: SpecField) => field.default === null;
 
 export const flattened = (fields: readonly SpecField[]): SpecField[] =>
@@ -120,7 +120,7 @@ export const flattened = (fields: readonly SpecField[]): SpecField[] =>
 export const appliesTo = (field: SpecField, kind: Kind): boolean =>
   isSection(field) ? childrenOf(field).some((one) => appliesTo(one, kind)) : [kind, "both"].includes(field.scope);
 
-/** The innermost field that a refusal's place, such as `env.HOME` or `secrets[0]`, is in. */
+/** Return the innermost field that contains a validation error's location, such as `env.HOME` or `secrets[0]`. */
 export function fieldNamed(fields: readonly SpecField[], place: string | null): SpecField | undefined {
   return flattened(fields).findLast(
     ({ id }) => place === id || place?.startsWith(`${id}.`) || place?.startsWith(`${id}[`),

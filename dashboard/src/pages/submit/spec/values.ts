@@ -1,4 +1,4 @@
-// Between a value and its text in an input. Text that fits no type stays text: the node then says what is wrong with it.
+// Converts between values and input text. Text that fits no type stays a string, and the node reports the error.
 
 import { type Json, Numeral, parse, stringify } from "./json";
 
@@ -10,7 +10,10 @@ function fits(value: Json, types: readonly string[]): boolean {
   return types.includes(value === null ? "null" : Array.isArray(value) ? "array" : typeof value);
 }
 
-/** Where text is the first of the types, as for environment variables, all is text: 1.10 must not become 1.1. */
+/**
+ * Parse an input's text as one of `types`.
+ * If "string" is the first type, as for environment variables, keep the text: 1.10 must not become 1.1.
+ */
 export function fromText(text: string, types: readonly string[]): Json {
   if (types[0] === "string") return text;
   try {
@@ -21,14 +24,14 @@ export function fromText(text: string, types: readonly string[]): Json {
   }
 }
 
-/** A string that would be read as something else gets quotes. */
+/** Format a value for an input. Quote a string that would otherwise be parsed as something else. */
 export function toText(value: Json | undefined, types: readonly string[]): string {
   if (value === undefined || (value === null && types[0] === "string")) return "";
   if (typeof value !== "string") return stringify(value, null);
   return types.includes("string") && fromText(value, types) !== value ? JSON.stringify(value) : value;
 }
 
-/** People write .5 and +3, which JSON does not have. */
+/** Convert text such as .5 or +3, which people write but JSON forbids, to a number, unless `types` allows strings. */
 export function withLooseNumber(value: Json, types: readonly string[]): Json {
   if (typeof value !== "string" || types.includes("string") || !LOOSE_NUMBER.test(value.trim())) return value;
   const digits = value.trim().replace(/^\+/, "");

@@ -11,7 +11,7 @@ interface Props {
   span: Span;
 }
 
-/** Names all that the lanes show in `span`, and nothing else. */
+/** The timeline's legend, which lists exactly what is drawn within `span`. */
 export function Key({ timeline, lanes, bars, span }: Props) {
   const commits = timeline.checkpoints.filter(({ committed_at }) => holds(span, Date.parse(committed_at)));
   const hasCross = lanes.some(({ failures }) => failures.some((one) => holds(span, Date.parse(one.observed_at))));

@@ -15,11 +15,11 @@ import { Plot } from "./Plot";
 interface Props extends TabProps {
   timeline: Timeline;
   incidents: readonly Incident[];
-  /** Whether the job may have gone on since `timeline` was read. */
+  /** Whether `timeline` may be stale, because the job may have progressed since it was fetched. */
   isOld: boolean;
 }
 
-/** A lane for each rank over wall time. */
+/** The job's timeline chart, with a lane for each rank over wall-clock time. */
 export function Lanes({ job, timeline, incidents, isOld }: Props) {
   const [query, change] = useAddress();
   const size = Math.max(job.world_size, ...timeline.generations.map(({ world_size }) => world_size));
@@ -29,7 +29,7 @@ export function Lanes({ job, timeline, incidents, isOld }: Props) {
   const bars = useMemo(() => barsOf(timeline, isScript ? incidents : []), [timeline, incidents, isScript]);
   if (!job.started_at || !timeline.periods.length) return null;
 
-  // Not until now: nothing is known of the time since the node last answered.
+  // End at `as_of`, not now: nothing is known about the time since the node's last response.
   const whole = wholeOf(timeline.periods, Date.parse(timeline.as_of));
   const zoomed = within(whole, { from: Number(query.get("from")), to: Number(query.get("to")) });
   const span = zoomed ?? whole;

@@ -135,7 +135,7 @@ function LaneMarks({ lane, span, msPerPx }: { lane: Lane; span: Span; msPerPx: n
   );
 }
 
-/** Checkpoints, and a numbered pin for each incident. Pins that would cover each other become one. */
+/** The timeline's markers: checkpoints, and a numbered pin for each incident. Overlapping pins are merged. */
 function Marks({ timeline, span, msPerPx, onZoom }: Pick<Props, "timeline" | "span" | "onZoom"> & { msPerPx: number }) {
   const [query, change] = useAddress();
   const shown = <T extends { at: number }>(items: T[]) =>

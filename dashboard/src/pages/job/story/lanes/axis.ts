@@ -1,4 +1,4 @@
-// The stretch of time that the lanes show, in Unix milliseconds.
+// The timeline's time axis: visible range, zoom and ticks. Times are Unix milliseconds.
 
 import { monthAndDay, timeFormat } from "@/model/times";
 import type { Period } from "../past";
@@ -9,7 +9,7 @@ export interface Span {
 }
 
 const LEAST_MS = 20;
-/** A longer first wait in the queue would squeeze the run itself. */
+/** The most of the axis that the first queue wait may take. A longer wait is omitted, or it would squeeze the run. */
 const MOST_QUEUE_SHARE = 0.2;
 const [SECOND, MINUTE, HOUR, DAY] = [1000, 60_000, 3_600_000, 86_400_000];
 const STEPS = [
@@ -27,20 +27,20 @@ export function wholeOf(periods: readonly Period[], end: number): Span {
   return { from: begin, to: Math.max(end, begin + LEAST_MS) };
 }
 
-/** The part of `whole` that an address asks for; null if that is all of it, or nothing. */
+/** Clip `asked` to `whole`. Return null if the result is empty or all of `whole`. */
 export function within(whole: Span, asked: Span): Span | null {
   const [from, to] = [Math.max(whole.from, asked.from), Math.min(whole.to, asked.to)];
   const isPart = from < to && (from > whole.from || to < whole.to);
   return isPart ? { from: Math.round(from), to: Math.round(Math.max(to, from + LEAST_MS)) } : null;
 }
 
-/** With some room on both sides. */
+/** Return the span between two times, with a margin on both sides. */
 export function around(from: number, to: number): Span {
   const margin = Math.round(Math.max((to - from) / 2, 10 * LEAST_MS));
   return { from: from - margin, to: to + margin };
 }
 
-/** `scale` times as long, and `shift` of its length later, as far as `whole` allows. */
+/** Zoom and pan a span: multiply its length by `scale` and move it by `shift` lengths, as far as `whole` allows. */
 export function moved(whole: Span, { from, to }: Span, scale: number, shift: number): Span {
   const length = (to - from) * scale;
   const wanted = (from + to - length) / 2 + shift * length;
@@ -53,7 +53,7 @@ export const holds = (span: Span, at: number) => at >= span.from && at <= span.t
 
 export const shareOf = (span: Span, time: number) => (time - span.from) / (span.to - span.from);
 
-/** At most `most` round times of the local clock. */
+/** Return axis ticks at round local times, spaced so that at most `most` intervals fit into the span. */
 export function ticksOf(span: Span, most: number): { at: number; label: string }[] {
   const length = span.to - span.from;
   const step = STEPS.find((one) => length / one <= most) ?? length;
@@ -72,7 +72,7 @@ export function ticksOf(span: Span, most: number): { at: number; label: string }
   return ticks;
 }
 
-/** Groups ascending times, so that the marks of two groups are at least `gap` apart. */
+/** Group items sorted by time, so that the markers of any two groups are at least `gap` apart. */
 export function clustered<T extends { at: number }>(items: readonly T[], gap: number): [T, ...T[]][] {
   const groups: [T, ...T[]][] = [];
   for (const item of items) {

@@ -1,4 +1,4 @@
-// Which lanes there are, and what is in each. Times are Unix milliseconds; what still lasts ends at infinity.
+// Computes the timeline's lanes and bars. Times are Unix milliseconds; an ongoing span ends at infinity.
 
 import { capital, duration, joined, plural } from "@/model/format";
 import { dateAndTime } from "@/model/times";
@@ -13,12 +13,12 @@ export interface Ranks {
 export interface Bar extends Span {
   key: number;
   kind: Kind;
-  /** How many ranks it is about. */
+  /** The number of ranks that the bar covers. */
   ranks: number;
   inferred: boolean;
   title: string;
 }
-/** A time in which the ranks of a lane stayed on their nodes. */
+/** A time span during which a lane's ranks stayed on the same nodes. */
 export interface Stay extends Span {
   label: string;
   isMove: boolean;
@@ -45,7 +45,7 @@ const ALL = Number.POSITIVE_INFINITY;
 
 const spanOf = (from: string, to: string | null): Span => ({ from: Date.parse(from), to: to ? Date.parse(to) : ALL });
 
-/** A lane for each rank. Many ranks share lanes, except those that failed last. */
+/** Split ranks into lanes, one each. If there are many, they share lanes, except the ranks that failed last. */
 export function folded({ first, last }: Ranks, failed: readonly number[]): Ranks[] {
   const size = last - first + 1;
   const block = size <= MOST_SINGLE ? 1 : 2 ** Math.ceil(Math.log2(size / BLOCKS));
@@ -89,7 +89,10 @@ function labelOf(nodes: readonly string[]): string {
   return names.length > 2 ? plural(names.length, "node") : names.join(", ");
 }
 
-/** Later ones are drawn on top. `restarts` are incidents of a script, which counts as training while it starts again. */
+/**
+ * Return the timeline's bars; later ones are drawn on top.
+ * `restarts` are a script's incidents. They need their own bars, since a script counts as training while it restarts.
+ */
 export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[] {
   const sizes = new Map(timeline.generations.map(({ number, world_size }) => [number, world_size]));
   const endedAt = new Map(timeline.generations.map(({ ended_at, world_size }) => [ended_at, world_size]));
@@ -119,7 +122,10 @@ export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[]
     .map((one, key) => ({ ...one, key }));
 }
 
-/** How long each kind lies on top within `span`. The node's totals differ: they count what covers training as training. */
+/**
+ * Return the seconds for which each kind of bar is topmost within `span`.
+ * The API's totals differ: they count the time of bars drawn over training as training.
+ */
 export function secondsDrawn(bars: readonly Bar[], span: Span): [Kind, number][] {
   const shown = bars.filter((bar) => overlaps(span, bar));
   const inner = shown.flatMap(({ from, to }) => [from, to]).filter((at) => holds(span, at));
@@ -133,7 +139,7 @@ export function secondsDrawn(bars: readonly Bar[], span: Span): [Kind, number][]
   return (Object.keys(NAMES) as Kind[]).flatMap((kind) => (ms.get(kind) ? [[kind, (ms.get(kind) ?? 0) / 1000]] : []));
 }
 
-/** The ranks that an address such as `64-127` asks for, of `size` in all. */
+/** Parse a rank range such as `64-127`, clipped to `size` ranks. Return all ranks if it is missing or invalid. */
 export function ranksOf(text: string | null, size: number): Ranks {
   const [first, last] =
     /^(\d+)-(\d+)$/
