@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Plugins, settings and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -51,11 +51,14 @@ LONG = (
     "runtime/storage/stores/test_stores.py",
     "runtime/training",
 )
-"""Tests that start many processes, the longest first, so that no process of a tier ends long after the others."""
+"""Path prefixes of the tests that start many processes, slowest first.
+
+They run in this order, so that no pytest process of a tier ends long after the others.
+"""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The short files last: they fill the time that the long ones leave."""
+    """Run the long test files first, so that the short ones fill the remaining time."""
     here = Path(__file__).parent
 
     def turn(item: pytest.Item) -> int:
@@ -66,7 +69,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection() -> None:
-    gc.disable()  # all that is imported stays
+    gc.disable()  # imported modules never become garbage
 
 
 def pytest_collection_finish() -> None:
@@ -78,26 +81,26 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture
 def first_arithmetic(monkeypatch):
-    """This process computes as for a job that began before level 9."""
+    """Use arithmetic version 1, as for a job that began before feature level 9."""
     monkeypatch.setattr("distroml.runtime.training.arithmetic._version", 1)
 
 
 @pytest.fixture
 def second_arithmetic(monkeypatch):
-    """This process computes as for a job that began under release d87c5ace."""
+    """Use arithmetic version 2, as for a job that began under release d87c5ace."""
     monkeypatch.setattr("distroml.runtime.training.arithmetic._version", 2)
 
 
 @pytest.fixture
 def warning_job(monkeypatch):
-    """This process has logged no decision and no warning about an adapter yet."""
+    """Act as a job without ``strict`` that has not yet logged a decision or a warning about an adapter."""
     for name, value in (("_is_strict", False), ("_decided", set()), ("_warned", set())):
         monkeypatch.setattr(f"distroml.runtime.training.state.guesses.{name}", value)
 
 
 @pytest.fixture
 def strict_job(warning_job, monkeypatch):
-    """This process belongs to a job that sets ``strict``."""
+    """Act as a job that sets ``strict``."""
     monkeypatch.setattr("distroml.runtime.training.state.guesses._is_strict", True)
 
 
@@ -114,7 +117,10 @@ def runner_is_a_library() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _forget_data_generators():
-    """A worker has one job, but the generators that one test's data leads to must not be seeded in the next test."""
+    """Forget the random generators found in a test's data, so that the next test does not seed them.
+
+    A worker needs no such reset, since it runs only one job.
+    """
     yield
     if module := sys.modules.get("distroml.runtime.training.batches.data_generators"):
         module.keep_data_generators([], [])

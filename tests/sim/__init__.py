@@ -8,7 +8,7 @@ Only clock, sockets and disk are replaced. One seed gives one run, bit for bit:
                                 ├─ faults (the schedule is data, so it shrinks) ── nemesis
                                 └─ invariants + workload (what must hold, and clients that check it)
 
-`python -m tests.sim` runs many seeds; one that failed is run again by the command it prints. `--mutant` takes a
-fix out of the product first, to see that it is missed. `tests.consensus.lone` is one core alone, its peers played
-by the test.
+`python -m tests.sim` runs many seeds; for each that fails, it prints the command that replays it. `--mutant` first
+removes a fix from the product, to check that the simulator finds the bug. `tests.consensus.lone` runs a single Raft
+core, whose peers the test plays.
 """

@@ -74,7 +74,7 @@ def main() -> int:
         )
         for seed in range(given.first, given.first + given.seeds)
     ]
-    gc.freeze()  # between runs only what the run made is looked through
+    gc.freeze()  # collections between runs then scan only the objects that a run made
     failed: list[Result] = []
     total: Counter[str] = Counter()
     cpu_s, began = 0.0, time.monotonic()

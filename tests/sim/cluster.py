@@ -1,4 +1,4 @@
-"""A simulated cluster: its processes and disks, and the handles by which faults and tests move it."""
+"""A simulated cluster: its processes and disks, and the methods by which faults and tests control it."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ CHANGE_TIMEOUT_S = 2.0
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """A data directory as it once was."""
+    """A point-in-time copy of a node's data directory."""
 
     files: dict[Path, tuple[int, bytes]]
     incarnation: int
     committed: int
-    """The cluster's commit index at the time."""
+    """The cluster's commit index when the copy was taken."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """What one run is, besides its seed and its faults."""
+    """The parameters of one run, apart from its seed and its faults."""
 
     nodes: int = 3
-    """Voters at first."""
+    """The initial number of voters."""
     learners: int = 0
     lossy: bool = False
-    """Frames may be dropped, repeated and reordered; otherwise the product's links over streams."""
+    """Whether frames may be dropped, repeated and reordered. Otherwise the product's links run over simulated TCP."""
     drop: float = 0.02
     repeat: float = 0.05
     late: float = 0.05
@@ -50,13 +50,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     inflight_entries: int = 64
     disk_s: float = 0.0005
     poll_s: float = 0.0
-    """What arrives at a process within this time is handled in one go, as by a busy event loop."""
+    """The poll interval: a process handles all that arrives within it in one batch, as a busy event loop does."""
     keyed: bool = False
-    """Links prove a cluster key and tag every frame."""
+    """Whether links authenticate with a cluster key and tag every frame."""
     rolls: bool = False
-    """All nodes begin with the first version that can be upgraded node by node."""
+    """Whether the run tests rolling upgrades. All nodes then begin with the first version that supports them."""
     rate: float = 5.0
-    """Client operations per second in all, on the average."""
+    """The mean number of operations per second, over all clients."""
 
     def raft_settings(self) -> RaftSettings:
         return RaftSettings(
@@ -105,13 +105,13 @@ class Cluster:
         self.checker = Checker(self)
         self.processes: dict[str, Process] = {}
         self.products = dict.fromkeys(self.names, first() if self.config.rolls else TODAY)
-        """Which version each node is of when it starts next."""
+        """The version of the package that each node runs at its next start."""
         self.incarnations = dict.fromkeys(self.names, 0)
         self.lives = 0
         self.sent = 0
         self.counts = {"kills": 0, "power losses": 0, "exits": 0, "boots": 0}
         self.tap: Callable[[str, str, Channel, bytes], bool] | None = None
-        """Sees each frame that is about to leave; False drops it."""
+        """A hook that is called with each frame about to be sent, and returns False to drop it."""
         self.on_death: Callable[[Process], None] = lambda _process: None
         self.on_failure: Callable[[Process], None] = lambda process: self.world.violate(
             f"{process.name} stops for good: {process.raft.failure}"
@@ -135,7 +135,7 @@ class Cluster:
         return process
 
     def kill(self, name: str, *, power: bool = False, rng: random.Random | None = None) -> None:
-        """The process dies at this instant; with `power` its host does too."""
+        """Kill a node's process at this instant. With `power`, its host also loses power."""
         process = self.processes.pop(name)
         rng = rng or self.world.stream("kill", self.lives, self.world.now)
         process.alive = False
@@ -151,7 +151,7 @@ class Cluster:
         self.on_death(process)
 
     def exits(self, name: str, _why: str, *, at_least: int = 1) -> None:
-        """The process ends by itself, as soon as it returns to its loop; its supervisor restarts it."""
+        """Make a process exit as soon as it returns to its loop, and restart it as its supervisor would."""
         process = self.processes[name]
         self.counts["exits"] += 1
 
@@ -167,29 +167,32 @@ class Cluster:
             self.boot(name, at_least)
 
     def roll(self, name: str) -> None:
-        """The node will be of the other version when it starts next."""
+        """Switch a node between the current and the earlier version, effective at its next start."""
         self.products[name] = first() if self.products[name] is TODAY else TODAY
 
     def wipe(self, name: str) -> None:
-        """The data directory of a dead node is lost."""
+        """Erase the data directory of a dead node."""
         assert name not in self.processes
         self.disks[name].wipe()
         self.incarnations[name] = 0
         self.checker.wiped(name)
 
     def copy(self, name: str) -> Copy:
-        """The node's data directory as it is now."""
+        """Return a copy of the node's data directory as it is now."""
         return Copy(self.disks[name].copy(), self.incarnations[name], self.checker.highest)
 
     def restore(self, name: str, copy: Copy, *, same_inodes: bool = False) -> None:
-        """The data directory of a dead node goes back to a copy; with `same_inodes` its whole disk does."""
+        """Restore a dead node's data directory from a copy. With `same_inodes`, roll back its whole disk."""
         assert name not in self.processes
         self.disks[name].restore(copy.files, same_inodes=same_inodes)
         self.incarnations[name] = copy.incarnation
         self.checker.wiped(name)
 
     def change_voters(self, through: str, name: str, *, votes: bool) -> list[str]:
-        """Ask a node for a change. The list gets "done" or the error, unless that node dies."""
+        """Ask the node `through` to add `name` to the voters or remove it.
+
+        Return a list that later receives "done" or the error, unless the node that was asked dies.
+        """
         process, outcome = self.processes[through], []
 
         async def change() -> None:
@@ -217,7 +220,7 @@ class Cluster:
                 self.cuts.cut(other, one)
 
     def heal(self) -> None:
-        """Ends every fault that is under way; what is dead comes back."""
+        """End all active faults and restart the dead nodes."""
         self.cuts.mend_all()
         self.slow_disk_s.clear()
         for name in self.names:
@@ -238,7 +241,7 @@ class Cluster:
         return max(leaders, key=lambda process: process.raft.term, default=None)
 
     def settled(self) -> bool:
-        """A leader exists, all nodes follow it, and everything it has is applied on every node."""
+        """Return whether a leader exists, all nodes follow it, and all have applied its whole log."""
         leader = self.leader()
         if leader is None or len(self.processes) < len(self.names):
             return False
@@ -252,7 +255,7 @@ class Cluster:
         )
 
     def elect(self, limit_s: float = 5.0) -> Process:
-        """Runs until a node leads and has committed an entry of its own term."""
+        """Run until a node leads and has committed an entry of its own term, and return that node."""
 
         def elected() -> bool:
             leader = self.leader()
@@ -267,7 +270,7 @@ class Cluster:
         return leader
 
     def followers(self) -> list[Process]:
-        """All voters that are up and do not lead."""
+        """Return the voters that are up and do not lead."""
         return [
             self.processes[name]
             for name in self.checker.voters_at(self.checker.highest)
@@ -281,7 +284,7 @@ class Cluster:
         }
 
     def describe(self) -> dict[str, Any]:
-        """Where each node stands, for the message of a failure."""
+        """Return a summary of each node's Raft state, for failure messages."""
         found: dict[str, Any] = {}
         for name in self.names:
             process = self.processes.get(name)

@@ -26,21 +26,22 @@ class _File:
         self.inode = inode
         self.content = bytearray()
         self.undo: list[tuple[int, bytes]] = []
-        """Calls since the last sync, each as (length before, bytes that it cut off)."""
+        """The writes and truncations since the last sync, each as (offset of the change, bytes that it cut off)."""
         self.dropped: tuple[int, int] | None = None
-        """Range that a failed sync has lost: cached, but never to reach the disk."""
+        """The byte range that a failed sync has lost: still cached, but never to reach the disk."""
 
 
 class Failpoint:
-    """The process dies before or after the `count`-th next call named `call`.
+    """A trigger that kills the process before or after its `count`-th next call named `call`.
 
-    Calls of the disk are the names of its methods; `process.Process.passes` knows more."""
+    `call` is the name of a `SimDisk` method, or one of the names given to `process.Process.passes`.
+    """
 
     def __init__(self, call: str, *, after: bool, count: int = 1) -> None:
         self.call, self.after, self.count = call, after, count
 
     def hit(self, call: str, *, after: bool) -> bool:
-        """Counts this call if it is one of those meant, and tells whether it is the one."""
+        """Count this call if it matches, and return whether the failpoint fires."""
         if call != self.call or after is not self.after:
             return False
         self.count -= 1
@@ -48,14 +49,14 @@ class Failpoint:
 
 
 class SimDisk:
-    """One node's disk; outlives its processes. `directory` is the only one that exists."""
+    """One node's disk, which outlives its processes. Directories exist only as parts of file paths."""
 
     syncs_lie = False
-    """A disk that acknowledges syncs without doing them: to see that this is noticed."""
+    """Whether the disk acknowledges syncs without doing them, to test that the simulator notices."""
 
     def __init__(self) -> None:
         self.fail: dict[str, int] = {}
-        """Calls that fail with an errno until the key is removed."""
+        """The errno with which each named call fails, until its key is removed."""
         self.failpoint: Failpoint | None = None
         self.calls = 0
         self._inodes = 0
@@ -73,7 +74,7 @@ class SimDisk:
     def execute(
         self, call: Callable[[], Any], now: float, duration_s: float, rng: random.Random
     ) -> tuple[Any, Exception | None]:
-        """Runs `call` and spreads the disk calls it makes over the time that it takes."""
+        """Run `call`, spread its disk calls over `duration_s`, and return its result and its error."""
         self._recording = undo = []
         result, error = None, None
         try:
@@ -90,7 +91,7 @@ class SimDisk:
         return result, error
 
     def kill(self, now: float, rng: random.Random) -> None:
-        """The process is gone: calls that it had not come to never happened."""
+        """Handle the death of the process: undo the disk calls that it had not reached by `now`."""
         self._open.clear()
         self.failpoint = None
         late = [step for at, step in self._recent if at > now]
@@ -100,7 +101,7 @@ class SimDisk:
             late[place](torn)
 
     def lose_power(self, rng: random.Random) -> None:
-        """Undoes what was not synced; to be called after `kill`."""
+        """Undo a random part of what was not synced. Call this after `kill`."""
         kept = rng.randint(0, len(self._renames))
         for _, undo in reversed(self._renames[kept:]):
             undo()
@@ -131,7 +132,7 @@ class SimDisk:
         self._recent = []
 
     def copy(self) -> dict[Path, tuple[int, bytes]]:
-        """The files as they are at this instant, with their inodes."""
+        """Return the current inode and content of each file."""
         return {path: (file.inode, bytes(file.content)) for path, file in self._names.items()}
 
     def restore(self, files: dict[Path, tuple[int, bytes]], *, same_inodes: bool = False) -> None:
@@ -300,7 +301,7 @@ class SimDisk:
 
 
 def _torn(added: bytes, rng: random.Random) -> bytes:
-    """What may be left of a write that was under way: a prefix, perhaps with sectors never written."""
+    """Return the remains of a torn write: a random prefix, perhaps with sectors that were never written."""
     part = bytearray(added[: rng.randint(0, len(added))])
     if part and rng.random() < 0.3:
         start = rng.randrange(len(part))

@@ -19,15 +19,15 @@ from tests.sim.world import START_S
 
 _OF_TWO = ("partition", "link", "isolate", "reset", "slow_link")
 LEADER = "leader"
-"""In place of a node's name: whoever leads when the fault comes."""
+"""A placeholder for the name of the node that leads when the fault is injected."""
 FAULTS_PER_S = 0.8
 FIRST_S = 1.0
 ROLLS_PER_S = 0.8
 REQUEST_LIVES_S = CHANGE_TIMEOUT_S + 4.0
-"""With the longest that the network and a slow disk hold a message."""
+"""How long a request to change voters may stay active, including the longest network and disk delays."""
 DISK_CALLS = ("write", "sync", "replace", "sync_directory", "remove", "open_append", "truncate")
 PROCESS_CALLS = ("send", "apply", "snapshot", "restore")
-"""Instructions between which a process dies, beside its calls of the disk (`process.Process.passes`)."""
+"""The calls, other than disk calls, at which a failpoint can kill a process (`process.Process.passes`)."""
 DISK_ERRORS = ("sync", "sync", "sync_directory", "replace", "write")
 _WEIGHTS = {
     "kill": 6,
@@ -60,7 +60,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     others: tuple[str, ...] = ()
     one_way: bool = False
     power: bool = False
-    """A crash of the host: unsynced bytes and renames are lost."""
+    """Whether a kill also crashes the host, losing unsynced bytes and renames, or a cut also resets connections."""
     call: str = ""
     after: bool = False
     count: int = 1
@@ -68,8 +68,11 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def plan(seed: int, config: Config, seconds: float, only: tuple[str, ...] = ()) -> list[Fault]:
-    """The faults of one run. Each seed leaves out some kinds, so that the rest meet more often; `only` says which
-    there are, each as often as the others."""
+    """Draw the faults of one run from its seed.
+
+    Each seed leaves out some kinds of fault, so that the rest coincide more often. If `only` is given, just those kinds
+    are drawn, with equal weights.
+    """
     rng = random.Random(f"{seed}/faults")
     names = [f"n{place}" for place in range(config.nodes)]
     names += [f"x{place}" for place in range(config.learners)]
@@ -89,7 +92,10 @@ def plan(seed: int, config: Config, seconds: float, only: tuple[str, ...] = ()) 
 
 
 def plan_rolls(seed: int, config: Config, seconds: float, number: int) -> list[Fault]:
-    """Nodes are given the other version, about one each second, among faults with lower numbers than `number`."""
+    """Draw the faults that upgrade or downgrade a node, about one per second.
+
+    They are numbered from `number` on, after the run's other faults.
+    """
     rng = random.Random(f"{seed}/rolls")
     names = [*(f"n{place}" for place in range(config.nodes))]
     names += [f"x{place}" for place in range(config.learners)]
@@ -149,21 +155,21 @@ def _draw(rng: random.Random, number: int, at: float, kind: str, names: list[str
 
 
 class Nemesis:
-    """Carries a schedule out on a cluster."""
+    """The fault injector, which applies a schedule to a cluster."""
 
     def __init__(self, cluster: Cluster, schedule: list[Fault]) -> None:
         self.cluster = cluster
         self.counts: dict[str, int] = {}
         self._over = False
         self._requests: list[tuple[float, str]] = []
-        """When a change of voters was asked for, and of whom."""
+        """The time of each request to change the voters, and the node to be added or removed."""
         self._lost_since = 0
-        """The commit index at which the oldest of the directories that are lost now was current."""
+        """The commit index at which the oldest of the currently lost data directories was up to date."""
         for fault in schedule:
             cluster.world.at(START_S + fault.at, self._strike, fault)
 
     def stop(self) -> None:
-        """All faults end now, whatever was meant to go on."""
+        """End all active faults now, and cancel those still scheduled."""
         self._over = True
         self.cluster.heal()
 
@@ -204,12 +210,12 @@ class Nemesis:
             self._later(fault.for_s * rng.random(), lambda name=name: self.cluster.revive(name))  # type: ignore[misc]
 
     def _roll(self, fault: Fault, name: str) -> None:
-        """The node is upgraded, or that is taken back."""
+        """Restart the node with the other version, as an upgrade or a downgrade."""
         self._kill(fault, name)
         self.cluster.roll(name)
 
     def _failpoint(self, fault: Fault, name: str) -> None:
-        """The process dies in the middle of the disk operations that follow, then comes back."""
+        """Set a failpoint that kills the process in one of its next calls, and restart the process afterwards."""
         disk, cluster = self.cluster.disks[name], self.cluster
         disk.failpoint = Failpoint(fault.call, after=fault.after, count=fault.count)
         self._later(0.001, lambda: self._await_failpoint(fault, name, disk.failpoint, 0))
@@ -249,10 +255,11 @@ class Nemesis:
         self._lose(fault, name, None)
 
     def _restore(self, fault: Fault, name: str) -> None:
-        """A copy is taken now, and takes the directory's place some seconds later.
+        """Copy the node's data directory now, and restore that copy `fault.value` seconds later.
 
-        With `after` it does the most harm: meanwhile the node is one of a bare majority, and afterwards it is alone with those
-        that missed all of that. Faults that are drawn one by one hardly ever meet so.
+        With `fault.after`, add the partitions that do the most harm: until the restore the node belongs to a bare
+        majority, and afterwards it is alone with the voters that missed that period. Independently drawn faults hardly
+        ever combine this way.
         """
         cluster, copy = self.cluster, self.cluster.copy(name)
         self._later(fault.value, lambda: self._lose(fault, name, copy))
@@ -267,8 +274,11 @@ class Nemesis:
             self._later(fault.value, lambda: self._partition(then, name))
 
     def _lose(self, fault: Fault, name: str, copy: Copy | None) -> None:
-        """A directory is lost: of the voters' a minority at a time, whatever the others are doing. A lost one counts
-        until the voter is proven."""
+        """Wipe a node's data directory or restore it from `copy`, unless too many directories would then be lost.
+
+        Only a minority of the voters may be lost at a time, whatever state the others are in. A voter stays lost until
+        it is proven, that is, until it counts toward quorums again.
+        """
         cluster, checker = self.cluster, self.cluster.checker
         since = checker.highest if copy is None else copy.committed
         if checker.lost:
@@ -287,7 +297,11 @@ class Nemesis:
         self._later(fault.for_s, lambda: cluster.revive(name))
 
     def _is_bearable(self, lost: set[str], since: int, *changing: str) -> bool:
-        """Whether they are a minority of all voters since then, and of all that requests under way may make."""
+        """Return whether the cluster can tolerate losing the data directories of the nodes in `lost`.
+
+        They must be a minority of every voter set since the index `since`, and of every set that pending requests may
+        produce. One of the initial voters must also remain.
+        """
         cluster = self.cluster
         possible = {frozenset(voters) for voters in cluster.checker.voters_since(since)}
         recent = [name for at, name in self._requests if at > cluster.world.now - REQUEST_LIVES_S]
@@ -297,12 +311,12 @@ class Nemesis:
         return founders_remain and all(2 * len(lost & one) < len(one) for one in possible if one)
 
     def _voter(self, fault: Fault, name: str) -> None:
-        """A node gets a vote or loses it, at the request of any other."""
+        """Promote the node to a voter or demote it, by a request through the node in `fault.others`."""
         cluster, through = self.cluster, fault.others[0]
         process, lost = cluster.processes.get(through), set(cluster.checker.lost)
         if process is None or not process.registered:
             return
-        # Whoever is lost at a distance may still look sound to the leader. Once it is back, the leader has to see it.
+        # A lost node that is down or cut off may look healthy to the leader. Once it is back, the leader must notice.
         unseen = {one for one in lost if one not in cluster.processes or cluster.cuts}
         if unseen and not self._is_bearable(lost, self._lost_since, name):
             return

@@ -1,7 +1,7 @@
-"""What must hold of a cluster, checked after every turn of every node.
+"""The invariants of a cluster, checked after every turn of every node's Raft core.
 
-The checker sees what no node sees: all of them at once, and all their lives. It keeps one note per (index, term)
-and per committed index, and looks only at what a turn has changed, so a check costs little however long the log is.
+Unlike a node, the checker sees all nodes at once, across all their restarts. It keeps one record per (index, term) and
+per committed index, and looks only at what a turn has changed, so a check costs little however long the log is.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 
 def _is(thing: Any, kind: type[Any]) -> bool:
-    """Whether it is one, also one of another version of the package."""
+    """Return whether `thing` has the type `kind`, comparing names so that other versions of the package match."""
     return type(thing).__name__ == kind.__name__
 
 
 class _Promise:
-    """What a node held when it last spoke; whatever happens to its process or host, it must hold that again."""
+    """A node's term, vote and log end when it last sent a message, which must survive any crash or power loss."""
 
     __slots__ = ("last", "last_term", "term", "vote")
 
@@ -35,7 +35,7 @@ class _Promise:
 
 
 class _Seen:
-    """What was last seen of one process."""
+    """The state of one process when the checker last looked at it."""
 
     __slots__ = (
         "acknowledged",
@@ -58,7 +58,7 @@ class _Seen:
         self.snapshot: Any = None
         self.facts: tuple[int, ...] = ()
         self.acknowledged = (0, 0)
-        """(term, index): up to there its log was said to equal that of the term's leader."""
+        """The (term, index) up to which the process has acknowledged that its log matches that term's leader's."""
         self.promise = _Promise(raft.term, raft.voted_for, log.last_index, log.last_term)
 
 
@@ -80,12 +80,12 @@ class Checker:
         self.votes: dict[tuple[str, int], str] = {}
         self.promises: dict[str, _Promise] = {}
         self.lost: dict[str, _Promise | None] = {}
-        """Voters whose directory was lost and that were not seen proven since, with what they had promised before."""
+        """Voters that lost their data directory and do not count toward quorums again yet, with their last promise."""
         self.snapshots: dict[int, bytes] = {}
         self.memberships: dict[tuple[int, int], tuple[str, ...]] = {}
-        """(index, term) → voters, of each such entry that any log ever had."""
+        """(index, term) → voters, for each membership entry that any log ever had."""
         self.promoted: set[str] = set()
-        """All that these name."""
+        """All nodes that any entry of `memberships` names as a voter."""
         self.floor = 0
         """Index that every later linearizable read must cover."""
         self.highest = 1
@@ -99,7 +99,7 @@ class Checker:
         }
 
     def voters_at(self, index: int) -> tuple[str, ...]:
-        """By the committed log up to there."""
+        """Return the voters according to the committed log up to `index`."""
         for at, term in sorted(self.memberships, reverse=True):
             if at <= index and self.committed.get(at, (b"", 0))[1] == term:
                 return self.memberships[at, term]
@@ -130,7 +130,7 @@ class Checker:
             )
 
     def given(self, name: str, image: LogImage) -> None:
-        """The node's disk holds this before its first life."""
+        """Record the log, term and vote that a node's disk holds before its first start."""
         self.promises[name] = _Promise(image.term, image.vote, image.last_index, image.last_term)
         if image.vote is not None:
             self.votes[name, image.term] = image.vote
@@ -148,13 +148,13 @@ class Checker:
     # ------------------------------------------------------------------ what a process does
 
     def speaks(self, process: Process) -> None:
-        """A message of the last turn leaves: all that the process held by then must be durable."""
+        """Record that the process sends a message of its last turn, so its state as of that turn must be durable."""
         seen = process.seen
         if seen is not None:
             self.promises[process.name] = seen.promise
 
     def tells(self, process: Process, peer: str, message: Message) -> None:
-        """A message leaves that spends a vote or acknowledges entries."""
+        """Record an outgoing message that casts a vote or acknowledges entries, and check the vote."""
         match message:
             case AppendReply(term=term, accepted=accepted, next_index=index):
                 if accepted and process.seen is not None:
@@ -226,7 +226,7 @@ class Checker:
                         self._fail(f"{process.name} leads and truncated its own log")
 
     def _may_forget(self, name: str, last: int) -> None:
-        """The log is being cut behind `last`, which may be durable before the node speaks again."""
+        """Allow a node to forget the entries after `last`, since a truncation may be durable before it next sends."""
         promise = self.promises.get(name)
         if promise is not None and last < promise.last:
             self.promises[name] = _Promise(promise.term, promise.vote, last, None)
@@ -242,14 +242,14 @@ class Checker:
             self.promoted.update(self.memberships[key])
 
     def _check_change(self, leader: Process, index: int, voters: tuple[str, ...]) -> None:
-        """A leader changes one voter, and only from a membership that is committed."""
+        """Check that a leader changes exactly one voter, starting from a committed membership."""
         before = self.voters_at(min(index - 1, leader.core.raft.commit_index))
         if len(set(before) ^ set(voters)) != 1:
             self._fail(f"{leader.name} changes the voters from {before} to {voters} in one step")
         self.counts["voters changed"] += 1
 
     def _check_snapshot(self, process: Process, snapshot: Any) -> None:
-        """Replicas are deterministic, so snapshots of one index have the same bytes everywhere."""
+        """Check that all snapshots of one index have the same bytes, as they must with deterministic replicas."""
         taken = snapshot.index != process.seen.restored
         self.counts["snapshots taken" if taken else "snapshots installed"] += 1
         last = getattr(snapshot, "membership", None)
@@ -284,8 +284,10 @@ class Checker:
         self.highest = max(self.highest, commit)
 
     def _check_majority(self, leader: Process, commit: int) -> None:
-        """What a leader counts as committed is on the disks of a majority, or was before one was lost. A voter that
-        lost its directory is no part of it until it is proven, but for what it acknowledged before."""
+        """Check that an entry that the leader commits is on a majority of the disks, or was before one was lost.
+
+        Until a voter that lost its directory is proven again, it counts only for what it acknowledged before the loss.
+        """
         cluster, term = self._cluster, leader.log.term_at(commit)
         holders, voters = 0, leader.core.raft.voters
         for name in voters:
@@ -350,7 +352,10 @@ class Checker:
         seen.applied = index
 
     def heard(self, process: Process, entry: Entry | None, outcome: Outcome) -> None:
-        """After an entry was applied, or (without entry) a snapshot restored."""
+        """Check that an applied entry has the same outcome on all nodes and takes effect only once.
+
+        If `entry` is None, record that a snapshot was restored.
+        """
         index = process.replica.state.index
         if entry is None:
             if process.seen is not None:
@@ -380,13 +385,13 @@ class Checker:
     # ------------------------------------------------------------------ clients
 
     def acknowledged(self, process: Process, outcome: Outcome) -> None:
-        """A write was answered: what it answered must have happened, and stays."""
+        """Check that an acknowledged write was committed, and require all later reads to see it."""
         if outcome.index not in self.committed and outcome.index > process.log.anchor_index:
             self._fail(f"{process.name} acknowledged {outcome.index}, which nobody committed")
         self.floor = max(self.floor, outcome.index)
 
     def read(self, process: Process, index: int, floor: int) -> None:
-        """A linearizable read that began when everything up to `floor` was known was answered."""
+        """Check that a linearizable read covers `floor`, the highest index known to clients when it began."""
         state = process.replica.state
         if index < floor:
             self._fail(f"stale read on {process.name}: index {index}, known before: {floor}")
@@ -397,7 +402,7 @@ class Checker:
     # ------------------------------------------------------------------ the end of a run
 
     def check_converged(self) -> None:
-        """All nodes are up, agree in every byte, and have what was acknowledged."""
+        """Check that all nodes are up, have identical state, and hold every acknowledged write."""
         cluster = self._cluster
         digests = cluster.digests()
         if len(digests) < len(cluster.names) or len(set(digests.values())) != 1:

@@ -15,10 +15,10 @@ from typing import Any
 from tests.sim.world import START_S, World
 
 MAX_CALLBACKS_PER_EVENT = 20_000
-"""A process that does more without any time passing spins."""
+"""The number of callbacks, with no time passing, at which a process is reported as stuck in a busy loop."""
 
 TIMER_LATE_S = 1e-6
-"""Timers are never early, not even by a rounding error."""
+"""A delay added to every timer, so that not even a rounding error makes it fire early."""
 
 
 class Handle:
@@ -59,7 +59,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         self.paused_s = 0.0
         self.on_killed: Callable[[], None] = lambda: None
         self.execute: Callable[[Callable[[], Any]], tuple[float, Any, BaseException | None]]
-        """Runs a blocking call: (virtual seconds it takes, result, error)."""
+        """A hook that runs a blocking call and returns (virtual seconds it takes, result, error)."""
         self.connect: Callable[..., Coroutine[Any, Any, Any]]
         self.listen: Callable[..., Coroutine[Any, Any, Any]]
         self._rate = rate
@@ -78,7 +78,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return self._base + (self.world.now - self._base_at) * self._rate
 
     def set_rate(self, rate: float) -> None:
-        """The clock runs at `rate` from now on; timers that wait are moved accordingly."""
+        """Make the clock run at `rate` from now on, and reschedule the pending timers accordingly."""
         self._base, self._base_at, self._rate = self.time(), self.world.now, rate
         mine = [item[3][0] for item in self.world.queue if item[2] is self._fire_timer]
         for timer in mine:
@@ -102,7 +102,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
     # ------------------------------------------------------------------ running
 
     def enter(self, callback: Callable[..., object], *args: Any) -> None:
-        """One event from outside: a frame, a timer, the end of a disk call."""
+        """Run one external event (a frame, a timer, the end of a disk call) and all callbacks that it makes ready."""
         if self.dead:
             return
         if self.paused:
@@ -120,7 +120,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
             events._set_running_loop(None)
 
     def enter_at(self, at: float, callback: Callable[..., object], *args: Any) -> None:
-        """`enter` at a time, or a little later: what arrives within one `poll_s` is found by one poll."""
+        """Schedule `enter` for the time `at`, or for the next poll, which handles all events of one `poll_s`."""
         poll_s = self.poll_s
         if not poll_s:
             self.world.at(at, self.enter, callback, *args)
@@ -207,7 +207,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return task
 
     def close(self) -> None:
-        """Unwinds the tasks that the process has left, once nothing that they do can matter.
+        """Unwind the unfinished tasks of the process, once nothing that they do can matter.
 
         A kill cannot do that, since a killed process runs no `finally`. Nor can it be left to the garbage collector,
         which would run those blocks outside of any loop, or inside another process's.
@@ -228,7 +228,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
             delay_s, result, error = self.execute(lambda: func(*args))
         except ProcessKilled:
             self.on_killed()
-            return future  # of a process that is no more
+            return future  # never completes, since the process is dead
         self.world.later(delay_s, self.enter, _settle, future, result, error)
         return future
 

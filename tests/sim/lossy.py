@@ -1,7 +1,6 @@
-"""A worse network than TCP, in place of `PeerLinks`: frames are dropped, repeated and overtake each other.
+"""A worse network than TCP, in place of `PeerLinks`: frames are dropped, repeated and reordered.
 
-What links promise even so, and what the core relies on: a frame of one process never reaches, or comes from,
-a later life of either end.
+The links keep one guarantee, on which the Raft core relies: no frame is delivered across a restart of either end.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class Lossy:
         self.world, self.cuts = world, cuts
         self.drop, self.repeat, self.late = drop, repeat, late
         self._voters = set(voters)
-        """With all that ever were."""
+        """All nodes that are or ever were voters."""
         self.rng: random.Random = world.stream("network")
         self.links: dict[str, LossyLinks] = {}
         self._connected: dict[tuple[str, str], None] = {}
@@ -61,7 +60,7 @@ class Lossy:
         self.links[links.name] = links
 
     def follow(self, links: LossyLinks) -> None:
-        """Its membership has changed: new voters get links with all, and its peers are told."""
+        """Handle a node's new membership: connect the new voters to all nodes, and tell the node's peers."""
         for name in sorted(set(links.membership.names if links.membership else ()) - self._voters):
             self._voters.add(name)
             for other in sorted(self.links.keys() - {name}):
@@ -88,7 +87,7 @@ class Lossy:
         for here, there in (pair, pair[::-1]):
             links = self.links.get(here)
             if links is not None:
-                # In order: who was told "down" after the "up" that followed it would stay down for ever.
+                # Keep the order: a "down" that arrived after the next "up" would leave the link down forever.
                 soonest = self._told_at.get((here, there), 0.0)
                 told_at = max(soonest, self.world.now + self.rng.uniform(0.0001, 0.01))
                 self._told_at[here, there] = told_at
@@ -110,7 +109,7 @@ class Lossy:
             receiver.loop.enter_at(at + delay_s, self._arrive, source, receiver, channel, body)
 
     def _arrive(self, source: LossyLinks, receiver: LossyLinks, channel: int, body: bytes) -> None:
-        """A frame reaches the receiving process, in whose loop this runs."""
+        """Deliver a frame unless its sender has died or the link is cut. This runs in the receiver's loop."""
         cuts = self.cuts
         if source.loop.dead or (cuts and (source.name, receiver.name) in cuts):
             return
@@ -119,7 +118,7 @@ class Lossy:
 
 
 class LossyLinks:
-    """What `RaftNode` and `Proposer` use of `PeerLinks`."""
+    """One node's lossy links, with the part of the `PeerLinks` interface that `RaftNode` and `Proposer` use."""
 
     def __init__(self, lossy: Lossy, loop: NodeLoop, name: str, cluster_id: str) -> None:
         self.name, self.cluster_id, self.loop = name, cluster_id, loop
@@ -152,7 +151,7 @@ class LossyLinks:
     voter = staticmethod(Voter)
 
     def knows(self, _node: str) -> int:
-        """Here all nodes are of one version."""
+        """Return the newest feature level, since all nodes on this network run the current version."""
         return levels.NEWEST
 
     def require(self, _level: int) -> None: ...

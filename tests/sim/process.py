@@ -1,6 +1,6 @@
-"""One life of one node: the product's RaftNode, Proposer, Replica and links, wired as `distroml.node` does.
+"""One node process: the product's RaftNode, Proposer, Replica and links, wired as `distroml.node` does.
 
-Everything here only observes; what it observes goes to `invariants.Checker`.
+The wrappers around them only observe, and report to `invariants.Checker`.
 """
 
 from __future__ import annotations
@@ -34,13 +34,17 @@ REGISTER_TIMEOUT_S = 5.0
 REGISTER_PAUSE_S = 0.2
 RESTART_S = 0.5
 _TELLING, _PROMISE_NOTHING = (3, 4, 6), (5, 14)
-"""Tags of messages, as the second byte of their encoding: RequestVote, VoteGranted and AppendReply; and Append, of
-whose entries the leader's own disk is not yet asked, with TransferRequest, which leaves between turns."""
+"""The tags (the second encoded byte) of the messages that the checker treats specially.
+
+`_TELLING` has those that vote or acknowledge: RequestVote, VoteGranted and AppendReply. `_PROMISE_NOTHING` has those
+that imply no durable state: Append, whose entries need not be on the leader's own disk yet, and TransferRequest, which
+is sent between turns.
+"""
 _KEY = bytes(range(32))
 
 
 class _Reincarnates(Exception):
-    """The cluster knows this incarnation; the process ends and comes back with a higher one."""
+    """Raised if the cluster already knows this incarnation number. The process restarts with a higher one."""
 
 
 class Process:
@@ -92,7 +96,7 @@ class Process:
         self.disk_until = 0.0
         """When the last disk call ends."""
         self.seen: Any = None
-        """What the checker saw last; its own notes."""
+        """The checker's own record of this process's last observed state."""
 
     # ------------------------------------------------------------------ facts
 
@@ -124,15 +128,15 @@ class Process:
         self.loop.enter(self.spawn, self._main())
 
     def spawn(self, coroutine: Any) -> Any:
-        """A task of this process; to be called inside its loop."""
+        """Start a task in this process. Call this only inside the process's loop."""
         return self.loop.create_task(coroutine)
 
     def do(self, action: Any) -> None:
-        """Calls `action()` inside the process, as its API would."""
+        """Call `action()` inside the process's loop, as its API would."""
         self.loop.enter(action)
 
     def compact(self) -> None:
-        """Takes a snapshot in the next turn, whatever the settings say."""
+        """Take a snapshot in the next turn, whatever the settings say."""
         raft = self.core.raft
 
         def at_once() -> None:
@@ -142,7 +146,10 @@ class Process:
         self.do(lambda: self.raft._post(at_once))
 
     def passes(self, call: str, *, after: bool) -> bool:
-        """False where a failpoint lies here: the process has died, and nothing that it still does counts."""
+        """Kill the process if a failpoint fires at this call, and return whether the process is still alive.
+
+        Nothing that a dead process still does counts.
+        """
         point = self.disk.failpoint
         if point is not None and self.alive and point.hit(call, after=after):
             self.disk.failpoint = None
@@ -208,7 +215,7 @@ class Process:
             self.registered = self.proposer.registered = True
 
     async def _is_fresh(self) -> bool:
-        """As `Node._is_fresh`: nobody has used this incarnation before, whatever was lost on disk."""
+        """Return True if this incarnation number is unused, whatever was lost on disk, as in `node.registration`."""
         await self.raft.read_index(REGISTER_TIMEOUT_S)
         if self._known_incarnation() >= self.incarnation:
             self._reincarnate()
@@ -238,7 +245,7 @@ class Process:
 
 @functools.cache
 def _checked_replica(product: Product) -> type[Any]:
-    """The product's Replica, whose life the checker follows."""
+    """Return a subclass of the product's Replica that reports to the checker and honors failpoints."""
 
     class _CheckedReplica(product.replica.Replica):  # type: ignore[misc, name-defined]
         def __init__(self, process: Process) -> None:
@@ -250,7 +257,7 @@ def _checked_replica(product: Product) -> type[Any]:
         def _heard(self, entry: Any, outcome: Any, _events: Any) -> None:
             if not self._process.alive:
                 return
-            if product is not TODAY:  # in today's words, which the checker knows
+            if product is not TODAY:  # convert to the current types, which the checker knows
                 entry = entry and decode_entry(product.commands.encode_entry(entry))
                 outcome = msgspec.convert(outcome, Outcome, from_attributes=True)
             self._checker.heard(self._process, entry, outcome)
@@ -274,7 +281,7 @@ def _checked_replica(product: Product) -> type[Any]:
 
 
 def _observed_links(process: Process, cluster: Cluster) -> Any:
-    """The process's links, whose outgoing promises are shown to the checker."""
+    """Return links for the process that show its outgoing Raft messages to the checker."""
     network = cluster.network
     if isinstance(network, Lossy):
         links: Any = LossyLinks(network, process.loop, process.name, CLUSTER_ID)

@@ -1,6 +1,6 @@
-"""What a simulated node is made of: the classes of one version of the package.
+"""The versions of the package that a simulated node can run.
 
-Today's and an earlier one are imported side by side, so that nodes of both run in one cluster.
+The current version and an earlier one are imported side by side, so that nodes of both run in one cluster.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Product:
         )
         self.state = module("consensus.state")
         self.has_levels = package == "distroml"
-        """Whether its nodes can be told to use less than they know."""
+        """Whether this version has feature levels, which keep nodes from using all the features that they support."""
 
 
 TODAY = Product("distroml")
@@ -48,9 +48,9 @@ TODAY = Product("distroml")
 
 @functools.cache
 def first() -> Product:
-    """The first version that can be upgraded node by node.
+    """Return the first version that supports rolling upgrades.
 
     Raises:
-        NotInClone: it is not to be had here.
+        NotInClone: that version's commit is not available in this git clone.
     """
     return Product(importable(FIRST))

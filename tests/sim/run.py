@@ -1,4 +1,4 @@
-"""One seed from start to verdict: configuration, faults, quiet, convergence. And shrinking a failure."""
+"""Runs one seed (configuration, faults, recovery, convergence checks), and shrinks the schedule of a failure."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from tests.sim.world import START_S, Violated
 
 LEADER_WITHIN_S = 6.0
 CONVERGED_WITHIN_S = 25.0
-"""After the last fault; includes back-off of reconnects, idle timeouts and clients' own timeouts."""
+"""The time limit for convergence after the last fault, including reconnect back-off, idle and client timeouts."""
 READ_WITHIN_S = 15.0
-"""All nodes' last reads together; a lossy network may hold several elections meanwhile."""
+"""The time limit for the final reads on all nodes together. A lossy network may cause several elections meanwhile."""
 READ_PAUSE_S = 0.1
 UPGRADED_WITHIN_S = 1.5
-"""From the end of a node to its next registration."""
+"""The time allowed from stopping a node for an upgrade until it has registered again."""
 AFTER_UPGRADE_S = 3.0
 SHRINK_RUNS = 200
 SIMPLER = {"power": False, "one_way": False, "after": False, "count": 1, "for_s": 0.5}
-"""What a fault is tried with instead, to see what of it matters."""
+"""Simpler values that shrinking tries for the fields of a fault, to see which fields matter."""
 Task = tuple[int, int, bool, float, bool]
-"""(seed, voters, lossy, seconds of faults, rolls)"""
+"""The arguments of one run: (seed, voters, lossy, seconds of faults, rolling upgrades)."""
 
 
 class Result(msgspec.Struct):
-    """What came of one seed."""
+    """The result of running one seed."""
 
     seed: int
     config: Config
     violation: str
-    """Empty if all invariants held."""
+    """The description of the first violated invariant, or empty if all held."""
     where: dict[str, str]
     schedule: list[Fault]
     fingerprint: int
@@ -66,7 +66,7 @@ class Result(msgspec.Struct):
 
 
 def draw_config(seed: int, nodes: int, *, lossy: bool) -> Config:
-    """Sizes small enough that a minute meets compaction, snapshots and full windows many times."""
+    """Draw a configuration with limits so small that a minute has many compactions, snapshots and full windows."""
     rng = random.Random(f"{seed}/config")
     return Config(
         nodes=nodes,
@@ -85,7 +85,7 @@ def draw_config(seed: int, nodes: int, *, lossy: bool) -> Config:
 
 
 def run(seed: int, config: Config, seconds: float, schedule: list[Fault] | None = None) -> Result:
-    """Runs one seed for `seconds` of faults and what it then needs to come to rest."""
+    """Run one seed with `seconds` of faults, and then until the cluster converges."""
     if schedule is None:
         schedule = plan(seed, config, seconds)
         if config.rolls:
@@ -133,7 +133,7 @@ def run(seed: int, config: Config, seconds: float, schedule: list[Fault] | None 
 
 
 def run_task(task: Task) -> Result:
-    """`run` of one task, in a process of its own; what the product logs there is of no interest."""
+    """Run one task with logging disabled for the whole process, since the product's logs are of no interest here."""
     logging.disable(logging.CRITICAL)
     seed, nodes, lossy, seconds, rolls = task
     config = msgspec.structs.replace(draw_config(seed, nodes, lossy=lossy), rolls=rolls)
@@ -150,7 +150,7 @@ def _drive(cluster: Cluster, workload: Workload, nemesis: Nemesis, seconds: floa
 
 
 def _converge(cluster: Cluster, workload: Workload) -> None:
-    """Without faults and clients all nodes come to the same state, and answer."""
+    """Stop the clients, then check that all nodes reach the same state and answer reads. Faults must have ended."""
     world = cluster.world
     workload.active = False
     if not world.run_until(lambda: workload.idle and cluster.settled(), CONVERGED_WITHIN_S):
@@ -161,7 +161,7 @@ def _converge(cluster: Cluster, workload: Workload) -> None:
 
 
 def _finish_upgrade(cluster: Cluster, workload: Workload) -> None:
-    """Every node gets today's version, one after the other; then that is declared done, and what is new is used."""
+    """Upgrade the nodes to the current version one by one, raise the feature level, and use the new features."""
     workload.resume()
     for name in cluster.names:
         if cluster.products[name] is not TODAY:
@@ -183,7 +183,7 @@ def _finish_upgrade(cluster: Cluster, workload: Workload) -> None:
 
 
 def _read_everywhere(cluster: Cluster, workload: Workload) -> None:
-    """Every node answers a read; while an election goes on it may have to be asked again."""
+    """Check that every node answers a read. Retry refused reads, since an election may be under way."""
     world, deadline = cluster.world, cluster.world.now + READ_WITHIN_S
     for name in cluster.names:
         before = workload.counts["reads"]
@@ -197,10 +197,10 @@ def _read_everywhere(cluster: Cluster, workload: Workload) -> None:
 
 
 def shrink(result: Result, seconds: float) -> Result:
-    """The same failure with fewer and simpler faults.
+    """Return a run that shows the same failure with fewer and simpler faults.
 
-    First halves, then quarters, down to single faults are left out; then each that is left is made simpler. An
-    attempt counts only where it breaks the same invariant.
+    Leave out halves of the schedule, then quarters, down to single faults; then simplify each remaining fault. An
+    attempt counts only if it breaks the same invariant.
     """
     shrinker = _Shrinker(result, seconds)
     shrinker.leave_out()
@@ -247,5 +247,5 @@ class _Shrinker:
 
 
 def kind_of(violation: str) -> str:
-    """A violation without its numbers and names: which invariant it breaks."""
+    """Return a violation's message without numbers and node names, which identifies the broken invariant."""
     return " ".join(re.findall(r"[a-z]{3,}", violation))

@@ -15,7 +15,7 @@ from tests.sim.loop import NodeLoop
 from tests.sim.world import World
 
 KERNEL_BUFFER_BYTES = 256 * 1024
-"""What leaves a process at once; only beyond it does a transport count bytes as unsent."""
+"""The size of the simulated kernel send buffer. A transport counts only the bytes beyond it as unsent."""
 SYN_RETRY_S = 1.0
 LATE_SHARE = 0.01
 SPLIT_SHARE = 0.02
@@ -23,7 +23,7 @@ SPLIT_SHARE = 0.02
 
 
 class Cuts:
-    """Which directions between which nodes carry nothing now. Faults may overlap."""
+    """The (source, target) directions in which the network is currently cut. Cuts of one direction may overlap."""
 
     def __init__(self) -> None:
         self._depth: dict[tuple[str, str], int] = {}
@@ -67,7 +67,7 @@ class Streams:
         cuts.on_mend = self._mended
 
     def attach(self, loop: NodeLoop) -> None:
-        """Gives a process its sockets."""
+        """Give a process's loop its simulated `connect` and `listen`."""
 
         async def connect(factory: Callable[[], Any], host: str, _port: int) -> Any:
             future = loop.create_future()
@@ -82,7 +82,7 @@ class Streams:
         self._ends[loop.name] = {}
 
     def kill(self, name: str) -> None:
-        """The process is gone: the kernel resets what it had open."""
+        """Close a dead process's listener and reset its connections, as the kernel would."""
         self._listeners.pop(name, None)
         for end in list(self._ends.pop(name, {})):
             end.dies()
@@ -190,7 +190,7 @@ class _Pipe:
         self.receiver.loop.enter_at(self._last_at, self.arrive)
 
     def arrive(self) -> None:
-        """The next chunk reaches the receiving process, in whose loop this runs."""
+        """Deliver the oldest chunk, or hold it while the direction is cut. This runs in the receiver's loop."""
         cuts = self.streams.cuts
         if cuts and self.direction in cuts:
             self.streams.hold(self)
@@ -217,11 +217,11 @@ class Stream(asyncio.Transport):
         self.streams, self.loop, self.there = streams, loop, there
         self.protocol: Any = None
         self.gone = False
-        """Closed, aborted or broken on this side."""
+        """Whether this end is closed, aborted or broken."""
         self._told = False
 
     def open(self, factory: Callable[[], Any]) -> None:
-        """The connection is there; it may have ended already, which the protocol then hears next."""
+        """Create the protocol and report the connection to it, followed by its loss if it has already ended."""
         self.protocol = factory()
         self.protocol.connection_made(self)
         if self.gone:
@@ -231,12 +231,12 @@ class Stream(asyncio.Transport):
         self._lose(None)
 
     def breaks(self) -> None:
-        """A reset from outside."""
+        """Break this end with a connection reset from the network."""
         self.pipe.broken = True
         self.loop.enter(self._lose, ConnectionResetError("reset"))
 
     def dies(self) -> None:
-        """Our process was killed; what it had sent may still arrive, or not."""
+        """Close this end because its process was killed. Data already sent may or may not arrive."""
         if not self.gone:
             self.gone = True
             self.pipe.broken = self.streams.rng.random() < 0.5

@@ -1,4 +1,4 @@
-"""Followers that need a snapshot get it, however busy or bad the way to them is."""
+"""Followers that need a snapshot get it, however busy the leader or bad the network is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulator itself: what it must catch it catches, and a failure shrinks to what matters."""
+"""Tests of the simulator itself: it detects planted bugs, and shrinks a failure to the faults that matter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Directed schedules on whole clusters: what random faults would meet too rarely, or could not judge."""
+"""Scripted scenarios on whole clusters, for cases that random faults would hit too rarely or could not check."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROPOSED_S = 10.0
 
 
 def elected(seed: int = 1, **config: Any) -> tuple[Cluster, Process]:
-    """A cluster whose nodes are all registered, and its leader."""
+    """Return a new cluster whose nodes are all registered, and its leader."""
     cluster = Cluster(seed, Config(**config))
     cluster.elect()
     processes = cluster.processes.values()
@@ -34,7 +34,7 @@ def elected(seed: int = 1, **config: Any) -> tuple[Cluster, Process]:
 
 
 def submit(process: Process, name: str, size_bytes: int = 10) -> None:
-    """A job whose entry in the log has about that many bytes; what comes of it is told by the state."""
+    """Submit a job whose log entry has about `size_bytes` bytes. The outcome shows only in the replicated state."""
     command = SubmitJob(
         key=name, request_sha256="x" * size_bytes, job_id=name, run_id=f"run-{name}", spec=JobSpec()
     )
@@ -49,7 +49,7 @@ def submit(process: Process, name: str, size_bytes: int = 10) -> None:
 
 
 def cut_off(cluster: Cluster, *names: str) -> None:
-    """Nothing comes from or to `names`, and all notice."""
+    """Partition `names` from the other nodes, and reset the connections so that both sides notice."""
     cluster.isolate(*names)
     for name in names:
         for other in cluster.names:
@@ -64,7 +64,7 @@ def converge(cluster: Cluster) -> None:
 
 
 def test_l1_a_divergent_follower_far_behind_catches_up() -> None:
-    """The schedule that livelocked the library: a conflicting tail, and several batches missing."""
+    """Replay the schedule that livelocked the Raft library: a conflicting tail, and several batches missing."""
     cluster, old = elected(append_batch_bytes=4096, compaction_entries=1000)
     cut_off(cluster, old.name)
     submit(old, "lost")
@@ -153,7 +153,7 @@ def test_a_leader_killed_at_any_moment_is_replaced_in_time(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_silent_leader_is_replaced_in_time(seed: int) -> None:
-    """No connection breaks: only what it sends is lost, as when a host freezes."""
+    """Block all that the leader sends without breaking a connection, as when a host freezes."""
     cluster, leader = elected(seed)
     cluster.isolate(leader.name, inward=False)
     others = cluster.followers()

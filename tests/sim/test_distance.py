@@ -16,7 +16,7 @@ LIMIT_S = 60.0
 
 @pytest.mark.parametrize(("one_way_ms", "flags"), manual_flags().items())
 def test_a_killed_leader_costs_one_term(one_way_ms: int, flags: list[str]) -> None:
-    """Its followers notice at the same moment, and hear of each other's candidacy only much later."""
+    """Kill leaders whose followers all notice at once, but hear of each other's candidacy only much later."""
     settings = raft_settings(load(flags, {}).settings)
     cluster = Cluster(one_way_ms, Config(nodes=3), settings=settings, start=False)
     for pair in itertools.permutations(cluster.voters, 2):

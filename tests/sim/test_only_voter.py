@@ -1,4 +1,7 @@
-"""An only voter is a majority by itself, so no follower's reply keeps its commits behind its disk."""
+"""A sole voter must not commit an entry before it is on its disk.
+
+Such a voter is a majority by itself, so no wait for a follower's reply holds its commits back.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ def test_the_removal_of_the_second_voter_is_not_confirmed_before_it_is_on_disk()
 
 
 def test_a_learner_is_not_told_that_its_proof_is_committed_before_it_is_on_disk() -> None:
-    """The learner would stop for good when the restarted voter writes another entry in its place."""
+    """Check that the learner does not commit an entry that the sole voter has failed to write.
+
+    The learner would stop for good when the restarted voter writes another entry in its place.
+    """
     cluster, leader = elected(nodes=1, learners=1)
     change_without_disk(cluster, leader, "x0", votes=True)
     assert cluster.processes["x0"].raft.commit_index < leader.log.last_index

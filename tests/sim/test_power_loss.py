@@ -1,4 +1,4 @@
-"""What a node wrote after a restart survives a loss of power, whatever its earlier life left in the page cache."""
+"""A node's writes after a restart survive a power loss, whatever its previous process left in the page cache."""
 
 from __future__ import annotations
 

@@ -11,11 +11,11 @@ from tests.sim.cluster import Cluster, Copy
 from tests.sim.test_clusters import converge, cut_off, elected, submit
 
 LONG_S = 5.0
-"""Many elections would fit into it."""
+"""A time long enough for many elections."""
 
 
 def write(cluster: Cluster, job: str) -> None:
-    """A job that the leader has applied, and time for all that run to hear of it."""
+    """Submit a job, wait until the leader has applied it, and give the running nodes time to receive it."""
     leader = cluster.elect()
     assert cluster.world.run_until(lambda: leader.registered, LONG_S)
     submit(leader, job)
@@ -46,7 +46,10 @@ def assert_all_have(cluster: Cluster, job: str) -> None:
 def only_n0_has_it(
     *, seen_since: bool, lagging: str = "n2", compacted: bool = False
 ) -> tuple[Cluster, str, Copy]:
-    """All are down. The job 'revoked' is on n0 and on the voter that is returned, with an earlier copy of that one."""
+    """Build a stopped cluster in which only n0 and one other voter have the job 'revoked'.
+
+    Return the cluster, that voter's name, and a copy of its data directory from before the job.
+    """
     cluster, _ = elected(trailing_entries=0)
     (restored,) = {"n1", "n2"} - {lagging}
     write(cluster, "first")
@@ -177,7 +180,11 @@ def test_a_copy_from_before_its_proof_is_not_proven_by_that() -> None:
 
 
 def test_a_copy_is_no_partner_for_a_change_that_was_never_committed() -> None:
-    """The old leader alone has removed a voter. That one went on with the third, whose directory is then restored."""
+    """Check that a restored voter does not help to elect an old leader whose removal of a voter never committed.
+
+    Only the old leader has the removal in its log. The removed voter went on with the third, whose directory is then
+    restored.
+    """
     cluster, old = elected()
     removed, restored = (process.name for process in cluster.followers())
     write(cluster, "first")

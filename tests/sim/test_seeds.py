@@ -21,7 +21,7 @@ SECONDS = 10.0
 
 
 def _play(seeds: int, options: str) -> dict[str, int]:
-    """Figures of a run that found nothing."""
+    """Run the simulator on `seeds` seeds, check that none fails, and return the counts that it prints."""
     cores = len(os.sched_getaffinity(0))
     options += f" --seeds {seeds} --seconds {SECONDS} --jobs {cores}"
     run = subprocess.run(
@@ -46,7 +46,7 @@ def test_random_faults_break_no_invariant() -> None:
 
 @pytest.mark.slow
 def test_nodes_of_two_versions_break_no_invariant_and_end_in_one_state() -> None:
-    """They are upgraded and go back under random faults; in the end all are of today's, and what is new is used."""
+    """Upgrade and downgrade nodes under random faults, then upgrade them all and use the new features."""
     need_package(FIRST)
     figures = _play(ROLLED_SEEDS, "--nodes 3,5 --net fifo --rolls")
     assert figures["roll"] > ROLLED_SEEDS

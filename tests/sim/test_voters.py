@@ -17,7 +17,7 @@ def change(cluster: Cluster, name: str, *, votes: bool, through: str = "") -> st
 
 
 def grown(learners: int, **config: int) -> Cluster:
-    """n0 has founded it alone, and all the others were promoted."""
+    """Return a cluster that n0 founded alone, with all its learners promoted to voters."""
     cluster, _ = elected(nodes=1, learners=learners, **config)
     cluster.settings = replace(cluster.settings, alone_wait_s=2.0)
     for name in cluster.learners:

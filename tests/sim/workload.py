@@ -23,7 +23,7 @@ from tests.sim.process import Process
 SLOWEST_CLOCK = 0.7
 GRACE_S = 1.0
 PACES = (0.1, 0.2, 0.5, 1.0, 3.0)
-"""Shares of the mean rate at which clients come; each goes on for `PACE_S`."""
+"""The multiples of the mean rate at which clients arrive. Each lasts for `PACE_S`."""
 PACE_S = 3.0
 GOES_AWAY_SHARE = 0.05
 HANDOVER_S = 1.0
@@ -31,7 +31,7 @@ _STEPS = ("submit", "cancel", "remove")
 
 
 class _Errand:
-    """The life of one job as a client wants it; one step at a time."""
+    """A client's progress in submitting, cancelling and removing one job, one step at a time."""
 
     __slots__ = ("busy", "job_id", "name", "number", "step", "tries")
 
@@ -55,7 +55,7 @@ class _Operation:
         self.task: asyncio.Task[None] | None = None
 
     def overdue(self, now: float) -> bool:
-        """Paused time does not count, and a slow clock has longer seconds."""
+        """Return whether the operation has overrun its timeout, allowing for pauses and for a slow clock."""
         loop = self.process.loop
         if loop.paused:
             return False
@@ -65,7 +65,7 @@ class _Operation:
 
 class Workload:
     def __init__(self, cluster: Cluster, rate: float, *, steady: bool = False) -> None:
-        """`steady`: no bursts, and nobody wants leadership to move."""
+        """Start the clients. With `steady`, they arrive without bursts and request no leadership transfers."""
         self.cluster, self.rate, self._steady = cluster, rate, steady
         self._paces = (1.0,) if steady else PACES
         self._rng = cluster.world.stream("clients")
@@ -90,7 +90,7 @@ class Workload:
         cluster.world.later(1.0, self._watch)
 
     def resume(self) -> None:
-        """Clients come again."""
+        """Start sending client requests again."""
         self.active = True
         self._change_pace()
 
@@ -181,7 +181,10 @@ class Workload:
             self._errands.remove(errand)
 
     def _status(self, process: Process) -> None:
-        """A write without a key: exactly once by the proposer's own numbers only. A leader decides for its term."""
+        """Propose a node status with no idempotency key, so only the proposer's sequence numbers prevent repeats.
+
+        A leader restricts the proposal to its current term.
+        """
         status = self._rng.choice((NodeStatus.ALIVE, NodeStatus.LOST))
         command = process.product.commands.SetNodeStatus(
             name=process.name, incarnation=process.incarnation, status=status, reason="simulated"
@@ -191,7 +194,7 @@ class Workload:
         self._begin(operation, self._write(operation, command, term))
 
     def _gpus(self, process: Process) -> None:
-        """The node finds some of its GPUs, or somebody drains or undrains one, which may be missing."""
+        """Propose to register some of the node's GPUs, or to drain or undrain one, which may not be registered."""
         rng, name = self._rng, process.name
         devices = tuple(
             GpuDevice(uuid=f"GPU-{name}{index}", index=index, model="simulated", memory_bytes=1)
@@ -207,7 +210,7 @@ class Workload:
         self._begin(operation, self._write(operation, rng.choice(commands)))
 
     def finish_upgrade(self, process: Process) -> None:
-        """Someone declares it done."""
+        """Propose to raise the cluster to the newest feature level."""
         operation = _Operation(process, "finish", 3.0, None)
         self._begin(operation, self._write(operation, RaiseLevel(level=levels.NEWEST)))
 
@@ -233,7 +236,7 @@ class Workload:
                 self.cluster.world.violate(f"a read on {process.name} misses acked job {job_id}")
 
     def hand_over(self, process: Process) -> None:
-        """Leadership is to go to some voter, or to whom the leader likes; any node may be asked."""
+        """Ask a node, leader or not, for a leadership transfer to a random voter or one of the leader's choice."""
         target = self._rng.choice((None, *self.cluster.voters))
         operation = _Operation(process, "handover", HANDOVER_S, None)
         self._begin(operation, self._hand_over(operation, target))
@@ -299,7 +302,10 @@ def _knows_gpus(process: Process) -> bool:
 
 
 def _command(process: Process, errand: _Errand, step: str) -> Any:
-    """A step of an errand, as the API of this node makes it. Every other job is stopped rather than cancelled."""
+    """Return the command for a step of an errand, as this node's API would build it.
+
+    Every other job is stopped rather than cancelled.
+    """
     commands, key = process.product.commands, f"{errand.name}/{step}"
     write: dict[str, Any] = {"key": key, "request_sha256": key}
     if step == "submit":

@@ -28,12 +28,12 @@ class World:
         self.on_close: list[Callable[[], None]] = []
 
     def close(self) -> None:
-        """Ends the loops of all processes that ever ran. Nothing may be judged afterwards."""
+        """Close the loops of all processes that ever ran. No invariant may be checked afterwards."""
         while self.on_close:
             self.on_close.pop()()
 
     def stream(self, *name: object) -> random.Random:
-        """Random numbers of one cause, so that removing another cause does not change them."""
+        """Return a random generator for one named purpose, so that removing another does not change its numbers."""
         return random.Random("/".join(str(part) for part in (self.seed, *name)))
 
     def at(self, time_s: float, action: Callable[..., object], *args: Any) -> None:
@@ -48,7 +48,7 @@ class World:
         self.run_until(None, seconds)
 
     def run_until(self, condition: Callable[[], bool] | None, limit_s: float) -> bool:
-        """Runs events until `condition`; False if `limit_s` of virtual time passed first.
+        """Run events until `condition` holds. Return False if `limit_s` of virtual time passes first.
 
         Raises Violated as soon as an invariant is seen broken.
         """
@@ -69,7 +69,7 @@ class World:
         self.violations.append(what)
 
     def note(self, kind: int, one: int = 0, two: int = 0) -> None:
-        """Adds an event to the fingerprint."""
+        """Add an event to the fingerprint."""
         # Hashes of numbers, unlike those of strings, are the same in every process.
         self._trace = hash((self._trace, self.now, kind, one, two))
 

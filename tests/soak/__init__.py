@@ -1,1 +1,1 @@
-"""Random fault schedules against real jobs on real nodes: the bits at the end must be those of an undisturbed run."""
+"""Random fault schedules against real jobs on real nodes. Results must equal an undisturbed run's, bit for bit."""

@@ -1,4 +1,4 @@
-"""Plays a schedule of faults against a job on a cluster of real nodes, and compares what it came to."""
+"""Runs a job under a schedule of faults on a cluster of real nodes, and compares the results of runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_POINTS = 10_000
 
 
 def digits_job(*, steps: int, **resources: Any) -> dict[str, Any]:
-    """A small network on real data that is long enough to be disturbed."""
+    """Return the spec of a job that trains a small network on real data, for long enough to inject faults."""
     return {
         "name": "same-bits",
         "model": "mlp",
@@ -38,15 +38,15 @@ def digits_job(*, steps: int, **resources: Any) -> dict[str, Any]:
 
 
 class Bits(Struct, frozen=True):
-    """All of a finished job that no fault may change."""
+    """The results of a finished job that no fault may change."""
 
     state_digest: str
     sample_digest: str
     losses: dict[int, float]
-    """By step, as the API tells them."""
+    """The loss of each step, as the API reports it."""
 
     def differences(self, other: Bits) -> list[str]:
-        """What is not the same; empty where all is."""
+        """Return a description of each difference from ``other``."""
         found = [
             f"{name} {getattr(self, name)[:12]} is {getattr(other, name)[:12]}"
             for name in ("state_digest", "sample_digest")
@@ -61,7 +61,7 @@ class Bits(Struct, frozen=True):
 
 
 class Played(Struct, frozen=True):
-    """What came of a job and its faults."""
+    """The results, final state and incidents of a job that ran under a fault schedule."""
 
     bits: Bits
     job: dict[str, Any]
@@ -69,9 +69,9 @@ class Played(Struct, frozen=True):
 
 
 async def play(cluster: LocalCluster, spec: dict[str, Any], faults: Sequence[Fault] = ()) -> Played:
-    """Train with these faults to the end; afterwards all nodes are up, and idle.
+    """Run a job to completion while injecting ``faults``. Afterwards all nodes are up and idle.
 
-    A fault whose job has ended before its time does nothing.
+    A fault is skipped if the job ends before it is due.
     """
     lost: list[str] = []
     async with cluster.client() as client:
@@ -101,7 +101,10 @@ async def outcome(client: AsyncClient, job: dict[str, Any]) -> Played:
 
 
 async def reached(client: AsyncClient, job_id: str, step: int) -> dict[str, Any] | None:
-    """The job's view right after it was seen to complete this step; None where it has ended before."""
+    """Wait until the job has completed ``step`` and all its workers have a process, then return the job's view.
+
+    Return None if the job ends first.
+    """
     async with aclosing(client.stream(job_id, types=["metric"])) as events:
         async for event in events:
             if event["type"] == "metric" and event["step"] >= step:
@@ -120,7 +123,7 @@ async def reached(client: AsyncClient, job_id: str, step: int) -> dict[str, Any]
 async def _harm(cluster: LocalCluster, view: dict[str, Any], fault: Fault, lost: list[str]) -> None:
     if fault.harm in _SIGNALS:
         for rank in fault.ranks:
-            with contextlib.suppress(ProcessLookupError):  # gone by another's fault already
+            with contextlib.suppress(ProcessLookupError):  # another fault has killed it
                 os.kill(view["workers"][rank]["pid"], _SIGNALS[fault.harm])
         return
     leader = await cluster.leader(READY_TIMEOUT_S)
@@ -134,7 +137,7 @@ _SIGNALS = {Harm.KILL: signal.SIGKILL, Harm.STOP: signal.SIGSTOP}
 
 
 async def _bring_back(cluster: LocalCluster, lost: list[str]) -> None:
-    """Start lost nodes again; until their forkservers are warm too, so that the next loss finds free slots."""
+    """Restart the lost nodes and wait until they can fork workers, so that the next node failure finds free slots."""
     await cluster.leader(READY_TIMEOUT_S)
     while lost:
         name = lost.pop()

@@ -1,4 +1,4 @@
-"""What is done to a job and when: data, drawn from a seed, so that a failure can be played again."""
+"""Fault schedules for a job: plain data drawn from a seed, so that a failure can be replayed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ WORKERS = 4
 
 
 class Harm(StrEnum):
-    """What a fault does."""
+    """The kind of a fault."""
 
     KILL = "kill"
     """SIGKILL of some ranks at once."""
@@ -24,12 +24,12 @@ class Harm(StrEnum):
 
 
 class Fault(Struct, frozen=True):
-    """One harm, done once the job has completed ``step`` steps."""
+    """One fault, injected once the job has completed ``step`` steps."""
 
     step: int
     harm: Harm
     ranks: tuple[int, ...] = ()
-    """For ``KILL`` and ``STOP``."""
+    """The ranks that ``KILL`` or ``STOP`` sends its signal to."""
 
     def __str__(self) -> str:
         whom = f" {', '.join(map(str, self.ranks))}" if self.ranks else ""
@@ -37,7 +37,7 @@ class Fault(Struct, frozen=True):
 
 
 def draw(seed: int, last_step: int, most: int = 4) -> tuple[Fault, ...]:
-    """1 to ``most`` faults at steps up to ``last_step``, in order."""
+    """Return 1 to ``most`` random faults at steps up to ``last_step``, ordered by step."""
     rng = random.Random(seed)
     steps = sorted(rng.sample(range(1, last_step + 1), rng.randint(1, most)))
     return tuple(_fault(rng, step) for step in steps)

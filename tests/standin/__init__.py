@@ -1,12 +1,12 @@
-"""A stand-in for NVIDIA's GPUs, on which every build runs what is written for accelerators.
+"""A stand-in for NVIDIA's GPUs, on which every build runs the code written for accelerators.
 
-It is a device of torch (``device.cpp``, ``site/standin_gpu``) that computes with the CPU's kernels, so its results equal the
-host's. It crashes a host that reads its memory, and refuses mixed devices, the host's generator, use after a fork, and streams
-that share memory without an event. It cannot show NCCL's own faults, the determinism of kernels, sparse tensors, reuse of freed
-memory across streams, or speed.
+The stand-in is a torch device (``device.cpp``, ``site/standin_gpu``) that computes with the CPU's kernels, so its
+results equal the host's. It crashes host code that reads its memory, and refuses mixed devices, the host's generator,
+use after a fork, and streams that share memory without an event. It cannot show NCCL's own faults, the determinism of
+kernels, sparse tensors, reuse of freed memory across streams, or speed.
 
-A process has it if it imports torch with ``Host.environ``. The process of pytest never does: there torch would take it for the
-accelerator of all other tests.
+A process gets the device by importing torch with the variables of ``Host.environ``. The pytest process never does,
+since torch would then use it as the accelerator in all other tests.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "dis
 
 
 class Host:
-    """The GPUs of one host. Its directory has what processes of that host share: which GPUs are broken."""
+    """The stand-in GPUs of one host. Files in its directory tell the host's processes which GPUs are broken."""
 
     def __init__(
         self,
@@ -62,10 +62,10 @@ class Host:
         program.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         program.chmod(0o755)
         self.path = os.pathsep.join([str(program.parent), os.environ["PATH"]])
-        """A ``PATH`` with its ``nvidia-smi``."""
+        """A ``PATH`` that finds this host's fake ``nvidia-smi`` first."""
 
     def environ(self, *python_path: Path | str) -> dict[str, str]:
-        """What a process needs to find these GPUs, beside modules in ``python_path``."""
+        """Return the environment variables with which a process finds these GPUs and the modules in ``python_path``."""
         return {
             "PYTHONPATH": os.pathsep.join(map(str, [*python_path, installed()])),
             "PATH": self.path,
@@ -75,7 +75,7 @@ class Host:
         }
 
     def break_gpu(self, index: int, *, silently: bool = False) -> None:
-        """From now on, each wait for it raises an ECC error, which ``nvidia-smi`` counts unless ``silently``."""
+        """Make each later wait for a GPU raise an ECC error, which ``nvidia-smi`` counts unless ``silently``."""
         self._mark(index, *(["silent"] if silently else []), "broken")
 
     def lose_gpu(self, index: int) -> None:
@@ -83,7 +83,7 @@ class Host:
         self._mark(index, "lost", "broken")
 
     def ask_for_reset(self, index: int) -> None:
-        """The driver's recovery action for it is ``Reset``."""
+        """Make ``nvidia-smi`` report the recovery action ``Reset`` for a GPU."""
         self._mark(index, "reset")
 
     def inject(self, fault: Fault) -> None:
@@ -95,11 +95,11 @@ class Host:
             (self.directory / f"{kind}-{self.uuids[index]}").unlink(missing_ok=True)
 
     def hang_driver(self) -> None:
-        """Calls of ``nvidia-smi`` that begin from now on do not end."""
+        """Make all calls of ``nvidia-smi`` that begin from now on hang."""
         (self.directory / "hangs").touch()
 
     def break_driver(self) -> None:
-        """``nvidia-smi`` fails, as after an upgrade of the driver's packages without a reboot."""
+        """Make ``nvidia-smi`` fail, as after an upgrade of the driver's packages without a reboot."""
         (self.directory / "fails").touch()
 
     def repair_driver(self) -> None:
@@ -113,7 +113,7 @@ class Host:
 
 @functools.cache
 def installed() -> Path:
-    """A directory for ``PYTHONPATH`` in which torch finds the device through its entry point."""
+    """Build the device if needed, and return a ``PYTHONPATH`` directory in which torch finds its entry point."""
     sources = sorted((HERE / "site").rglob("*.py"))
     library = _cached("library", [HERE / "device.cpp"], _compile) / "device.so"
     return _cached("site", [*sources, library], functools.partial(_install, library))
@@ -137,7 +137,7 @@ def _cached(kind: str, sources: list[Path], make) -> Path:
 
 
 def _compile(directory: Path) -> None:
-    """Without a run path: torch has loaded its libraries before it loads the device."""
+    """Compile ``device.so`` into ``directory``. No rpath is needed, since torch loads its own libraries first."""
     torch = Path(find_spec("torch").origin).parent
     command = [os.environ.get("CXX", "g++"), "-std=c++20", "-O1", "-shared", "-fPIC"]
     command += [f"-I{torch}/include", HERE / "device.cpp", "-o", directory / "device.so"]

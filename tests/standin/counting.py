@@ -25,14 +25,18 @@ if TYPE_CHECKING:
 
 VARIABLE = "STANDIN_COUNTING"
 WARM_UP_STEPS = 2
-"""The first steps of a process make buffers, and agree on what later ones rely on."""
+"""The number of initial steps that are not counted: they allocate buffers and agree on what later steps rely on."""
 NO_WAITS = (
     "nccl.py:_late_exchange (poll)",
     "nccl.py:_make_room (poll)",
     "sync.py:_seconds_between (poll)",
 )
-"""The stand-in counts each query of an event. These hold up no step: that of the thread that watches NCCL, the look at an old
-exchange (a wait for it is counted), and torch's check that timed events have ended, after the wait for them."""
+"""Event queries that are left out of the counts because they delay no step.
+
+The stand-in counts every query of an event as a wait. These three are the poll of the thread that watches NCCL, the
+check of the oldest exchange (an actual wait for it is counted), and torch's check that timed events have ended, which
+follows the wait for them.
+"""
 
 
 @dataclass
@@ -57,7 +61,7 @@ class Counts:
 
 
 def counted(agent: AgentStub, spec: JobSpec, *events: Any, **options: Any) -> Counts:
-    """``play`` the job, with the same further arguments."""
+    """Run the job with ``play``, passing on the further arguments, and return its waits, memory and traffic."""
     from tests.runtime.training.strategies.harness import BUILTIN, play
 
     environment = agent.env

@@ -1,4 +1,4 @@
-"""What ``test_device`` runs on a host with three GPUs."""
+"""Checks that the stand-in behaves like a GPU. ``test_device`` runs them on a host with three GPUs."""
 
 from __future__ import annotations
 

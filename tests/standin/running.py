@@ -11,7 +11,10 @@ from tests.warm.client import ROOT, TIMEOUT_S, fork
 
 
 def run_on(host: Host, module: str, *arguments: str, **variables: str) -> str:
-    """Call the module's ``main`` with ``sys.argv``, and return what it printed; it has to flush that."""
+    """Run a module's ``main`` on ``host`` with ``arguments`` in ``sys.argv``, and return what it printed.
+
+    The module has to flush its output.
+    """
     command = [sys.executable, "-m", module, *arguments]
     with tempfile.TemporaryFile("w+") as output, open(os.devnull) as unused:
         environ = os.environ | host.environ(ROOT) | variables

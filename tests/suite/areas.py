@@ -1,4 +1,7 @@
-"""``--area NAME`` runs the tests of one area of the product, wherever they are. Any folder of ``tests`` is an area too."""
+"""``--area NAME`` runs the tests of one area of the product, wherever they are.
+
+Any folder of ``tests`` is an area too.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ AREAS = {
     "docs": "docs/ test_docs operations/test_pages",
     "tools": "bench/ chaos/ local_cluster/ suite/ test_layout test_local_cluster test_packaging",
 }
-"""How the paths of each area's files begin, below ``tests``. Every file is in at least one area."""
+"""The path prefixes of each area's files, as globs relative to ``tests``. Every file is in at least one area."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,6 +1,7 @@
 """Lists the quick tests that have become slow, after a run of the quick tier.
 
-The list fails nothing, since times depend on the machine. Tests with the marker ``quick`` are meant to take long: only their sum is shown.
+The list fails nothing, since times depend on the machine. Tests with the marker ``quick`` are allowed to take long, so
+only their total time is shown.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ import pytest
 
 @pytest.fixture
 def run_suite(pytester, monkeypatch):
-    """Runs pytest on the files of ``pytester``, in this process, with no plugins but ours."""
+    """Return a function that runs pytest on the files of ``pytester``, in this process, with only our plugins."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     plugins = ("areas", "budget", "logs", "rotation", "skips", "tiers")
     monkeypatch.setenv("PYTEST_PLUGINS", ",".join(f"tests.suite.{name}" for name in plugins))

@@ -1,4 +1,7 @@
-"""Names a failure when it happens. pytest does so at the end, which a build that runs out of time never reaches."""
+"""Prints each test failure as soon as it happens.
+
+pytest lists failures only at the end, which a build that times out never reaches.
+"""
 
 from __future__ import annotations
 

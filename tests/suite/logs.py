@@ -20,9 +20,9 @@ from tests.suite import scratch
 
 FOLDER = "build/failed-tests"
 MAX_LOGS = 200
-"""A failure keeps this many logs, the newest ones."""
+"""The maximum number of logs kept for one failure. The newest are kept."""
 MAX_LOG_BYTES = 2**20
-"""A log keeps this much of its end."""
+"""The maximum size of a kept log. A longer log loses its beginning."""
 _LOG_NAME = re.compile(r"(^|\.)(log|out)(\.\d+)?$")
 _FACTORY = pytest.StashKey[tuple[Path, set[str]]]()
 """The base directory of ``tmp_path_factory``, and those of its entries that belong to earlier tests."""
@@ -68,7 +68,7 @@ def _keep(report: pytest.TestReport, directories: Iterable[Path], parent: Path) 
     text = "".join(f"==== {title}\n{content}\n" for title, content in sections)
     (folder / "report.txt").write_text(text, errors="backslashreplace")
     for _, log, directory in sorted(_logs(directories), reverse=True)[:MAX_LOGS]:
-        # Its process may still run, and remove it.
+        # The process that writes the log may still be running, and may remove it.
         with contextlib.suppress(FileNotFoundError, PermissionError), log.open("rb") as source:
             source.seek(max(0, log.stat().st_size - MAX_LOG_BYTES))
             copy = folder / log.relative_to(directory.parent)

@@ -1,6 +1,7 @@
-"""Results of programs that are not ours, or no longer change, are computed once on each machine.
+"""A per-machine cache for the reference results of programs that are not ours or no longer change.
 
-They are kept in ``~/.cache/distroml-tests``, which may be deleted at any time. Never keep what today's package computes.
+The cache is in ``~/.cache/distroml-tests``, which may be deleted at any time. Never cache what the current package
+computes.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ _OF_PROCESSOR = frozenset(
     {"vendor_id", "cpu family", "model", "model name", "stepping", "cache size", "flags"}
     | {"CPU implementer", "CPU variant", "CPU part", "Features"}
 )
-"""In /proc/cpuinfo, of x86 and of ARM."""
+"""The fields of /proc/cpuinfo that identify an x86 or ARM processor."""
 _CHOOSE_KERNELS = ("ATEN_", "DNNL_", "MKL_", "ONEDNN_", "OPENBLAS_")
-"""Prefixes of variables."""
+"""Prefixes of the environment variables that affect which kernels the math libraries choose."""
 
 
 def file_for(name: str, *inputs: bytes | str) -> Path:
@@ -41,7 +42,10 @@ def file_for(name: str, *inputs: bytes | str) -> Path:
 
 
 async def kept(file: Path, compute: Callable[[], Awaitable[Digests]]) -> Digests:
-    """What the file has, or else what is computed. Processes that compute it at the same time each replace the file whole."""
+    """Return the digests cached in ``file``, or compute and cache them.
+
+    Processes that compute them at the same time each replace the file atomically.
+    """
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode(file.read_bytes(), type=Digests)  # noqa: ASYNC240 - nothing else runs
     digests = await compute()

@@ -1,7 +1,7 @@
 """``--turn N`` keeps a fortieth of the collected tests, so that the slow and the deploy tests fit into a build.
 
-Any forty consecutive numbers run every test. Files are dealt to the turns in the order of their paths, and each turn gets at least
-one. A file stays together, since its tests may share a cluster.
+Any forty consecutive numbers run every test. Files are assigned to the turns round-robin in path order, and each turn
+gets at least one. A file stays together, since its tests may share a cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ALWAYS = (
     f"{_FRAMEWORKS}/jax/test_recovery.py",
     f"{_FRAMEWORKS}/tensorflow/test_recovery.py",
 )
-"""How the tests begin that are in every turn: kills on the stand-in for GPUs, and in each framework."""
+"""Id prefixes of the tests that run in every turn: recovery from kills on the stand-in GPU and in each framework."""
 
 BY_CASE = (
     "tests/compat/test_stored_data.py",
@@ -34,7 +34,7 @@ BY_CASE = (
     "tests/scripts/test_recovery.py",
     "tests/stacks/test_floors.py",
 )
-"""Files that would outweigh a turn, and whose tests share nothing. Each of their tests is dealt by itself."""
+"""Files whose tests are assigned to turns one by one, since they share nothing and are too slow for one turn."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

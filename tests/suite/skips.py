@@ -19,8 +19,10 @@ EXPECTED: dict[str, tuple[str, ...]] = {
         "torchft is not installed",
     ),
 }
-"""A file or a test, and how the reasons begin for which it may skip. The torch that is published has no MPI.
-torchft is only a peer of benchmarks, which whoever runs them installs by hand."""
+"""The allowed skips: for each file or test, the prefixes of the reasons for which it may skip.
+
+The published torch has no MPI. torchft is only a baseline for benchmarks, and whoever runs them installs it by hand.
+"""
 
 _Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 
@@ -42,7 +44,7 @@ def pytest_runtest_makereport(
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """``importorskip`` at the top of a module skips all of it before any test exists."""
+    """Check the skip of a whole module, which a top-level ``importorskip`` causes before any test exists."""
     return _judged((yield), collector.config)
 
 

@@ -101,7 +101,10 @@ def test_a_marker_that_names_no_case_is_refused(pytester, run_suite):
 
 
 def test_files_with_quick_tests_import_no_framework() -> None:
-    """A developer's environment usually has these packages, so only a fresh one would show the mistake."""
+    """Search the source for these imports, which would fail only in a fresh environment.
+
+    A developer's environment usually has the packages.
+    """
     tests = Path(__file__).parents[1]
     project = tomllib.loads((tests.parent / "pyproject.toml").read_text())["project"]
     extra = [Requirement(one).name for one in project["optional-dependencies"]["frameworks"]]

@@ -1,10 +1,10 @@
 """Divides the tests into tiers: ``--tier`` runs one of them. Without the option all tests run.
 
-A test is quick unless it, its class or its module has the marker of a tier. The closest of these three that has one decides.
-A marker may name the ids of cases, as in ``integration("fsdp")``. The other cases follow the markers beside it that name none,
-and are slow if there is no such marker.
+A test is quick unless it, its class or its module has the marker of a tier. The closest of these three that has one
+decides. A marker may name the ids of parametrized cases, as in ``integration("fsdp")``. The other cases follow the
+markers beside it that name no ids, and are slow if there is no such marker.
 
-A test with a marker of `NEEDS` is never quick, since ``make test`` installs none of that.
+A test with a marker of `NEEDS` is never quick, since ``make test`` provides none of those requirements.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep the quick tier from importing the other tiers' files, which takes time and packages that may be missing."""
+    """Keep the quick tier from importing other tiers' files, which takes time and packages that may be missing."""
     is_asked = config.getoption("tier") == QUICK and collection_path.match("test_*.py")
     return True if is_asked and not may_have_quick_tests(collection_path) else None
 
@@ -98,7 +98,7 @@ def _require_visible_markers(items: list[pytest.Item]) -> None:
 
 
 def _require_named_cases(items: list[pytest.Item]) -> None:
-    """Refuse a marker that names no case: a renamed case would change its tier unnoticed."""
+    """Refuse a marker that names a nonexistent case, since a renamed case would change its tier unnoticed."""
     named: defaultdict[str, set[str]] = defaultdict(set)
     cases: defaultdict[str, set[str]] = defaultdict(set)
     for item in items:

@@ -1,4 +1,7 @@
-"""Has nodes and forkservers forked by processes that have imported their modules, and starts these when they are first needed."""
+"""Forks nodes and forkservers from warm processes, which have already imported their modules.
+
+Each warm process is started when it is first needed.
+"""
 
 from __future__ import annotations
 
@@ -33,27 +36,33 @@ from tests.warm.process import (
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
-"""Tells nodes that a test starts where the process with torch listens."""
+"""The environment variable that gives a test's nodes the address of the warm process that has imported torch."""
 NODE_VARIABLE = "NODE_MODULE"
-"""Tells them which module is the node."""
+"""The environment variable that names the module which ``tests.warm.node`` runs as the node."""
 PADDING = "-" * 4096
-"""Room for the command lines of what is forked."""
+"""A filler argument of the warm process, which its children overwrite with their own command lines."""
 TIMEOUT_S = 150.0
 ENVIRONMENT = {
     WORKERS: {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": "0"},
     NODES: {"OMP_NUM_THREADS": "1"},
 }
-"""What is read only when an interpreter or a library starts: as agents start their forkservers, and clusters their nodes."""
+"""The environment variables of each kind of warm process that an interpreter or a library reads only at startup.
+
+The values match those with which agents start their forkservers, and clusters their nodes.
+"""
 ENVIRONMENT[TORCH] = ENVIRONMENT[TRANSFORMERS] = ENVIRONMENT[GPU_WORKERS] = ENVIRONMENT[WORKERS]
 NODE_PARENTS = 3
-"""The nodes of a cluster come from different interpreters: with one seed for hashes they would agree on the order of sets."""
+"""The number of warm processes that take turns forking nodes.
+
+Nodes forked from one interpreter would share its hash seed, and so agree on the order of sets.
+"""
 
 _WARM_NODE = "tests.warm.node"
 _parents = itertools.cycle(range(NODE_PARENTS))
 
 
 class Forked:
-    """As much of ``subprocess.Popen`` as its users need."""
+    """A handle to a forked process, with the part of ``subprocess.Popen``'s interface that callers need."""
 
     def __init__(self, pid: int, connection: socket.socket) -> None:
         self.pid, self.connection = pid, connection
@@ -73,10 +82,10 @@ class Forked:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> None:
-        """Until it has ended.
+        """Wait for the process to exit.
 
         Raises:
-            TimeoutError: it still runs.
+            TimeoutError: the process is still running after ``timeout`` seconds.
         """
         if self.returncode is None:
             self.connection.settimeout(timeout)
@@ -88,7 +97,10 @@ class Forked:
 
 
 def fork(command: Sequence[str], channel: int, output: int, environ: Mapping[str, str]) -> Forked:
-    """``python -m MODULE ...`` with torch imported, where one argument is the number of the descriptor ``channel``."""
+    """Run the command ``python -m MODULE ...`` in a fork of the warm process that has imported torch.
+
+    An argument that equals the descriptor number ``channel`` is replaced by that descriptor's number in the child.
+    """
     command = [CHANNEL if one == str(channel) else one for one in command]
     return _fork(name(environ), command, [output, channel], environ)
 
@@ -96,7 +108,7 @@ def fork(command: Sequence[str], channel: int, output: int, environ: Mapping[str
 def fork_earlier(
     command: Sequence[str], channel: int, output: int, environ: Mapping[str, str]
 ) -> Forked:
-    """Like ``fork``, for a module of the earlier commit to whose package ``environ`` leads."""
+    """Run a command as ``fork`` does, but from the earlier commit whose package is on ``environ``'s Python path."""
     command = [CHANNEL if one == str(channel) else one for one in command]
     return _fork(_start(TORCH), command, [output, channel], {**environ, "PYTHONSAFEPATH": "1"})
 
@@ -104,21 +116,24 @@ def fork_earlier(
 def warm(
     *, module: str = "distroml.node", environ: Mapping[str, str] | None = None, **options: Any
 ) -> dict[str, Any]:
-    """Arguments of a ``LocalCluster`` whose nodes and their forkservers are forked."""
+    """Return the arguments for a ``LocalCluster`` whose nodes and forkservers are forked from warm processes."""
     _fork_nodes()
     added = {ADDRESS: name(environ or {}), NODE_VARIABLE: module}
     return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
 
 
 def warm_for_transformers(**options: Any) -> dict[str, Any]:
-    """The same, where workers need not import Transformers either."""
+    """Return ``LocalCluster`` arguments as ``warm`` does, with Transformers also imported ahead for the workers."""
     _fork_nodes()
     added = {ADDRESS: _start(TRANSFORMERS), NODE_VARIABLE: "distroml.node"}
     return {**options, "module": _WARM_NODE, "environ": added}
 
 
 def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
-    """The same for nodes of the commit to whose package ``environ`` leads. Only their forkservers are forked."""
+    """Return ``LocalCluster`` arguments for the earlier commit whose package is on ``environ``'s Python path.
+
+    Only the forkservers are forked from a warm process, not the nodes.
+    """
     (package,) = python_path(environ)
     compileall.compile_dir(package, quiet=1)  # or all nodes compile it, at the same time
     paths = os.pathsep.join([package, str(ROOT)])
@@ -127,7 +142,10 @@ def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
 
 
 def name(environ: Mapping[str, str] = {}) -> str:
-    """The abstract address of the process with torch: the one that the environment names, or one of our own."""
+    """Return the abstract socket address of the warm process that has imported torch.
+
+    Use the one that this process's environment names, or else start one.
+    """
     kind = GPU_WORKERS if standin.GPUS_VARIABLE in environ else WORKERS
     return os.environ.get(ADDRESS) or _start(kind)
 
@@ -146,7 +164,7 @@ def _launch_or_fork(launch: Any, command: list[str], log: int, environ: Mapping[
 
 
 def _changes_imports(environ: Mapping[str, str]) -> bool:
-    """Whether a node would import something else than what has been imported for it."""
+    """Return whether a node with this environment would import different code than the warm process did."""
     places = [Path(place) for place in python_path(environ) if Path(place) != ROOT]
     return any((at / one).exists() for at in places for one in ("distroml", "sitecustomize.py"))
 
@@ -172,14 +190,14 @@ _STARTING = threading.Lock()
 
 
 def _start(kind: str, number: int = 0) -> str:
-    """Start such a process once, also if several threads ask for it, and return its address."""
+    """Start a warm process only once, even if several threads ask for it, and return its address."""
     with _STARTING:
         return _launch(kind, number)
 
 
 @functools.cache
 def _launch(kind: str, number: int) -> str:
-    """Returns once it has done its imports: no test is to wait for that in vain."""
+    """Start a warm process and return its address once its imports are done, so that no test times out on them."""
     from distroml.common.host.memory.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
 
     added = (

@@ -11,7 +11,7 @@ from tests.warm.client import NODE_VARIABLE, Forked, fork
 
 
 class ForkedInLoop(Forked):
-    """As much of ``asyncio.subprocess.Process`` as an agent needs."""
+    """A handle to a forked process, with the part of ``asyncio.subprocess.Process`` that an agent needs."""
 
     async def wait(self) -> None:  # type: ignore[override]
         if self.returncode is None:
@@ -20,7 +20,11 @@ class ForkedInLoop(Forked):
 
 
 async def create_subprocess_exec(*command: str, **options: Any) -> Any:
-    """In the place of asyncio's; chaos goes by the name too. Only a forkserver is given a channel."""
+    """Start a subprocess as asyncio does, but fork a forkserver from the warm process.
+
+    A forkserver is recognized by ``pass_fds``, since no other child is given a channel. This function replaces
+    ``asyncio.create_subprocess_exec`` and must keep that name, since the chaos harness patches it by ``__name__``.
+    """
     if "pass_fds" not in options:
         return await asyncio.subprocess.create_subprocess_exec(*command, **options)
     (channel,) = options["pass_fds"]
@@ -30,7 +34,7 @@ async def create_subprocess_exec(*command: str, **options: Any) -> Any:
 
 
 def main() -> None:
-    """The process."""
+    """Patch asyncio to fork the forkserver from the warm process, then run the node."""
     asyncio.create_subprocess_exec = create_subprocess_exec  # type: ignore[assignment]
     importlib.import_module(os.environ[NODE_VARIABLE]).main()
 

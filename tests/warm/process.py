@@ -1,9 +1,11 @@
-"""``python -m tests.warm.process KIND LISTENER PADDING``: imports what processes of a kind need, and forks for whoever
-connects to the socket LISTENER.
+"""The warm process, which imports modules once and then forks a child for each request.
 
-A request tells what would have been the command of a new interpreter, and comes with descriptors: where output goes, and the
-one that the argument ``CHANNEL`` stands for, if any. The response is the process id and, once that process has ended, its exit
-code. This one ends when its stdin does.
+``python -m tests.warm.process KIND LISTENER PADDING`` imports what processes of that kind need, and accepts requests on
+the socket LISTENER.
+
+A request holds the command that a new interpreter would have run, and comes with descriptors: one for output, and the
+one that the argument ``CHANNEL`` stands for, if any. The response is the child's process id and, once the child has
+exited, its exit code. The warm process exits when its stdin is closed.
 """
 
 from __future__ import annotations
@@ -25,15 +27,15 @@ CHANNEL = "CHANNEL"
 MAX_REQUEST_BYTES = 128 * 1024
 WORKERS, NODES = "workers", "nodes"
 GPU_WORKERS = "gpu-workers"
-"""Their torch has the stand-in accelerator."""
+"""The kind of warm process for workers whose torch has the stand-in accelerator."""
 TRANSFORMERS = "transformers"
-"""For workers of the framework huggingface."""
+"""The kind of warm process for workers of the framework huggingface."""
 TORCH = "torch"
-"""For forkservers of earlier commits, which must find nothing of today's package imported."""
+"""The kind of warm process for forkservers of earlier commits, which must find none of the current package imported."""
 
 
 class Request(msgspec.Struct, frozen=True):
-    """``python -m module arguments`` in a directory, with an environment."""
+    """A request to run ``python -m module arguments`` in a directory, with an environment."""
 
     module: str
     arguments: list[str]
@@ -42,12 +44,12 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def main() -> None:
-    """Serve until nobody is left who could ask. What is forked continues from here."""
+    """Import the modules and serve requests until stdin is closed. In each child, run the requested module."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
     special = {NODES: _prepare_nodes, TORCH: _prepare_torch, TRANSFORMERS: _prepare_transformers}
     special.get(kind, _prepare_workers)()
-    gc.freeze()  # a collection in what is forked would copy every page
+    gc.freeze()  # a garbage collection in a child would copy every page
     gc.enable()
     request, descriptors = _serve(listener)
     _become(request, *descriptors)
@@ -84,7 +86,7 @@ def _prepare_nodes() -> None:
 
 
 def _serve(listener: socket.socket) -> tuple[Request, list[int]]:
-    """Returns in each process that is forked, and never in this one."""
+    """Fork a child for each request. Return the request and its descriptors in the child, and never in the parent."""
     selector = selectors.PollSelector()
     selector.register(listener, selectors.EVENT_READ)
     selector.register(sys.stdin, selectors.EVENT_READ)
@@ -130,7 +132,10 @@ def _reap(pid: int, connection: socket.socket) -> None:
 
 
 def _introduce(request: Request, descriptors: list[int], connection: socket.socket) -> None:
-    """Tell the process id only once signals and /proc find what was asked for."""
+    """Give the child its own session and command line, then send its process id to the client.
+
+    The id goes last, so that signals and /proc already find the requested process under it.
+    """
     os.setsid()
     arguments = [str(descriptors[1]) if one == CHANNEL else one for one in request.arguments]
     sys.argv = [request.module, *arguments]
@@ -139,7 +144,7 @@ def _introduce(request: Request, descriptors: list[int], connection: socket.sock
 
 
 def _become(request: Request, output: int, *_channel: int) -> None:
-    """What a new interpreter does before it runs a module."""
+    """Set up the standard streams, working directory, environment and ``sys.path`` as in a new interpreter."""
     for ours, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
         os.dup2(ours, standard)
     installed = sys.path[1 + len(python_path(os.environ)) :]
@@ -155,7 +160,7 @@ def python_path(environ: Mapping[str, str]) -> list[str]:
 
 
 def _show(command: list[str]) -> None:
-    """Have /proc tell what this process is now: a node that is powered off finds its forkserver by that."""
+    """Overwrite this process's command line in /proc, by which powering off a node finds its forkserver."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     start, end = int(fields[45]), int(fields[46])  # arg_start and arg_end of proc(5)
     text = b"".join(part.encode() + b"\0" for part in command)

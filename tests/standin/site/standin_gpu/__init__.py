@@ -1,4 +1,4 @@
-"""``torch.standin``: what ``torch.cuda`` is to CUDA. Torch calls `load` when it is imported."""
+"""The device module ``torch.standin``, the counterpart of ``torch.cuda``. Importing torch calls `load`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def load() -> None:
 
 def _register_operators() -> None:
     aten, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
-    _libraries.extend((aten, others))  # their operators go with them
+    _libraries.extend((aten, others))  # a freed library unregisters its operators
     aten.impl("native_dropout", _dropout, "PrivateUse1")
     others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     for name in _AUTOCAST:
@@ -48,7 +48,7 @@ def _register_operators() -> None:
 
 
 def _dropout(values, probability, train):
-    """The CPU's kernel would draw from the host's generator."""
+    """Apply dropout with the device's random generator. The CPU's kernel would draw from the host's."""
     mask = torch.empty_like(values).bernoulli_(1 - probability)
     return values * (mask / (1 - probability)), mask.bool()
 

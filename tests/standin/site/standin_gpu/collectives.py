@@ -1,21 +1,21 @@
-"""A process group with those habits of NCCL that matter for recovery.
+"""A process group that imitates the behaviors of NCCL that matter for recovery.
 
 - A call returns at once, and its work is ordered on streams.
-- Messages have no tags: they meet in the order of their calls.
+- Messages have no tags: sends and receives are matched in call order.
 - Work whose partner has died never ends. ``abort`` ends it without an error, and leaves NaN in its outputs.
 - Calls within a batch are launched when the thread ends the batch, and never if it does not.
 - It sums in an order of its own, and refuses two ranks on one GPU.
-- A link that fails looks the same, and only ``get_error`` tells. When its kernels are then aborted, they let their
+- A failed link looks like a dead partner, except to ``get_error``. When its kernels are then aborted, they let their
   partners go on, with zeros and without an error.
 
 Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does under torch:
 
-- A blocking communicator connects in ``eager_connect_single_device``, and cannot be aborted meanwhile. A nonblocking one
-  connects in the background, and its first call waits for that.
+- A blocking communicator connects in ``eager_connect_single_device``, and cannot be aborted meanwhile. A nonblocking
+  one connects in the background, and its first call waits for that.
 - Two ranks connect at their first message, which blocks the host. An abort waits for such a call, which ends only with
   ``TORCH_NCCL_NONBLOCKING_TIMEOUT``, and never if the communicator is blocking.
 
-``Host.inject`` makes faults.
+``Host.inject`` injects faults.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ from torch._C._distributed_c10d import ErrorType
 import standin_gpu
 
 STREAM = 15
-"""``kCollectiveStream`` of device.cpp."""
+"""The id of the stream that collectives run on: ``kCollectiveStream`` in device.cpp."""
 FLIPPED_FROM_BYTES = 1024
-"""Spares the messages by which ranks connect."""
+"""The smallest output that the fault ``bit-flips`` corrupts. This spares the messages by which ranks connect."""
 _NUMBER = struct.Struct("q")
 _REDUCTIONS = {
     c10d.ReduceOp.SUM: lambda parts: parts.sum(0, dtype=parts.dtype),
@@ -60,12 +60,12 @@ _open_batches = threading.local()
 
 @dataclass
 class _Kernel:
-    """Each message is a tensor and the rank at its other end."""
+    """The sends and receives of one launch, each as a tensor and the rank of the peer."""
 
     sends: list[tuple[Tensor, int]] = field(default_factory=list)
     receives: list[tuple[Tensor, int]] = field(default_factory=list)
     reduction: Callable[[Tensor], Tensor] | None = None
-    """With it, the one tensor to receive is made of a part from each rank."""
+    """The function, if any, that reduces one part from each rank into the single tensor in ``receives``."""
 
 
 class Work(c10d.Work):
@@ -127,7 +127,7 @@ class Communicator(c10d.ProcessGroup):
             self._initialized.set_result(None)
 
     def _meet(self, kernel: _Kernel) -> None:
-        """Connect to those of its ranks with which there has been no message."""
+        """Connect to the kernel's peers with which this rank has not yet exchanged a message."""
         with self._connecting:
             try:
                 self._initialized.result(self._timeout_s)
@@ -323,7 +323,7 @@ class Communicator(c10d.ProcessGroup):
 
 
 def _happens(fault: str) -> bool:
-    """True for the one process that takes an injected fault."""
+    """Consume ``fault`` if it was injected, and return whether this call did. Only one process gets each fault."""
     try:
         os.unlink(f"{os.environ.get('STANDIN_HOST', os.devnull)}/fault-{fault}")
     except OSError:
@@ -342,7 +342,7 @@ def _batches() -> list[_Kernel]:
 
 @functools.cache
 def _queue() -> SimpleQueue:
-    """The kernels of all communicators run one after the other."""
+    """Return the queue of the thread that runs the kernels of all communicators, one after the other."""
 
     def serve() -> None:
         while True:
