@@ -6,7 +6,7 @@ that is repeated on healthy ranks must restore the batches and those values too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -15,13 +15,14 @@ from torch import Tensor
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import CPU, has_room
-from distroml.runtime.training.health.repeats.kept import ValueBackup
+from distroml.runtime.training.health.repeats.kept import ValueBackup, is_restorable
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import contents
-from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.places import Places, places_of
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.state.values.variables import native
@@ -146,6 +147,7 @@ class StepBackup:
         is_observed = arithmetic_flags.checks_spare_state()
         # Otherwise a large value is not worth a copy in every step: a pass that changes it is not repeated.
         repeats_anyway = not is_observed or bool(places.adapter.spec.health.audit_every_n_steps)
+        wanted: dict[Place, bool] = {}  # with whether each is cheap to copy
         for place in places.all.values():
             is_own = places.is_own(place) or (place.rule.goes_on and not place.is_shared)
             if not (is_own and place.changes_early):
@@ -153,11 +155,29 @@ class StepBackup:
             carries_over = place.is_used and (declares or place.rule is not Rule.LOCAL)
             is_cheap = is_observed and _is_cheap_to_keep(place.value, self._device)
             is_wanted = is_planned or is_cheap or (carries_over and repeats_anyway)
-            if is_wanted and self._kept.add_place(place) and is_cheap:
+            if is_wanted and is_restorable(place):
+                wanted[place] = is_cheap
+        for place in _without_partial_caches(wanted, places):
+            self._kept.add_place(place)
+            if wanted[place]:
                 self.attributes.add((id(place.owner), place.name))
         if is_planned:
             for metric in filter(contents.keeps_own_sums, places.beside.things().values()):
                 self._kept.add(map(vars, metric.modules()))
+
+
+def _without_partial_caches(wanted: Collection[Place], places: Places) -> list[Place]:
+    """Return ``wanted`` without the caches that a rollback would restore only in part.
+
+    A cache often spans several attributes of one object, such as a table and its length. It stays valid if none of them
+    is restored, but an old table beside a new length fails the next call or changes its result.
+    """
+    owners = set()
+    for place in places.all.values():
+        owners |= {id(guarded[0]) for guarded in place.guards if guarded}
+        if place.is_cache and place not in wanted:
+            owners.add(id(place.owner))
+    return [place for place in wanted if not (place.is_cache and id(place.owner) in owners)]
 
 
 def _size_bytes(state: TrainState) -> int:

@@ -94,16 +94,12 @@ class ValueBackup:
                     )
                 )
 
-    def add_place(self, place: Place) -> bool:
-        """Copy an attribute, and return whether that was possible."""
+    def add_place(self, place: Place) -> None:
+        """Copy an attribute for which ``is_restorable`` holds."""
         table = place.table
         value = table[place.name] if place.name in table else _ABSENT  # noqa: SIM401 (TorchScript's has no get)
-        # Leave per-process resources, such as files and hooks, in place.
-        if place.guards or not (value is _ABSENT or contents.is_data(value)):
-            return False
         self._undo.append(((), partial(_put_entry, table, place.name, value)))
         self.add([value])
-        return True
 
     def put_back(self) -> None:
         for _, undo in self._undo:
@@ -136,6 +132,11 @@ class ValueBackup:
         else:
             return
         self._undo.append((path, undo))
+
+
+def is_restorable(place: Place) -> bool:
+    """Return whether an attribute may be restored. Files, hooks and the flags that may guard them must stay."""
+    return not place.guards and contents.is_data(place.value)
 
 
 def _is_large(value: object) -> bool:

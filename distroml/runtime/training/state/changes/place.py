@@ -70,6 +70,8 @@ class Place:
     """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
     keeps_samples: bool = False
     """Whether later steps may use batch data stored here, which, unlike a cache, cannot be recomputed."""
+    is_cache: bool = False
+    """Whether any worker can recompute the value, and a step does so only under a condition."""
     is_reset_late: bool = False
     """Whether it is local and reset after ``dist.backward``, which only the last part of a batch reaches."""
     holds_number: bool = False
@@ -153,6 +155,8 @@ def with_inferred_rule(
         place = replace(place, rule=Rule.LOCAL, is_reset_late=bool(late) and place.is_used)
         return _as_buffer(place) if place.is_buffer else place
     place = replace(place, keeps_samples=any(map(_keeps_samples, early)))
+    if rule is Rule.LOCAL and not place.keeps_samples:
+        place = replace(place, is_cache=all(map(_is_conditional, early)))
     if keeps_old and any(updated(key) in found.used for found, key, _ in early):
         # Running means may be used at once, as BatchNorm's samples are.
         is_excused = rule.goes_on or rule is Rule.ONCE or (rule is Rule.MEAN and place.is_buffer)
@@ -259,12 +263,16 @@ def _keeps_samples(change: Change) -> bool:
     return is_read_first and found.early[key].needs is BatchDependence.VALUES
 
 
+def _is_conditional(change: Change) -> bool:
+    return change.key in change.found.conditional | change.found.after_return
+
+
 def _resets(change: Change) -> bool:
     found, key, _ = change
     new = (found.early | found.late)[key]
     is_drawn = new.over is BatchReduction.OTHER and key not in {*found.late, *found.used}
     is_new = (new.needs is not BatchDependence.VALUES or is_drawn) and key not in sources(new.uses)
-    return is_new and key not in found.conditional | found.after_return
+    return is_new and not _is_conditional(change)
 
 
 def _resets_or_adds(change: Change) -> bool:

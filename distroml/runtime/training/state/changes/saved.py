@@ -60,11 +60,20 @@ def load(
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:
-    """Return the attributes of a layer that describe a cache which is not saved, such as its length."""
-    local = (places.get(module, name) for name in vars(module))
-    names = {place.name for place in local if place and place.rule is Rule.LOCAL}
-    has_saved_cache = any(places.get(module, name) for name, _ in buffer_table(module).items())
-    return set() if has_saved_cache else names
+    """Return the attributes of a layer that describe something unsaved, such as a cache's length or a hook's flag."""
+    changing = [place for name in vars(module) if (place := places.get(module, name))]
+    flags = {place.name for place in changing if _marks_hook(place, places)}
+    if any(places.get(module, name) for name, _ in buffer_table(module).items()):
+        return flags  # the cache is a buffer, which is saved
+    return flags | {place.name for place in changing if place.rule is Rule.LOCAL}
+
+
+def _marks_hook(flag: Place, places: Places) -> bool:
+    """Return whether a flag guards the registration of a hook, and nothing else that a new process must not repeat."""
+    if type(flag.value) is not bool or None not in flag.guards:
+        return False
+    others = (places.get(*guarded) for guarded in flag.guards if guarded)
+    return all(other and (other.is_cache or not other.is_used) for other in others)
 
 
 def _is_state(place: Place) -> bool:

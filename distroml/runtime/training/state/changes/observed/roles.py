@@ -100,6 +100,14 @@ class Roles:
         places, held = self._places, info_of(type(value))
         if contents.marks_set_up(place, self._things):
             return Role.IGNORED
+        if (
+            place.is_cache
+            and place.is_used
+            and not place.is_buffer
+            and self._has_saved_guard(place)
+        ):
+            # A new process gets the flag that marks the cache as filled, so it would never fill its own.
+            return Role.UNSAVED
         if place.rule is Rule.LOCAL and not (
             place.is_declared or (place.keeps_samples and place.is_used)
         ):
@@ -112,6 +120,20 @@ class Roles:
             return Role.IGNORED
         is_saved = contents.is_data(value) and not contents.has_state_dict(place.owner)
         return Role.COMMON if is_saved or id(place.owner) in self.layers else Role.UNSAVED
+
+    def _has_saved_guard(self, cache: Place) -> bool:
+        """Return whether a saved attribute, and no attribute of the cache itself, decides when ``cache`` is filled."""
+        guards = [
+            place
+            for place in self._places.all.values()
+            if any(
+                owner is cache.owner and name == cache.name
+                for owner, name in filter(None, place.guards)
+            )
+        ]
+        return bool(guards) and not any(
+            guard.is_cache or guard.rule is Rule.LOCAL for guard in guards
+        )
 
 
 def _is_cached_property(owner: object, name: str) -> bool:
