@@ -62,6 +62,15 @@ def test_docstrings_and_variables_name_their_subject() -> None:
     assert not [(name, line) for name, text in sources.items() for line in vague.findall(text)]
 
 
+@pytest.mark.parametrize(
+    "files", ["bench/**/*.py", "chaos/**/*.py", "tests/**/*.py", "dashboard/src/**/*.ts*"]
+)
+def test_docstrings_outside_the_package_name_their_subject(files: str) -> None:
+    vague = re.compile(r'(?:"""|/\*\* )(?:It|Of|Those) .*')
+    written = (path for path in ROOT.glob(files) if not path.name.endswith(".d.ts"))
+    assert not [(path, line) for path in written for line in vague.findall(path.read_text())]
+
+
 def test_the_tests_of_the_package_mirror_its_folders() -> None:
     """``generated`` holds a generator of cases, and the others test what spans several folders."""
     across = {"http/access", "http/conformance"}
