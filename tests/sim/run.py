@@ -175,7 +175,10 @@ def _finish_upgrade(cluster: Cluster, workload: Workload) -> None:
     def raised() -> bool:
         return all(p.replica.state.level == levels.NEWEST for p in cluster.processes.values())
 
+    deadline = cluster.world.now + CONVERGED_WITHIN_S
     while not raised():
+        if cluster.world.now > deadline:
+            cluster.world.violate("the feature level was not raised on a healthy cluster")
         workload.finish_upgrade(cluster.elect())
         cluster.world.run_until(raised, UPGRADED_WITHIN_S)
     cluster.world.run(AFTER_UPGRADE_S)

@@ -126,7 +126,7 @@ def warm_for_transformers(**options: Any) -> dict[str, Any]:
     """Return ``LocalCluster`` arguments as ``warm`` does, with Transformers also imported ahead for the workers."""
     _fork_nodes()
     added = {ADDRESS: _start(TRANSFORMERS), NODE_VARIABLE: "distroml.node"}
-    return {**options, "module": _WARM_NODE, "environ": added}
+    return dict(module=_WARM_NODE, environ=added, **options)  # refuses a second module or environ
 
 
 def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
