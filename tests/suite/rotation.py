@@ -31,8 +31,10 @@ ALWAYS = (
 BY_CASE = (
     "tests/compat/test_stored_data.py",
     "tests/programs/test_programs.py",
+    "tests/programs/test_sharded.py",
     "tests/scripts/test_recovery.py",
     "tests/stacks/test_floors.py",
+    "tests/stacks/test_frameworks.py",
 )
 """Files whose tests are assigned to turns one by one, since they share nothing and are too slow for one turn."""
 
