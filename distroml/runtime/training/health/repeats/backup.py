@@ -172,11 +172,9 @@ def _without_partial_caches(wanted: Collection[Place], places: Places) -> list[P
     A cache often spans several attributes of one object, such as a table and its length. It stays valid if none of them
     is restored, but an old table beside a new length fails the next call or changes its result.
     """
-    owners = set()
-    for place in places.all.values():
-        owners |= {id(guarded[0]) for guarded in place.guards if guarded}
-        if place.is_cache and place not in wanted:
-            owners.add(id(place.owner))
+    owners = places.guarded_owners.union(
+        id(place.owner) for place in places.all.values() if place.is_cache and place not in wanted
+    )
     return [place for place in wanted if not (place.is_cache and id(place.owner) in owners)]
 
 

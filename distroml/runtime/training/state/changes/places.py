@@ -105,6 +105,12 @@ class Places:
                 for place in shared
                 if isinstance(place.value, Tensor)
             }
+        self._guards: dict[Key, list[Place]] = {}
+        for guard in self.all.values():
+            for owner, name in filter(None, guard.guards):
+                self._guards.setdefault((id(owner), name), []).append(guard)
+        self.guarded_owners = frozenset(owner_id for owner_id, _ in self._guards)
+        """The ids of the objects with an attribute that is assigned under a condition on another one."""
         self.hides_collectives = any(finding.takes_group for finding in survey.findings)
         """Whether steps may use collectives that the runtime does not see."""
         marks = ((place, mark_of(place.value)) for place in survey.in_the_loss())
@@ -134,6 +140,10 @@ class Places:
 
     def get(self, owner: object, name: str) -> Place | None:
         return self.all.get((id(owner), name))
+
+    def guards_of(self, place: Place) -> list[Place]:
+        """Return the other attributes that decide whether a step assigns ``place``."""
+        return self._guards.get((id(place.owner), place.name), [])
 
     def is_own(self, place: Place) -> bool:
         """Return whether each worker keeps its own value of ``place``, which is never merged."""

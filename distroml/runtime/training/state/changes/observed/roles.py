@@ -123,14 +123,7 @@ class Roles:
 
     def _has_saved_guard(self, cache: Place) -> bool:
         """Return whether a saved attribute, and no attribute of the cache itself, decides when ``cache`` is filled."""
-        guards = [
-            place
-            for place in self._places.all.values()
-            if any(
-                owner is cache.owner and name == cache.name
-                for owner, name in filter(None, place.guards)
-            )
-        ]
+        guards = self._places.guards_of(cache)
         return bool(guards) and not any(
             guard.is_cache or guard.rule is Rule.LOCAL for guard in guards
         )
