@@ -81,6 +81,8 @@ copies_during_rounds: Final = _since(4)
 """Local SGD replicates large optimizer states to buddy ranks during the next round. Only communication changes."""
 carries_variables: Final = _since(4)
 """Variables observed to change are compared across ranks, saved, and restored after an interrupted step."""
+keeps_caches_whole: Final = _since(4)
+"""The parts of a layer's cache or lazy setup, such as a table and its length, are rolled back and saved together."""
 buckets_by_layer: Final = _since(4)
 """A bias or norm shares the gradient bucket of the adjacent weight. Only communication changes."""
 cuts_for_devices: Final = _since(4)

@@ -33,6 +33,8 @@ from distroml.runtime.training.state.changes.place import form_of
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.rules import Rule, is_unchanged, shares_of
 from distroml.runtime.training.state.changes.shared import Shared, shared_of
+from distroml.runtime.training.state.modules.rope import separate_frequencies
+from distroml.runtime.training.step.undo.caches import CacheSnapshot
 from distroml.runtime.training.torch_compat import buffer_table
 
 _NO_STATUS = torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -117,6 +119,7 @@ class RunningStatistics:
 
         Earlier parts are merged into a single entry.
         """
+        self._caches = CacheSnapshot()
         self._samples = 1
         self._packed_rows: Sequence[Tensor] = ()
 
@@ -130,6 +133,7 @@ class RunningStatistics:
     def _follow(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules, self._counts = modules, _counts(modules)
         self._extra = [module for module in modules.values() if _has_extra_state(module)]
+        separate_frequencies(modules.values())
         self._lay_out(list(shared_of(modules, self._places)))
 
     def _lay_out(self, entries: list[Shared]) -> None:
@@ -155,7 +159,7 @@ class RunningStatistics:
     def restorable(self) -> set[tuple[int, str]]:
         """The values that ``restore`` is guaranteed to restore, as pairs of owner id and name."""
         places = (entry.place for entry in self._all if not entry.is_excluded)
-        return {(id(place.owner), place.name) for place in places if not place.is_checked}
+        return {place.key for place in places if not place.is_checked}
 
     @property
     def needs_start(self) -> bool:
@@ -168,8 +172,7 @@ class RunningStatistics:
         self._second.begin_step()
         self._collectives_before = self._collectives()
         self._remembered, self._parts, self._all_before = self._shared, [], None
-        # Caches are not restored to their old size, since an attribute that stores their length would not be restored
-        # with them.
+        self._caches = CacheSnapshot(self._places, self._shared)
         self._forms_before = [
             (entry, _in_present_form(entry))
             for entry in self._not_caches
@@ -211,15 +214,23 @@ class RunningStatistics:
         for entry, value in self._forms_before:
             if entry.is_reshaped and not entry.is_own:
                 entry.place.table[entry.place.name] = _copy_of(value)
+        left = self._caches.restore()
         self._second.restore()
         for entry, row in zip(self._remembered, self._before, strict=False):
-            entry.put(row)
+            if entry.place not in left:
+                entry.put(row)
 
     def put(self, packed: Tensor) -> None:
         """Write values that ``pack`` has packed into the model."""
         parts = packed[: self._value_bytes].split([entry.nbytes for entry in self._shared])
         pairs = zip(self._shared, parts, strict=True)
-        _put([(entry, part.clone().view(entry.form.dtype)) for entry, part in pairs])
+        _put(
+            [
+                (entry, part.clone().view(entry.form.dtype))
+                for entry, part in pairs
+                if not entry.is_local_cache
+            ]
+        )
 
     def begin_part(self, samples: int, *, adding: bool) -> None:
         """Prepare for a micro-batch, resetting the values that do not carry over between micro-batches.
@@ -330,7 +341,7 @@ class RunningStatistics:
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
             part = rows[:, at : at + entry.nbytes].clone(memory_format=torch.contiguous_format)
             part, at = part.view(entry.form.dtype), at + entry.nbytes
-            if entry.path in sent:
+            if entry.path in sent or entry.is_local_cache:
                 continue
             start = self._start_of(entry, part[0])
             values = entry.merge_shards(start, part, shares, has_exchanged=has_exchanged)

@@ -160,7 +160,7 @@ class StepBackup:
         for place in _without_partial_caches(wanted, places):
             self._kept.add_place(place)
             if wanted[place]:
-                self.attributes.add((id(place.owner), place.name))
+                self.attributes.add(place.key)
         if is_planned:
             for metric in filter(contents.keeps_own_sums, places.beside.things().values()):
                 self._kept.add(map(vars, metric.modules()))

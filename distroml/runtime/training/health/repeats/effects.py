@@ -23,10 +23,10 @@ from distroml.runtime.training.health.repeats.kept import ValueBackup
 from distroml.runtime.training.health.repeats.marks import Marks, marks_of, sample_of
 from distroml.runtime.training.health.repeats.variables import (
     dataset_variables,
-    remove_hooks,
     unrestored_variables,
 )
 from distroml.runtime.training.state.changes import contents
+from distroml.runtime.training.state.modules.hooks import remove_hooks
 from distroml.runtime.training.state.values.variables import native
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
 

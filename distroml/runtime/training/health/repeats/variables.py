@@ -15,6 +15,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatche
 from distroml.runtime.training.state import seeding
 from distroml.runtime.training.state.changes import contents
 from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.modules.hooks import hooks_of
 from distroml.runtime.training.state.modules.replaced_forward import is_forwarded
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.state.values.variables.kinds import info_of
@@ -25,8 +26,6 @@ from distroml.runtime.training.state.values.variables.search import (
     variables,
 )
 from distroml.runtime.training.torch_compat import (
-    MODULE_HOOKS,
-    backward_hooks,
     buffer_table,
     non_persistent_buffers,
 )
@@ -60,7 +59,7 @@ def unrestored_variables(
     restored = _Restored(state, merged)
     if user is adapter:
         roots["model"] = state.model
-        for name, table, key in _hooks(state.model):
+        for name, table, key in hooks_of(state.model):
             if key < first_hook:
                 roots.setdefault(f"{name}.hooks", []).append(table[key])
     found = variables(roots, Limits(enters=_may_hold_state, ignores=restored.has_attribute))
@@ -138,35 +137,3 @@ def _may_hold_state(variable: Variable) -> bool:
     if issubclass(cls, Optimizer | LRScheduler | GradScaler):
         return False
     return info.kind != "library" or info.package not in _ENGINES
-
-
-def remove_hooks(model: nn.Module, first_hook: int) -> None:
-    """Remove the layer and parameter hooks with ids from ``first_hook`` on, except for DistroML's own."""
-    for _, table, key in _hooks(model):
-        if key >= first_hook:
-            del table[key]
-
-
-def _hooks(model: nn.Module) -> list[tuple[str, dict[int, Any], int]]:
-    """Return the hooks of layers and parameters that are not the runtime's, each as its owner's name, its table and its id."""
-    layers, weights = model.named_modules(prefix="model"), model.named_parameters(prefix="model")
-    tables = [
-        (name, vars(layer).get(table_name)) for name, layer in layers for table_name in MODULE_HOOKS
-    ]
-    tables += [
-        (name, backward_hooks(parameter))
-        for name, parameter in weights
-        if type(parameter) is nn.Parameter
-    ]
-    return [
-        (name, table, key)
-        for name, table in tables
-        if table
-        for key, hook in table.items()
-        if not _is_ours(hook)
-    ]
-
-
-def _is_ours(hook: Any) -> bool:
-    function = getattr(hook, "func", hook)
-    return str(getattr(function, "__module__", "")).startswith("distroml.")

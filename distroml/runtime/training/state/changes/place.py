@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import rules, source
 from distroml.runtime.training.state.changes.reading import Findings, sources, updated
 from distroml.runtime.training.state.changes.rules import Rule
@@ -80,6 +81,10 @@ class Place:
     """Why no rule is certain to give the result of an unsplit batch, as the predicate of a sentence."""
     guards: tuple[tuple[Any, str] | None, ...] = ()
     """The attributes that are assigned under a condition on this one. None stands for a hook registration."""
+
+    @property
+    def key(self) -> Key:
+        return id(self.owner), self.name
 
     @property
     def why_no_rule(self) -> str:
@@ -237,7 +242,9 @@ def _rule_of(place: Place, change: Change) -> Rule:
         is_remade = is_lazy or (is_derived and not is_number(value) and not place.is_buffer)
         return Rule.LOCAL if is_remade and found.layer is not None else rule
     if place.is_buffer and not rule.goes_on:
-        return rule
+        is_rebuilt = new.needs is BatchDependence.SHAPE and key not in sources(new.uses)
+        is_cache = is_rebuilt and rule is Rule.MEAN and _is_conditional(change)
+        return Rule.LOCAL if is_cache and arithmetic_flags.keeps_caches_whole() else rule
     is_remade = key in found.conditional and place.is_buffer and not place.is_saved_buffer
     is_scratch = key not in new.uses and (key not in found.used or is_remade)
     is_cache = rules.is_cache(

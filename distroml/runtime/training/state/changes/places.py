@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.changes.contents import keeps_own_sums, mark_of
+from distroml.runtime.training.state.changes.merging.caches import buffer_caches, index_guards
 from distroml.runtime.training.state.changes.merging.certainty import withdraw_uncertain_rules
 from distroml.runtime.training.state.changes.place import Form, Place, form_of, with_declared_rule
 from distroml.runtime.training.state.changes.rules import DECLARED, Rule
@@ -80,9 +81,7 @@ class Places:
         _by_model[model] = ref(self)
         self.adapter, self.model, self.beside = adapter, model, beside
         survey = Survey(adapter, model, optimizers, beside.things())
-        self.all: dict[Key, Place] = {
-            (id(place.owner), place.name): place for place in survey.places()
-        }
+        self.all: dict[Key, Place] = {place.key: place for place in survey.places()}
         self.differing: set[str] = set()
         """The paths of attributes that were taken to be common, until workers turned out to differ on them."""
         self.reads_model_late = survey.reads_model_late
@@ -105,10 +104,19 @@ class Places:
                 for place in shared
                 if isinstance(place.value, Tensor)
             }
-        self._guards: dict[Key, list[Place]] = {}
-        for guard in self.all.values():
-            for owner, name in filter(None, guard.guards):
-                self._guards.setdefault((id(owner), name), []).append(guard)
+        self.buffer_caches = (
+            buffer_caches(self.all) if arithmetic_flags.keeps_caches_whole() else []
+        )
+        """The parts of each cache that spans buffers and attributes of a layer."""
+        self.cache_parts = frozenset(part for cache in self.buffer_caches for part in cache)
+        self._guards = index_guards(self.all.values())
+        self.local_buffers = frozenset(
+            part
+            for part in self.cache_parts
+            if part.is_buffer and not part.is_saved_buffer
+            if part.is_cache or any(guard.keeps_samples for guard in self.guards_of(part))
+        )
+        """The buffers that each worker rebuilds for its own inputs, so that merging would corrupt them."""
         self.guarded_owners = frozenset(owner_id for owner_id, _ in self._guards)
         """The ids of the objects with an attribute that is assigned under a condition on another one."""
         self.hides_collectives = any(finding.takes_group for finding in survey.findings)
@@ -143,7 +151,7 @@ class Places:
 
     def guards_of(self, place: Place) -> list[Place]:
         """Return the other attributes that decide whether a step assigns ``place``."""
-        return self._guards.get((id(place.owner), place.name), [])
+        return self._guards.get(place.key, [])
 
     def is_own(self, place: Place) -> bool:
         """Return whether each worker keeps its own value of ``place``, which is never merged."""
@@ -179,7 +187,7 @@ class Places:
             raise DistroMLError(
                 f"state_rules gives '{pattern}' the rule {word!r}; choose one of {', '.join(DECLARED)}."
             )
-        known = {(id(place.owner), place.name): place for place in survey.attributes()} | self.all
+        known = {place.key: place for place in survey.attributes()} | self.all
         meant = _named(pattern, known.values()) or _named(pattern, survey.helper_attributes())
         if not meant:
             raise DistroMLError(
@@ -192,7 +200,7 @@ class Places:
 def _named(pattern: str, places: Iterable[Place]) -> dict[Key, Place]:
     """Return the buffers and attributes whose path equals ``pattern`` or matches it as a glob."""
     return {
-        (id(place.owner), place.name): place
+        place.key: place
         for place in places
         if place.path == pattern or fnmatchcase(place.path, pattern)
     }

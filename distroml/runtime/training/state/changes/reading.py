@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import source, terms
 from distroml.runtime.training.state.changes.source import UNKNOWN
 from distroml.runtime.training.state.changes.terms import (
@@ -164,6 +165,8 @@ class _Reader:
         self._stack: list[FunctionType] = []
         self._returned: list[Term] = []
         self._conditions: list[Term] = []
+        self._exit_flags: set[Key] = set()
+        """The boolean attributes on which an earlier ``return`` of this function or its callers depends."""
         self._is_for_each_sample = False
         self._caller_may_have_returned = False
         self._calls_left = MAX_CALLS
@@ -193,7 +196,7 @@ class _Reader:
         self._calls_left -= 1
         positional = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
         named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
-        outer = self._names, self._returned, self._caller_may_have_returned
+        outer = self._names, self._returned, self._caller_may_have_returned, {*self._exit_flags}
         self._caller_may_have_returned = self._may_have_returned
         self._names, self._returned = closure | _bind(definition.args, positional, named, rest), []
         self._stack.append(function)
@@ -205,7 +208,7 @@ class _Reader:
         for other in others:
             result = terms.either(result, other)
         self._stack.pop()
-        self._names, self._returned, self._caller_may_have_returned = outer
+        self._names, self._returned, self._caller_may_have_returned, self._exit_flags = outer
         return result
 
     @property
@@ -282,6 +285,8 @@ class _Reader:
         self.stored = stored if self.is_late == was_late else {}
         self._block(orelse)
         self._conditions.pop()
+        if isinstance(body[-1], ast.Return) and condition.place and type(condition.thing) is bool:
+            self._exit_flags.add(condition.place)
         for name, term in first_names.items():
             self._names[name] = terms.either(term, self._names.get(name, term))
         self.found.conditional |= first_stored.keys() ^ self.stored.keys()
@@ -356,6 +361,15 @@ class _Reader:
         for condition in self._conditions:
             for guard in sources(condition.uses):
                 self.found.guarded.setdefault(guard, set()).add(key)
+
+    def _note_hook(self, arguments: list[Term]) -> None:
+        """Record the attributes that decide whether a hook is registered on the first of ``arguments``."""
+        if arithmetic_flags.keeps_caches_whole():
+            if arguments and arguments[0].needs:
+                return  # a hook on an activation ends with the pass
+            for flag in self._exit_flags:
+                self.found.guarded.setdefault(flag, set()).add(None)
+        self._note_guarded(None)
 
     def _under_conditions(self, term: Term) -> Term:
         uses = {_asked(key): Use.OTHER for condition in self._conditions for key in condition.uses}
@@ -586,7 +600,7 @@ class _Reader:
     ) -> Term:
         """Evaluate a call of a built-in or PyTorch function, identified only by its name."""
         if name.startswith("register_") and name.endswith("hook"):
-            self._note_guarded(None)
+            self._note_hook(arguments)
         if name in ("zip", "enumerate"):
             items = [Term()] * (name == "enumerate") + [
                 _element(argument, None) for argument in arguments

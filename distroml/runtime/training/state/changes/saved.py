@@ -22,7 +22,9 @@ def dump(places: Places, aside: Aside) -> dict[str, Any]:
     """Serialize the changing attributes by path. Per-worker values and setup flags are left to ``observed``."""
     saved: dict[str, Any] = {}
     candidates = [
-        place for place in places.all.values() if _is_state(place) and not places.is_own(place)
+        place
+        for place in places.all.values()
+        if (_is_state(place) and not places.is_own(place)) or _is_private_length(place, places)
     ]
     candidates += [
         place
@@ -51,7 +53,8 @@ def load(
     """Restore the output of ``dump``, skipping attributes that this job's code does not track."""
     for place in (*places.all.values(), *(constant for constant, _ in places.constants)):
         entry = saved.get(place.path)
-        if entry is None or not _is_state(place) or not contents.is_data(place.value):
+        is_saved = _is_state(place) or _is_private_length(place, places)
+        if entry is None or not is_saved or not contents.is_data(place.value):
             continue
         if ABSENT in entry:
             place.table.pop(place.name, None)
@@ -62,18 +65,17 @@ def load(
 def caches_of(places: Places, module: nn.Module) -> set[str]:
     """Return the attributes of a layer that describe something unsaved, such as a cache's length or a hook's flag."""
     changing = [place for name in vars(module) if (place := places.get(module, name))]
-    flags = {place.name for place in changing if _marks_hook(place, places)}
+    local = [place for place in changing if place.rule is Rule.LOCAL]
     if any(places.get(module, name) for name, _ in buffer_table(module).items()):
-        return flags  # the cache is a buffer, which is saved
-    return flags | {place.name for place in changing if place.rule is Rule.LOCAL}
+        # The cache is a buffer, which is saved.
+        return {place.name for place in local if None in place.guards}
+    return {place.name for place in local}
 
 
-def _marks_hook(flag: Place, places: Places) -> bool:
-    """Return whether a flag guards the registration of a hook, and nothing else that a new process must not repeat."""
-    if type(flag.value) is not bool or None not in flag.guards:
-        return False
-    others = (places.get(*guarded) for guarded in flag.guards if guarded)
-    return all(other and (other.is_cache or not other.is_used) for other in others)
+def _is_private_length(place: Place, places: Places) -> bool:
+    """Return whether a private attribute describes a cache in a buffer. Public ones are saved with the model."""
+    is_private = place.name.startswith("_") and not place.is_buffer
+    return is_private and place.is_cache and place in places.cache_parts
 
 
 def _is_state(place: Place) -> bool:

@@ -60,6 +60,16 @@ class Shared:
         return self.places is not None and self.path in self.places.differing
 
     @property
+    def is_in_cache(self) -> bool:
+        """Whether attributes of the same layer describe the value, as a length describes a table."""
+        return self.places is not None and self.place in self.places.cache_parts
+
+    @property
+    def is_local_cache(self) -> bool:
+        """Whether the value is a cache that is rolled back like a shared value, but never merged."""
+        return self.places is not None and self.place in self.places.local_buffers
+
+    @property
     def is_excluded(self) -> bool:
         """Whether the value is excluded from merging, because it is per-worker or has changed shape."""
         return self.is_own or self.is_reshaped
@@ -111,6 +121,8 @@ class Shared:
         place = self.place
         if len(rows) == 1 or self.is_own:
             return rows[0]
+        if self.is_in_cache and not rules.is_unchanged(rows, rows[0]):
+            notices.warn_of_merged_cache(place)
         is_reduced = place.may_be_reduced and has_exchanged
         if (is_reduced or self.rule.is_missing) and rules.is_unchanged(rows, rows[0]):
             if not place.is_checked and not rules.is_unchanged(rows[:1], start):

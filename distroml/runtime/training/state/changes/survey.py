@@ -12,8 +12,10 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import source
 from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
+from distroml.runtime.training.state.changes.merging.caches import with_local_setup
 from distroml.runtime.training.state.changes.place import (
     Change,
     Place,
@@ -24,6 +26,7 @@ from distroml.runtime.training.state.changes.reading import DIST, Findings, read
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.changes.terms import ANY_OWNER, DATA, Key, Term
 from distroml.runtime.training.state.modules.module_names import plain_names
+from distroml.runtime.training.state.modules.rope import dynamic_caches
 from distroml.runtime.training.state.values.variables.search import (
     Limits,
     Variable,
@@ -123,6 +126,7 @@ class Survey:
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         steering = self._steering(used)
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
+        constants = set()
         for key, by in changes.items():
             place, kind = self._place(key), type(self._owners[key[0]][1])
             # Torch's layers are not read. They use no list that a hook keeps on them.
@@ -133,6 +137,11 @@ class Survey:
             places[key] = with_inferred_rule(
                 place, known, exchanges=exchanges, steers=key[1] in steering
             )
+            if len(by) == 1 and self._is_lazy_constant(places[key], *by[0], changes):
+                constants.add(key)
+        if arithmetic_flags.keeps_caches_whole():
+            places = with_local_setup(places, constants)
+            places |= {place.key: place for place in self._of_dynamic_rope()}
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
             on_purpose = {
@@ -214,6 +223,20 @@ class Survey:
         uses = sources(found.early.get(key, DATA).uses) - {key}
         return not any(other_key in changed or self._is_weight(other_key) for other_key in uses)
 
+    def _is_lazy_constant(
+        self, place: Place, found: Findings, key: Key, changed: Mapping[Key, Any]
+    ) -> bool:
+        """Return whether a layer assigns a constant to an attribute, and does so only under a condition."""
+        if place.is_buffer or place.rule is not Rule.ONCE or not place.in_forward:
+            return False
+        uses = found.early[key].uses
+        # The result of a call within a branch counts as a use of the branch's condition.
+        conditions = {guard for guard, keys in found.guarded.items() if key in keys} - uses.keys()
+        varies = any(
+            other in changed or self._is_weight(other) for other in sources(uses) - conditions
+        )
+        return not varies and key in found.conditional | found.after_return
+
     def _guards(self, by: list[tuple[Findings, Key]]) -> tuple[tuple[Any, str] | None, ...]:
         return tuple(
             None if other_key is None else (self._owners[other_key[0]][1], other_key[1])
@@ -238,6 +261,18 @@ class Survey:
             is_read = key in used or key in new.uses or key in self._of_evaluation.guarded
             if key[0] in self._owners and is_read and is_number(self._place(key).value):
                 yield key
+
+    def _of_dynamic_rope(self) -> Iterator[Place]:
+        """Yield the frequencies and the length of each dynamic rotary embedding, as a cache that each worker keeps."""
+        for at, (_, layer) in (self._others | self._layers).items():
+            for names in dynamic_caches(layer):
+                buffer, length = (
+                    replace(self._place((at, name)), in_forward=True, changes_early=True)
+                    for name in names
+                )
+                guards = ((layer, buffer.name),)
+                yield replace(buffer, rule=Rule.RUNNING)
+                yield replace(length, rule=Rule.LOCAL, keeps_samples=True, guards=guards)
 
     def _of_copies(self, places: Mapping[Key, Place]) -> Iterator[tuple[Key, Place]]:
         """Yield the statistics buffers of teacher or averaged models with the rule ``MEAN``.

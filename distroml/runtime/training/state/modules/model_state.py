@@ -13,6 +13,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.state.modules import as_built
 from distroml.runtime.training.state.modules.as_built import AsBuilt
 from distroml.runtime.training.state.modules.module_names import fitted, plain_names
+from distroml.runtime.training.state.modules.rope import separate_frequencies
 from distroml.runtime.training.state.values.memory_layout import is_spread, laid_out, once
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.torch_compat import buffer_table
@@ -66,6 +67,7 @@ def load(
     Raises:
         DistroMLError: it was another model; names what differs.
     """
+    separate_frequencies(model.modules())
     changed = values.get(CHANGED, {})
     as_built.apply_forms(model, built, changed.get("forms", {}))
     device = next((tensor.device for _, tensor in as_built.tensors_of(model)), None)

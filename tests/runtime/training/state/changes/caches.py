@@ -1,5 +1,6 @@
-"""Layers that keep a cache or a lazy setup in several attributes, and an adapter whose inputs get longer."""
+"""Layers that keep a cache or a lazy setup in several attributes, and an adapter whose sequence length varies."""
 
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -18,10 +19,10 @@ class LengthAndTable(nn.Module):
         self.length, self.cos = 0, None
 
     def forward(self, inputs: Tensor) -> Tensor:
-        if len(inputs) > self.length:
-            self.length = len(inputs)
+        if inputs.shape[1] > self.length:
+            self.length = inputs.shape[1]
             self.cos = angles(self.length).cos()
-        return inputs * self.cos[: len(inputs)]
+        return inputs * self.cos[: inputs.shape[1]]
 
 
 class TwoTables(nn.Module):
@@ -30,9 +31,16 @@ class TwoTables(nn.Module):
         self.cos = self.sin = None
 
     def forward(self, inputs: Tensor) -> Tensor:
-        if self.cos is None or len(self.cos) != len(inputs):
-            self.cos = angles(len(inputs)).cos()
-            self.sin = angles(len(inputs)).sin()
+        if self.cos is None or len(self.cos) != inputs.shape[1]:
+            self.cos = angles(inputs.shape[1]).cos()
+            self.sin = angles(inputs.shape[1]).sin()
+        return inputs * self.cos + self.sin
+
+
+class TwoConstants(TwoTables):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.cos is None:
+            self.cos, self.sin = angles(1).cos(), angles(1).sin()
         return inputs * self.cos + self.sin
 
 
@@ -42,7 +50,7 @@ class TwoDicts(nn.Module):
         self.cos, self.sin = {}, {}
 
     def forward(self, inputs: Tensor) -> Tensor:
-        length = len(inputs)
+        length = inputs.shape[1]
         if length not in self.cos:
             self.cos[length] = angles(length).cos()
             self.sin[length] = angles(length).sin()
@@ -59,9 +67,9 @@ class LengthAndBuffer(nn.Module):
         self.register_buffer("cos", angles(length).cos(), persistent=False)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        if len(inputs) > self.length:
-            self.fill(len(inputs))
-        return inputs * self.cos[: len(inputs)]
+        if inputs.shape[1] > self.length:
+            self.fill(inputs.shape[1])
+        return inputs * self.cos[: inputs.shape[1]]
 
 
 class LargeTable(LengthAndTable):
@@ -74,7 +82,7 @@ class LargeTable(LengthAndTable):
         self.cos = angles(length, 2**18).cos()
 
     def forward(self, inputs: Tensor) -> Tensor:
-        self.fill(len(inputs))
+        self.fill(inputs.shape[1])
         return inputs * self.cos[:, :8]
 
 
@@ -85,9 +93,123 @@ class FlagAndTable(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         if not self.is_ready:
-            self.cos = angles(8, inputs.shape[1]).cos()
+            self.cos = angles(8, inputs.shape[2]).cos()
             self.is_ready = True
-        return inputs * self.cos[: len(inputs)]
+        return inputs * self.cos[: inputs.shape[1]]
+
+
+class PrivateLength(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self._fill(2)
+
+    def _fill(self, length: int) -> None:
+        self._length = length
+        self.register_buffer("cos", angles(length).cos(), persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] != self._length:
+            self._fill(inputs.shape[1])
+        return inputs * self.cos
+
+
+class ResizedInPlace(LengthAndBuffer):
+    def __init__(self) -> None:
+        super().__init__()
+        self.fill(4)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] != self.length:
+            self.length = inputs.shape[1]
+            self.cos.data = angles(self.length).cos()
+        return inputs * self.cos.clone()
+
+
+class ScaledFrequencies(nn.Module):
+    """A layer that rebuilds a buffer in the same shape for the longest input so far, as dynamic RoPE does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fill(1)
+
+    def fill(self, length: int) -> None:
+        self.length = length
+        self.register_buffer("frequencies", torch.linspace(1, 2, 8) / length, persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] > self.length:
+            self.fill(inputs.shape[1])
+        return inputs * (angles(inputs.shape[1]) * self.frequencies).cos()
+
+
+class ScaledByPositions(ScaledFrequencies):
+    """A layer whose length is a tensor, because it is computed from the positions."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        positions = inputs.isfinite().cumsum(1)
+        length = torch.max(positions)
+        if length > self.length:
+            self.fill(length)
+        return inputs * (positions * self.frequencies).cos()
+
+
+class PersistentFrequencies(ScaledFrequencies):
+    def fill(self, length: int) -> None:
+        self.length = length
+        self.register_buffer("frequencies", torch.linspace(1, 2, 8) / length)
+
+
+class ScaledInPlace(ScaledFrequencies):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] != self.length:
+            self.length = inputs.shape[1]
+            self.frequencies.copy_(torch.linspace(1, 2, 8) / self.length)
+        return inputs * (angles(inputs.shape[1]) * self.frequencies).cos()
+
+
+class ScaledTable(LengthAndBuffer):
+    """A layer whose table changes in all rows when it grows."""
+
+    def fill(self, length: int) -> None:
+        self.length = length
+        self.register_buffer("cos", (angles(length) / length).cos(), persistent=False)
+
+
+class ScaledAttribute(LengthAndTable):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] > self.length:
+            self.length = inputs.shape[1]
+            self.cos = (angles(self.length) / self.length).cos()
+        return inputs * self.cos[: inputs.shape[1]]
+
+
+class DynamicRope(nn.Module):
+    """Llama's rotary embedding from Transformers, which updates its frequencies in a decorator."""
+
+    scaling: dict[str, Any] = {"rope_type": "dynamic", "factor": 4.0}
+
+    def __init__(self) -> None:
+        from transformers.models.llama.modeling_llama import LlamaConfig, LlamaRotaryEmbedding
+
+        super().__init__()
+        config = LlamaConfig(
+            head_dim=8, max_position_embeddings=3, rope_theta=4.0, rope_scaling={**self.scaling}
+        )
+        self.rotary = LlamaRotaryEmbedding(config)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        cos, sin = self.rotary(inputs, torch.arange(inputs.shape[1])[None])
+        return inputs * cos + sin
+
+
+class LongRope(DynamicRope):
+    scaling = {
+        "rope_type": "longrope",
+        "factor": 2.0,
+        "original_max_position_embeddings": 3,
+        "short_factor": [1.0] * 4,
+        "long_factor": [3.0] * 4,
+    }
 
 
 class FlagAndHook(nn.Module):
@@ -97,22 +219,115 @@ class FlagAndHook(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         if not self.is_ready:
-            self.handle = self.inner.register_forward_hook(lambda *call: call[-1].clamp(-0.3, 0.3))
+            self.handle = self.inner.register_forward_hook(lambda *call: call[-1] / 2)
             self.is_ready = True
         return self.inner(inputs)
 
 
+class FlagHookAndTable(FlagAndHook):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.is_ready:
+            self.inner.register_forward_hook(lambda *call: call[-1] / 2)
+            self.cos = angles(8).cos()
+            self.is_ready = True
+        return self.inner(inputs) * self.cos[: inputs.shape[1]]
+
+
+class FlagAndWeightHook(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_ready, self.gain = False, nn.Parameter(torch.ones(8))
+
+    def hook_once(self) -> None:
+        if self.is_ready:
+            return
+        self.gain.register_hook(lambda gradient: gradient * 3)
+        self.is_ready = True
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self.hook_once()
+        return inputs * self.gain
+
+
+class FlagAndActivationHook(nn.Module):
+    """A layer whose hook ends with its first call, so that its flag is ordinary state."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_first = True
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.is_first:
+            inputs.register_hook(lambda gradient: gradient * 3)
+            self.is_first = False
+        return inputs
+
+
+class CountAndHook(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls, self.inner = 0, nn.Identity()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self.calls += 1
+        if self.calls == 3:
+            self.inner.register_forward_hook(lambda *call: call[-1] / 2)
+        return self.inner(inputs)
+
+
+LENGTHS = [(2, 2), (4, 4), (4, 4), (2, 5), (5, 6), (4, 2), (3, 3)]
+"""The sequence lengths of the two calls in each step."""
+
+
 class Lengthening(Base):
-    """An adapter that calls the model twice per step, and lengthens the input between the calls of step 3."""
+    """An adapter that calls the model once for each of a step's ``LENGTHS``."""
 
     def layer(self) -> nn.Module:
         return globals()[self.spec.model_options["layer"]]()
 
+    def lengths(self, dist: Any) -> tuple[int, ...]:
+        return LENGTHS[dist.step]
+
     def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
         state.optimizer.zero_grad()
         loss = 0
-        for length in (2 + (dist.step > 3), 2 + (dist.step >= 3)):
-            outputs = state.module(batch[0][:length])
-            loss = loss + nn.functional.cross_entropy(outputs, batch[1][:length])
+        for length in self.lengths(dist):
+            outputs = state.module(batch[0][:, None].expand(-1, length, -1)).mean(1)
+            loss = loss + nn.functional.cross_entropy(outputs, batch[1])
         dist.backward(loss)
         state.optimizer.step()
+
+
+class SingleCall(Lengthening):
+    def lengths(self, dist: Any) -> tuple[int, ...]:
+        return LENGTHS[dist.step][:1]
+
+
+class Uneven(Lengthening):
+    """An adapter whose workers pad to different lengths."""
+
+    def lengths(self, dist: Any) -> tuple[int, ...]:
+        return tuple(length + dist.shard for length in LENGTHS[dist.step])
+
+
+class UnevenDeclared(Uneven):
+    state_rules = {"1.cos": "local", "1.length": "local"}
+
+
+class Inspecting(Base):
+    """An adapter whose step counter scales the loss, and also decides when a hook records an activation."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        state.optimizer.zero_grad()
+        with ExitStack() as hooks:
+            if self.steps % 2:
+                hooks.enter_context(
+                    state.module[0].register_forward_hook(lambda *call: print(call[-1].norm()))
+                )
+            loss = self.loss(state.module(batch[0]), batch)
+        dist.backward(loss / (1 + self.steps))
+        state.optimizer.step()
+        self.steps += 1

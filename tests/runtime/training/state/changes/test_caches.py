@@ -1,41 +1,184 @@
-"""The attributes of a cache stay consistent with each other, after a rollback and on a new rank."""
+"""The parts of a layer's cache or lazy setup stay consistent, as in plain PyTorch, after a rollback and on a new rank."""
+
+from types import SimpleNamespace
 
 import pytest
+import torch
 
-from tests.runtime.training.state.changes import caches
+from distroml.runtime.training.recovery.drift.alignment import align
+from tests.runtime.training.state.changes import caches, kinds
 from tests.runtime.training.strategies.harness import Kill, job, play, undisturbed
+from tests.runtime.training.strategies.sharding.generations import Rank, train
+from tests.runtime.worker import loops
+from tests.runtime.worker.rank_threads import run_ranks
 
-LAYERS = [
+STEPS = len(caches.LENGTHS)
+OWN_LAYERS = [
     "LengthAndTable",
     "TwoTables",
+    "TwoConstants",
     "TwoDicts",
     "LengthAndBuffer",
-    "LargeTable",
     "FlagAndTable",
+    "PrivateLength",
+    "ResizedInPlace",
+    "ScaledFrequencies",
+    "ScaledByPositions",
+    "PersistentFrequencies",
+    "ScaledInPlace",
+    "ScaledTable",
     "FlagAndHook",
+    "FlagHookAndTable",
+    "FlagAndWeightHook",
 ]
-pytestmark = pytest.mark.integration("LengthAndBuffer")
+ROPE = [pytest.param(name, marks=pytest.mark.frameworks) for name in ("DynamicRope", "LongRope")]
+LAYERS = [*OWN_LAYERS, *ROPE]
+UNEVEN = [
+    ("Uneven", "LengthAndBuffer"),
+    ("Uneven", "PrivateLength"),
+    ("Uneven", "ScaledInPlace"),
+    ("Uneven", "ScaledByPositions"),
+    ("UnevenDeclared", "ScaledAttribute"),
+    ("UnevenDeclared", "ScaledTable"),
+    pytest.param("Uneven", "LongRope", marks=pytest.mark.frameworks),
+    pytest.param("Uneven", "DynamicRope", marks=pytest.mark.frameworks),
+]
+pytestmark = pytest.mark.usefixtures("warning_job")
 
 
-def spec_of(layer, accumulate=1, **fields):
+def adapter_with(layer, adapter="Lengthening"):
+    return type("Adapter", (getattr(caches, adapter),), {"layer": getattr(caches, layer)})
+
+
+def plain_weights(kind, workers, accumulate):
+    """Train a replica per worker in plain PyTorch, and average their gradients as DDP does."""
+    adapters = [kind() for _ in range(workers)]
+    models = [adapter.build_model(None) for adapter in adapters]
+    optimizers = [adapters[0].build_optimizer(None, model) for model in models]
+    no_optimizer = SimpleNamespace(zero_grad=lambda: None, step=lambda: None)
+    for step in range(STEPS):
+        for shard, model in enumerate(models):
+            model.zero_grad()
+            state = SimpleNamespace(module=model, optimizer=no_optimizer)
+            dist = SimpleNamespace(step=step, shard=shard, backward=torch.Tensor.backward)
+            columns = (column.chunk(accumulate) for column in kinds.points()[shard::workers])
+            for batch in zip(*columns, strict=True):
+                adapters[shard].train_step(state, batch, dist)
+        for copies in zip(*(model.parameters() for model in models), strict=True):
+            gradient = sum(copy.grad for copy in copies) / (workers * accumulate)
+            for copy in copies:
+                copy.grad = gradient.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    return {f"model.{name}": weight for name, weight in models[0].state_dict().items()}
+
+
+def assert_as_plain(kind, weights, accumulate=1):
+    expected = plain_weights(kind, 2, accumulate)
+    torch.testing.assert_close({name: weights[name] for name in expected}, expected)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("layer", LAYERS)
+def test_shards_micro_batches_and_a_resume_match_plain_pytorch(layer):
+    kind, fields = adapter_with(layer), {"hyperparameters": {"accumulate": 2}}
+    trained = None
+    for ranks, steps in ((1, 3), (2, 5), (1, STEPS)):
+        trained = train(kind, 2, ranks=ranks, steps=steps, before=trained, **fields)
+    assert_as_plain(kind, trained.state.tensors, accumulate=2)
+
+
+@pytest.mark.parametrize(
+    "kind", [adapter_with("FlagAndActivationHook"), caches.Inspecting], ids=["flag", "counter"]
+)
+def test_state_that_guards_a_temporary_hook_is_saved(kind):
+    resumed = train(kind, 2, steps=STEPS, before=train(kind, 2, steps=2))
+    assert_as_plain(kind, resumed.state.tensors)
+
+
+def test_a_hook_that_a_step_leaves_gets_one_warning(capfd):
+    train(adapter_with("CountAndHook"), 1, steps=STEPS)
+    assert capfd.readouterr().out.count("warning: a step has registered a hook on '1.inner'") == 1
+
+
+@pytest.mark.parametrize(
+    ("adapter", "strategy"), [("Uneven", "data_parallel"), ("SingleCall", "pipeline")]
+)
+def test_a_persistent_cache_that_may_not_match_its_length_gets_a_warning(adapter, strategy, capfd):
+    train(
+        adapter_with("PersistentFrequencies", adapter),
+        2,
+        steps=2,
+        distributed={"strategy": strategy},
+    )
+    assert "'1.frequencies' looks like a cache" in capfd.readouterr().out
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("adapter", "layer"), UNEVEN)
+def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
+    kind = adapter_with(layer, adapter)
+    spec = loops.spec_of(resources={"workers": 2})
+    ranks = [Rank(kind, spec) for _ in range(2)]
+
+    def train_with_alignment(group):
+        rank = ranks[group.rank]
+        rank.live(group, None, STEPS)
+        buffers = [buffer.clone() for buffer in rank.run.state.model.buffers()]
+        align(rank.strategy, rank.run.state)
+        torch.testing.assert_close([*rank.run.state.model.buffers()], buffers)
+        return rank.run.blob(rank.strategy).tensors
+
+    for weights in run_ranks(2, train_with_alignment):
+        assert_as_plain(kind, weights)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "layer", ["ScaledFrequencies", "ScaledByPositions", "FlagHookAndTable", *ROPE]
+)
+def test_a_pipeline_matches_plain_pytorch(layer):
+    kind = adapter_with(layer, "SingleCall")
+    trained = train(kind, 2, steps=STEPS, distributed={"strategy": "pipeline"})
+    assert_as_plain(kind, trained.state.tensors)
+
+
+def spec_of(layer, adapter="Lengthening", accumulate=1, **fields):
     return job(
         workers=2,
-        steps=5,
-        entrypoint=f"{caches.__name__}:Lengthening",
+        steps=STEPS,
+        entrypoint=f"{caches.__name__}:{adapter}",
         hyperparameters={"batch_size": 16, "accumulate": accumulate},
         model_options={"layer": layer},
+        strict=False,
         **fields,
     )
 
 
-@pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.integration("LengthAndBuffer")
+@pytest.mark.parametrize("layer", [*LAYERS, "LargeTable"])
 def test_a_kill_while_a_cache_changes_keeps_the_result(agent, layer):
     played = play(agent, spec_of(layer), Kill(1, step=0), Kill(1, step=3))
     assert played.digest == undisturbed(agent, spec_of(layer)).digest
     assert not any(played.steps_lost)
 
 
-@pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.slow
+@pytest.mark.parametrize(("adapter", "layer"), UNEVEN)
+def test_a_kill_among_workers_with_different_lengths_keeps_the_result(agent, adapter, layer):
+    played = play(agent, spec_of(layer, adapter), Kill(1, step=3), Kill(0, step=5), Kill(1, step=6))
+    assert played.digest == undisturbed(agent, spec_of(layer, adapter)).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layer", ["ScaledInPlace", "LengthAndBuffer", "FlagHookAndTable"])
+def test_a_kill_in_a_pipeline_keeps_the_result(agent, layer):
+    spec = spec_of(layer, "SingleCall", strategy="pipeline")
+    assert play(agent, spec, Kill(0, step=3)).digest == undisturbed(agent, spec).digest
+
+
+@pytest.mark.integration("LengthAndBuffer")
+@pytest.mark.parametrize("layer", [*LAYERS, "LargeTable"])
 def test_audits_of_micro_batches_keep_the_result(agent, layer):
     played = play(agent, spec_of(layer, accumulate=2, health={"audit_every_n_steps": 1}))
     assert played.digest == undisturbed(agent, spec_of(layer, accumulate=2)).digest

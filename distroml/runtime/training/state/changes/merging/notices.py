@@ -68,6 +68,17 @@ def warn_of_difference(place: Place, *, is_kept: bool) -> None:
         warn(place, problem, "It takes the first worker's value, as under DDP.", Rule.SUM)
 
 
+def warn_of_merged_cache(place: Place) -> None:
+    """Warn that a cached buffer is merged or reset without the attributes that describe it."""
+    local = f"Declare {declaration(place.path, Rule.LOCAL)}."
+    guesses.unsure(
+        place.path,
+        f"{_title(place)} looks like a cache, but all workers share one value of it.",
+        "It is merged like a running mean, so it may no longer match the layer's attributes.",
+        "Register it with persistent=False." if place.is_saved_buffer else local,
+    )
+
+
 def warn_of_same_change(place: Place) -> None:
     """Warn that a change that was identical on all workers counts once, although it may be part of a sum."""
     fallback = "All workers changed it identically, so the change counts once, which is too little for a count of samples."

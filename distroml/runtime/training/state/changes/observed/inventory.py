@@ -13,6 +13,7 @@ from operator import call, is_
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from distroml.runtime.training.state.changes.contents import MODULE_OWN
 from distroml.runtime.training.state.changes.observed.marks import THOROUGH
@@ -20,6 +21,7 @@ from distroml.runtime.training.state.changes.observed.originals import Originals
 from distroml.runtime.training.state.changes.observed.packing import ABSENT, NotCopied, Packed, pack
 from distroml.runtime.training.state.changes.observed.roles import Role, Roles
 from distroml.runtime.training.state.changes.places import Places
+from distroml.runtime.training.state.modules.hooks import hooks_of
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.state.values.variables import members, native
 from distroml.runtime.training.state.values.variables.kinds import SCALARS, class_attribute, info_of
@@ -80,6 +82,7 @@ class Inventory:
     def take(self, places: Places, state: TrainState, tracked: Container[Address]) -> None:
         """Find all variables and record their current values, after ``set_up`` and recovery, as the baseline."""
         self._places, self._state = places, state
+        self._first_new_hook = RemovableHandle.next_id
         roles = self.roles()
         self._add_weights(roles)
         self._owners[self.originals.add(_STATE, state, is_apart=True)] = {}
@@ -182,6 +185,15 @@ class Inventory:
             if name.endswith(HOOKS_SUFFIX) and issubclass(type(table), dict) and table
             for at, hook in enumerate(filter(_is_users_hook, table.values()))
         }
+
+    def newly_hooked(self) -> list[str]:
+        """Return the names of the layers and parameters that have gained a user's hook since ``take``."""
+        names = {
+            name.removeprefix("model.")
+            for name, table, key in hooks_of(self._state.model)
+            if key >= self._first_new_hook and _is_users_hook(table[key])
+        }
+        return sorted(names)
 
     def _add_weights(self, roles: Roles) -> None:
         self.originals.follow_weights(

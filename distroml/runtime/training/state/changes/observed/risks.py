@@ -60,6 +60,15 @@ def summary(risks: Mapping[Any, Risk], failure: str) -> Risk | None:
     return Risk(reason, risks[first].advice)
 
 
+def hook_warning(hooked: Iterable[str]) -> str:
+    """Return the warning about layers or parameters on which a step has left a hook."""
+    return (
+        f"distroml: warning: a step has registered a hook on {named(hooked)}. Hooks are neither saved nor rolled back. "
+        "Unless a flag of its own guards the hook, micro-batches may register it again, and a new worker may lack it. "
+        "Register it in build_model, and let the hook decide when to act."
+    )
+
+
 def named(variables: Iterable[object]) -> str:
     """List the names of some variables, and count the others."""
     names = [f"'{str(variable)[-MAX_NAME_CHARS:]}'" for variable in variables]

@@ -99,7 +99,7 @@ class Roles:
     def _of_place(self, place: Place, value: object) -> Role:
         places, held = self._places, info_of(type(value))
         if contents.marks_set_up(place, self._things):
-            return Role.IGNORED
+            return self._of_set_up_guard(place, value)
         if (
             place.is_cache
             and place.is_used
@@ -116,10 +116,27 @@ class Roles:
             return Role.UNSAVED if is_pool and members.length_of(value) else Role.SCRATCH
         if places.is_own(place):
             return Role.UNSAVED
+        if place in places.local_buffers and any(
+            guard.keeps_samples for guard in places.guards_of(place)
+        ):
+            return Role.UNSAVED  # like the length that describes it
         if place.is_shared or place.is_buffer:
             return Role.IGNORED
         is_saved = contents.is_data(value) and not contents.has_state_dict(place.owner)
         return Role.COMMON if is_saved or id(place.owner) in self.layers else Role.UNSAVED
+
+    def _of_set_up_guard(self, guard: Place, value: object) -> Role:
+        """Return the role of an attribute that decides when a process opens a file or registers a hook.
+
+        A new process must repeat that setup, so the attribute is saved only if it is a counter that the loss uses.
+        """
+        guarded = (self._places.get(*attribute) for attribute in filter(None, guard.guards))
+        is_in_loss = guard.is_used and not any(place and place.is_used for place in guarded)
+        if not (is_in_loss and guard.rule is Rule.ONCE and type(value) is int):
+            return Role.IGNORED
+        if id(guard.owner) in self.layers:
+            return _in_layer(guard.owner, guard.name, value)
+        return Role.UNSAVED
 
     def _has_saved_guard(self, cache: Place) -> bool:
         """Return whether a saved attribute, and no attribute of the cache itself, decides when ``cache`` is filled."""

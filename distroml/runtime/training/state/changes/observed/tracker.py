@@ -19,7 +19,7 @@ from distroml.runtime.training.state.changes.observed.packing import (
     pack,
     unpack,
 )
-from distroml.runtime.training.state.changes.observed.risks import named
+from distroml.runtime.training.state.changes.observed.risks import hook_warning, named
 from distroml.runtime.training.state.changes.observed.roles import Role
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.train_state import TrainState
@@ -60,7 +60,9 @@ class Tracker:
         """Fingerprints of per-process setup variables, such as an open file and the flag that marks it as open."""
         self._scratch: set[Address] = set()
         self._hooks = self._false_alarms = 0
-        self._has_stepped = self._is_scanned = False
+        self._hooked: list[str] = []
+        """The layers and parameters on which steps had left a hook at the last scan."""
+        self._has_stepped = self._is_scanned = self._has_warned_of_hooks = False
 
     def begin(self, places: Places, state: TrainState) -> None:
         """Take an inventory of the variables at the start of a generation."""
@@ -85,6 +87,9 @@ class Tracker:
             self._scan()
         elif self._false_alarms < MAX_FALSE_ALARMS and self.inventory.may_have_changed():
             self._false_alarms += not self._scan()
+        if self._hooked and not self._has_warned_of_hooks and self._is_scanned:
+            self._has_warned_of_hooks = True
+            say(hook_warning(self._hooked))
         self._has_stepped = True
         self.renew_copies(is_thorough=scans)
 
@@ -178,6 +183,7 @@ class Tracker:
         try:
             changed = self.inventory.changed({*self.tracked, *self._scratch})
             before, self._hooks = self._hooks, len(self.inventory.hooks())
+            self._hooked = self.inventory.newly_hooked()
         except Exception as error:
             self.failure = f"{type(error).__name__}: {error}"
             return []

@@ -43,7 +43,7 @@ class Buffers:
         self._all = {
             buffer.path: buffer
             for buffer in buffers
-            if not (buffer.place.is_checked or buffer.is_excluded)
+            if not (buffer.place.is_checked or buffer.is_excluded or buffer.is_local_cache)
         }
         self._starts = {path: buffer.present() for path, buffer in self._all.items()}
 
@@ -77,6 +77,8 @@ class Buffers:
                 is_untouched = present is lent[path] and is_lazy_copy(present)
                 if path in changed or not (is_untouched or _is_same(present, self._starts[path])):
                     changed[path] = present.detach()
+                    if buffer.is_in_cache:
+                        notices.warn_of_merged_cache(buffer.place)
                 buffer.place.table[buffer.place.name] = before[path]
 
     def values(self) -> dict[str, Tensor]:

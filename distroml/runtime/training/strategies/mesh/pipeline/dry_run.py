@@ -14,9 +14,12 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.state.modules.hooks import remove_hooks
 from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers
 from distroml.runtime.training.strategies.mesh.pipeline.calls import StageDone, forwarding
@@ -89,7 +92,13 @@ def _run(
         torch.set_grad_enabled(False)
         while waiting:
             entered.enter_context(waiting.pop(0))
-        outputs = forward(*args, **kwargs)
+        first_hook = RemovableHandle.next_id
+        try:
+            outputs = forward(*args, **kwargs)
+        finally:
+            # The layers' attributes are restored, so a layer that has registered a hook will do so again.
+            if arithmetic_flags.keeps_caches_whole():
+                remove_hooks(model, first_hook)
         result.outputs = [tensor.clone() for tensor in _dense_leaves(outputs)]
         return outputs
 

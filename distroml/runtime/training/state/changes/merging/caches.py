@@ -1,0 +1,76 @@
+"""Finds the buffers and attributes that form one cache or lazy setup, and must not be treated apart.
+
+A table is rebuilt only if its stored length is too small, and a hook is registered only if its flag is unset. Resetting
+one part without the other would leave a stale table, or register the hook twice.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
+
+from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.rules import Rule
+from distroml.runtime.training.state.changes.terms import Key
+
+
+def index_guards(places: Iterable[Place]) -> dict[Key, list[Place]]:
+    """Map each attribute that is assigned under a condition on other attributes to those attributes."""
+    guards: dict[Key, list[Place]] = {}
+    for place in places:
+        for key in _guarded_by(place):
+            guards.setdefault(key, []).append(place)
+    return guards
+
+
+def with_local_setup(inferred: Mapping[Key, Place], constants: Container[Key]) -> dict[Key, Place]:
+    """Return ``inferred`` with all parts of a layer's lazy setup left to each worker, as under DDP.
+
+    Args:
+        constants: the attributes that only one layer assigns, with a value that does not depend on training.
+    """
+    places, guards = dict(inferred), index_guards(inferred.values())
+
+    def can_be_set_again(key: Key) -> bool:
+        place = inferred.get(key)
+        is_constant = key in constants and len(guards[key]) == 1
+        return place is not None and (place.is_cache or is_constant or not place.is_used)
+
+    for key, place in inferred.items():
+        is_hook_flag = key in constants and type(place.value) is bool and None in place.guards
+        if is_hook_flag and all(map(can_be_set_again, _guarded_by(place))):
+            places[key] = _as_cache(place)
+    for key in filter(guards.__contains__, inferred):
+        if key in constants and all(places[guard.key].is_cache for guard in guards[key]):
+            places[key] = _as_cache(places[key])
+    return places
+
+
+def buffer_caches(places: Mapping[Key, Place]) -> list[list[Place]]:
+    """Return the parts of each cache that a layer keeps in buffers, and describes in attributes such as a length."""
+    guards = index_guards(places.values())
+    by_owner: dict[int, dict[Key, Place]] = defaultdict(dict)
+    for key, place in places.items():
+        if place.is_cache or place.guards or key in guards:
+            by_owner[key[0]][key] = place
+
+    def belongs_to(parts: Mapping[Key, Place], place: Place) -> bool:
+        related = {*_guarded_by(place), *(guard.key for guard in guards.get(place.key, ()))}
+        has_no_rule = place.rule in (Rule.LOCAL, Rule.RUNNING) and not place.is_declared
+        return has_no_rule and None not in place.guards and related <= parts.keys()
+
+    return [
+        list(parts.values())
+        for parts in by_owner.values()
+        if {place.is_buffer for place in parts.values()} == {True, False}
+        and all(belongs_to(parts, place) for place in parts.values())
+    ]
+
+
+def _guarded_by(place: Place) -> set[Key]:
+    return {(id(owner), name) for owner, name in filter(None, place.guards)}
+
+
+def _as_cache(place: Place) -> Place:
+    return replace(place, rule=Rule.LOCAL, is_cache=True, is_shared=False)
