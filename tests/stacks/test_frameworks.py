@@ -32,6 +32,8 @@ SUITES = {
     "adapter": (f"{ADAPTER}/test_like_trainer.py", "not (texts or completions or tied_weights)"),
     # Before Transformers 5, Marian has no embed_tokens of its own.
     "export": (f"{ADAPTER}/test_export.py", "merged_model and not marian or bfloat16"),
+    # Before Transformers 5, the original frequencies are the same tensor as the current ones.
+    "rope": ("tests/runtime/training/state/changes/test_caches.py", "Rope and plain"),
 }
 """Tests that compare with the plain framework, as a path and an expression for ``pytest -k``."""
 
