@@ -214,10 +214,10 @@ class RunningStatistics:
         for entry, value in self._forms_before:
             if entry.is_reshaped and not entry.is_own:
                 entry.place.table[entry.place.name] = _copy_of(value)
-        left = self._caches.restore()
+        unrestored = self._caches.restore()
         self._second.restore()
         for entry, row in zip(self._remembered, self._before, strict=False):
-            if entry.place not in left:
+            if entry.place not in unrestored:
                 entry.put(row)
 
     def put(self, packed: Tensor) -> None:

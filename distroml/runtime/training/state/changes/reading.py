@@ -47,6 +47,10 @@ _OPERATORS: dict[type, str] = {
 }  # fmt: skip
 _GROWING = ("append", "appendleft", "extend", "insert")
 _OF_COLLECTIONS = (*_GROWING, "pop", "popleft", "clear", "update")
+_AROUND_HOOKS = (
+    "modules", "named_modules", "children", "parameters", "named_parameters", "enumerate", "isinstance", "partial", "append",
+)  # fmt: skip
+"""Functions that code commonly calls to register hooks, and that have no hidden effects."""
 _CALLING = ("checkpoint", "step", "apply")
 """Functions that call their first argument with the remaining arguments."""
 _UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
@@ -93,6 +97,10 @@ class Findings:
     """The attributes that are assigned after a possible early ``return``."""
     guarded: dict[Key, set[Key | None]] = field(default_factory=dict)
     """The assignments that a condition on each attribute guards. None stands for a hook registration."""
+    hook_guards: set[Key] = field(default_factory=set)
+    """The attributes that decide, by a branch or an early ``return``, whether a hook is registered."""
+    effects: dict[Key, set[Key | None]] = field(default_factory=dict)
+    """The other writes that each attribute decides on in these ways. None stands for any unknown write or call."""
     owners: dict[int, object] = field(default_factory=dict)
     late_objects: list[object] = field(default_factory=list)
     """The modules that the code after ``dist.backward`` names."""
@@ -116,6 +124,10 @@ class Findings:
 def updated(key: Key) -> Key:
     """Return the key that denotes an attribute after a batch-dependent update."""
     return key[0], f"{key[1]}'"
+
+
+def _registers_hook(name: str) -> bool:
+    return name.startswith("register_") and name.endswith("hook")
 
 
 def _asked(key: Key) -> Key:
@@ -165,8 +177,8 @@ class _Reader:
         self._stack: list[FunctionType] = []
         self._returned: list[Term] = []
         self._conditions: list[Term] = []
-        self._exit_flags: set[Key] = set()
-        """The boolean attributes on which an earlier ``return`` of this function or its callers depends."""
+        self._exit_guards: set[Key] = set()
+        """The attributes on which an earlier ``return`` of this function or its callers depends."""
         self._is_for_each_sample = False
         self._caller_may_have_returned = False
         self._calls_left = MAX_CALLS
@@ -196,7 +208,7 @@ class _Reader:
         self._calls_left -= 1
         positional = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
         named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
-        outer = self._names, self._returned, self._caller_may_have_returned, {*self._exit_flags}
+        outer = self._names, self._returned, self._caller_may_have_returned, {*self._exit_guards}
         self._caller_may_have_returned = self._may_have_returned
         self._names, self._returned = closure | _bind(definition.args, positional, named, rest), []
         self._stack.append(function)
@@ -208,7 +220,7 @@ class _Reader:
         for other in others:
             result = terms.either(result, other)
         self._stack.pop()
-        self._names, self._returned, self._caller_may_have_returned, self._exit_flags = outer
+        self._names, self._returned, self._caller_may_have_returned, self._exit_guards = outer
         return result
 
     @property
@@ -254,6 +266,7 @@ class _Reader:
 
     def _augment(self, target: ast.expr, operation: str, operand: Term) -> None:
         old = self._term(target)
+        self._note_effect(old.place)
         if isinstance(target, ast.Subscript) and operation == "add":
             whole, index = self._term(target.value), self._term(target.slice)
             if index.needs is BatchDependence.VALUES and (
@@ -285,8 +298,8 @@ class _Reader:
         self.stored = stored if self.is_late == was_late else {}
         self._block(orelse)
         self._conditions.pop()
-        if isinstance(body[-1], ast.Return) and condition.place and type(condition.thing) is bool:
-            self._exit_flags.add(condition.place)
+        if isinstance(body[-1], ast.Return):
+            self._exit_guards |= sources(condition.uses)
         for name, term in first_names.items():
             self._names[name] = terms.either(term, self._names.get(name, term))
         self.found.conditional |= first_stored.keys() ^ self.stored.keys()
@@ -341,6 +354,7 @@ class _Reader:
         return changed
 
     def _store(self, key: Key | None, term: Term) -> None:
+        self._note_effect(key)
         if key is None or (term.uses == {key: Use.SAME} and not term.needs):
             return
         self._note_guarded(key)
@@ -364,12 +378,20 @@ class _Reader:
 
     def _note_hook(self, arguments: list[Term]) -> None:
         """Record the attributes that decide whether a hook is registered on the first of ``arguments``."""
-        if arithmetic_flags.keeps_caches_whole():
-            if arguments and arguments[0].needs:
-                return  # a hook on an activation ends with the pass
-            for flag in self._exit_flags:
-                self.found.guarded.setdefault(flag, set()).add(None)
-        self._note_guarded(None)
+        if arguments and arguments[0].needs and arithmetic_flags.keeps_caches_whole():
+            self._note_effect(None)  # a hook on an activation ends with the pass
+        else:
+            self._note_guarded(None)
+            self.found.hook_guards |= self._deciding
+
+    def _note_effect(self, key: Key | None) -> None:
+        for guard in self._deciding:
+            self.found.effects.setdefault(guard, set()).add(key)
+
+    @property
+    def _deciding(self) -> set[Key]:
+        """The attributes that decide whether the current statement runs."""
+        return self._exit_guards.union(*(sources(condition.uses) for condition in self._conditions))
 
     def _under_conditions(self, term: Term) -> Term:
         uses = {_asked(key): Use.OTHER for condition in self._conditions for key in condition.uses}
@@ -537,6 +559,8 @@ class _Reader:
             rest = terms.opaque(arguments[1:])
             return self.follow(arguments[0].thing, arguments[1:], {}, rest) or rest
         self._note_unread_call(node, name, called, everything)
+        if not (_registers_hook(name) or name in _AROUND_HOOKS):
+            self._note_effect(None)
         if isinstance(called, nn.Module):
             self.found.late_objects += [called] * self.is_late
             return terms.call(type(called).__name__.lower(), [terms.opaque(everything)], {})
@@ -599,7 +623,7 @@ class _Reader:
         self, name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
     ) -> Term:
         """Evaluate a call of a built-in or PyTorch function, identified only by its name."""
-        if name.startswith("register_") and name.endswith("hook"):
+        if _registers_hook(name):
             self._note_hook(arguments)
         if name in ("zip", "enumerate"):
             items = [Term()] * (name == "enumerate") + [

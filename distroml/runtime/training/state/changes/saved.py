@@ -22,10 +22,9 @@ def dump(places: Places, aside: Aside) -> dict[str, Any]:
     """Serialize the changing attributes by path. Per-worker values and setup flags are left to ``observed``."""
     saved: dict[str, Any] = {}
     candidates = [
-        place
-        for place in places.all.values()
-        if (_is_state(place) and not places.is_own(place)) or _is_private_length(place, places)
+        place for place in places.all.values() if _is_state(place) and not places.is_own(place)
     ]
+    candidates += [part for cache in places.buffer_caches for part in _rest_of_cache(cache)]
     candidates += [
         place
         for place, mark in places.constants
@@ -53,7 +52,7 @@ def load(
     """Restore the output of ``dump``, skipping attributes that this job's code does not track."""
     for place in (*places.all.values(), *(constant for constant, _ in places.constants)):
         entry = saved.get(place.path)
-        is_saved = _is_state(place) or _is_private_length(place, places)
+        is_saved = _is_state(place) or place in places.cache_parts
         if entry is None or not is_saved or not contents.is_data(place.value):
             continue
         if ABSENT in entry:
@@ -72,10 +71,18 @@ def caches_of(places: Places, module: nn.Module) -> set[str]:
     return {place.name for place in local}
 
 
-def _is_private_length(place: Place, places: Places) -> bool:
-    """Return whether a private attribute describes a cache in a buffer. Public ones are saved with the model."""
-    is_private = place.name.startswith("_") and not place.is_buffer
-    return is_private and place.is_cache and place in places.cache_parts
+def _rest_of_cache(cache: list[Place]) -> list[Place]:
+    """Return the parts of a cache besides its buffers and public scalars, which are saved with the model.
+
+    If one of them cannot be saved, none is returned, so that a new worker fills the cache itself.
+    """
+    rest = [
+        part
+        for part in cache
+        if part.is_cache and not part.is_buffer
+        if part.name.startswith("_") or not isinstance(part.value, contents.SCALARS)
+    ]
+    return rest if all(contents.is_data(part.value) for part in rest) else []
 
 
 def _is_state(place: Place) -> bool:

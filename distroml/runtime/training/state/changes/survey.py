@@ -126,7 +126,7 @@ class Survey:
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         steering = self._steering(used)
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
-        constants = set()
+        constants: dict[Key, Findings] = {}
         for key, by in changes.items():
             place, kind = self._place(key), type(self._owners[key[0]][1])
             # Torch's layers are not read. They use no list that a hook keeps on them.
@@ -138,7 +138,7 @@ class Survey:
                 place, known, exchanges=exchanges, steers=key[1] in steering
             )
             if len(by) == 1 and self._is_lazy_constant(places[key], *by[0], changes):
-                constants.add(key)
+                constants[key] = known[0].found
         if arithmetic_flags.keeps_caches_whole():
             places = with_local_setup(places, constants)
             places |= {place.key: place for place in self._of_dynamic_rope()}

@@ -6,7 +6,7 @@ begins with the cache from the start of the step. No tensor is copied for that, 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 
 from torch import Tensor
 
@@ -28,7 +28,7 @@ class _Part:
 
     @property
     def is_intact(self) -> bool:
-        """Whether the value has no in-place modification that a rollback would leave."""
+        """Whether a rollback can restore the value. That is never assumed of a list, a dict or the like."""
         return self._mark() == self._first_mark
 
     def restore(self) -> None:
@@ -42,7 +42,8 @@ class _Part:
         if isinstance(value, Tensor):
             counts_writes = not (self._has_copy or value.is_inference())
             return form_of(value), version_of(value) if counts_writes else 0
-        return len(value) if isinstance(value, list | dict | set) else None
+        is_mutable = not isinstance(value, Hashable)
+        return object() if is_mutable else None
 
 
 class CacheSnapshot:
@@ -60,16 +61,16 @@ class CacheSnapshot:
         ]
 
     def restore(self) -> set[Place]:
-        """Restore each cache as a whole, except those with a part that was modified in place.
+        """Restore each cache as a whole, except those with a part that may have been modified in place.
 
         Returns:
             All parts of the caches that were not restored. The caller must not restore any of them either.
         """
-        left: set[Place] = set()
+        unrestored: set[Place] = set()
         for cache in self._caches:
             if all(part.is_intact for part in cache):
                 for part in cache:
                     part.restore()
             else:
-                left.update(part.place for part in cache)
-        return left
+                unrestored.update(part.place for part in cache)
+        return unrestored

@@ -113,6 +113,45 @@ class PrivateLength(nn.Module):
         return inputs * self.cos
 
 
+class BufferAndMask(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self._length, self.mask = 0, None
+        self.register_buffer("cos", None, persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        length = inputs.shape[1]
+        if length > self._length:
+            self._length = length
+            self.cos, self.mask = angles(length).cos(), torch.ones(length, length).tril()
+        return self.mask[:length, :length] @ (inputs * self.cos[:length])
+
+
+class LengthInDict(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.sizes = {"length": 0}
+        self.register_buffer("cos", None, persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] != self.sizes["length"]:
+            self.sizes["length"] = inputs.shape[1]
+            self.cos = angles(inputs.shape[1]).cos()
+        return inputs * self.cos
+
+
+class ScaledOnceGrown(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.length, self.cos, self.scale = 3, angles(3).cos(), 1.0
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] > self.length:
+            self.length, self.scale = inputs.shape[1], 1.5
+            self.cos = angles(self.length).cos()
+        return inputs * self.cos[: inputs.shape[1]] * self.scale
+
+
 class ResizedInPlace(LengthAndBuffer):
     def __init__(self) -> None:
         super().__init__()
@@ -224,13 +263,29 @@ class FlagAndHook(nn.Module):
         return self.inner(inputs)
 
 
-class FlagHookAndTable(FlagAndHook):
+class HooksInLoop(FlagAndHook):
+    def __init__(self) -> None:
+        super().__init__()
+        self.handles = []
+
     def forward(self, inputs: Tensor) -> Tensor:
         if not self.is_ready:
-            self.inner.register_forward_hook(lambda *call: call[-1] / 2)
-            self.cos = angles(8).cos()
+            for child in self.children():
+                self.handles.append(child.register_forward_hook(lambda *call: call[-1] / 2))
             self.is_ready = True
-        return self.inner(inputs) * self.cos[: inputs.shape[1]]
+        return self.inner(inputs)
+
+
+class SetAndHook(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.hooked, self.inner = set(), nn.Identity()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if "inner" not in self.hooked:
+            self.inner.register_forward_hook(lambda *call: call[-1].clamp(-0.3, 0.3))
+            self.hooked.add("inner")
+        return self.inner(inputs)
 
 
 class FlagAndWeightHook(nn.Module):
@@ -247,6 +302,24 @@ class FlagAndWeightHook(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         self.hook_once()
         return inputs * self.gain
+
+
+class HookAndInitialization(FlagAndWeightHook):
+    def hook_once(self) -> None:
+        if self.is_ready:
+            return
+        nn.init.constant_(self.gain, 0.5)
+        self.gain.register_hook(torch.nan_to_num)
+        self.is_ready = True
+
+
+class HookAndWeightCopy(FlagAndWeightHook):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.is_ready:
+            self.gain.register_hook(torch.nan_to_num)
+            self.first = [weight.detach().clone() for weight in self.parameters()]
+            self.is_ready = True
+        return inputs * (2 * self.gain - self.first[0])
 
 
 class FlagAndActivationHook(nn.Module):

@@ -21,6 +21,9 @@ OWN_LAYERS = [
     "LengthAndBuffer",
     "FlagAndTable",
     "PrivateLength",
+    "BufferAndMask",
+    "LengthInDict",
+    "ScaledOnceGrown",
     "ResizedInPlace",
     "ScaledFrequencies",
     "ScaledByPositions",
@@ -28,7 +31,7 @@ OWN_LAYERS = [
     "ScaledInPlace",
     "ScaledTable",
     "FlagAndHook",
-    "FlagHookAndTable",
+    "HooksInLoop",
     "FlagAndWeightHook",
 ]
 ROPE = [pytest.param(name, marks=pytest.mark.frameworks) for name in ("DynamicRope", "LongRope")]
@@ -96,6 +99,13 @@ def test_state_that_guards_a_temporary_hook_is_saved(kind):
     assert_as_plain(kind, resumed.state.tensors)
 
 
+@pytest.mark.parametrize("layer", ["HookAndInitialization", "HookAndWeightCopy"])
+def test_a_resume_does_not_repeat_a_setup_that_does_more_than_register_a_hook(layer):
+    kind = adapter_with(layer)
+    resumed = train(kind, 2, steps=STEPS, before=train(kind, 2, steps=3))
+    assert_as_plain(kind, resumed.state.tensors)
+
+
 def test_a_hook_that_a_step_leaves_gets_one_warning(capfd):
     train(adapter_with("CountAndHook"), 1, steps=STEPS)
     assert capfd.readouterr().out.count("warning: a step has registered a hook on '1.inner'") == 1
@@ -135,7 +145,7 @@ def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "layer", ["ScaledFrequencies", "ScaledByPositions", "FlagHookAndTable", *ROPE]
+    "layer", ["ScaledFrequencies", "ScaledByPositions", "FlagAndHook", "SetAndHook", *ROPE]
 )
 def test_a_pipeline_matches_plain_pytorch(layer):
     kind = adapter_with(layer, "SingleCall")
@@ -171,7 +181,7 @@ def test_a_kill_among_workers_with_different_lengths_keeps_the_result(agent, ada
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layer", ["ScaledInPlace", "LengthAndBuffer", "FlagHookAndTable"])
+@pytest.mark.parametrize("layer", ["ScaledInPlace", "LengthAndBuffer", "FlagAndHook"])
 def test_a_kill_in_a_pipeline_keeps_the_result(agent, layer):
     spec = spec_of(layer, "SingleCall", strategy="pipeline")
     assert play(agent, spec, Kill(0, step=3)).digest == undisturbed(agent, spec).digest

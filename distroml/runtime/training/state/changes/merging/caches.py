@@ -7,10 +7,11 @@ one part without the other would leave a stale table, or register the hook twice
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.reading import Findings
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.changes.terms import Key
 
@@ -24,27 +25,35 @@ def index_guards(places: Iterable[Place]) -> dict[Key, list[Place]]:
     return guards
 
 
-def with_local_setup(inferred: Mapping[Key, Place], constants: Container[Key]) -> dict[Key, Place]:
+def with_local_setup(
+    inferred: Mapping[Key, Place], constants: Mapping[Key, Findings]
+) -> dict[Key, Place]:
     """Return ``inferred`` with all parts of a layer's lazy setup left to each worker, as under DDP.
 
     Args:
-        constants: the attributes that only one layer assigns, with a value that does not depend on training.
+        constants: the attributes to which a layer assigns a constant under a condition, with that layer's findings.
     """
     places, guards = dict(inferred), index_guards(inferred.values())
-
-    def can_be_set_again(key: Key) -> bool:
-        place = inferred.get(key)
-        is_constant = key in constants and len(guards[key]) == 1
-        return place is not None and (place.is_cache or is_constant or not place.is_used)
-
-    for key, place in inferred.items():
-        is_hook_flag = key in constants and type(place.value) is bool and None in place.guards
-        if is_hook_flag and all(map(can_be_set_again, _guarded_by(place))):
-            places[key] = _as_cache(place)
-    for key in filter(guards.__contains__, inferred):
-        if key in constants and all(places[guard.key].is_cache for guard in guards[key]):
-            places[key] = _as_cache(places[key])
+    for key, found in constants.items():
+        if _guards_only_hooks(inferred[key], found, inferred):
+            places[key] = _as_cache(replace(inferred[key], guards=(*inferred[key].guards, None)))
+    for key in filter(guards.__contains__, constants):
+        if all(places[guard.key].is_cache for guard in guards[key]):
+            # A number may record that the cache has ever grown, which a new worker cannot tell from its inputs.
+            has_history = places[key].holds_number and not places[key].guards
+            places[key] = _as_cache(replace(places[key], keeps_samples=has_history))
     return places
+
+
+def _guards_only_hooks(flag: Place, found: Findings, places: Mapping[Key, Place]) -> bool:
+    """Return whether the code under a flag registers hooks, and at most stores their handles.
+
+    A new worker runs that code again. It must not do so if the code may also initialize or copy weights.
+    """
+    if type(flag.value) is not bool or flag.key not in found.hook_guards:
+        return False
+    written = (key and places.get(key) for key in found.effects.get(flag.key, ()))
+    return all(place and not place.is_used for place in written)
 
 
 def buffer_caches(places: Mapping[Key, Place]) -> list[list[Place]]:

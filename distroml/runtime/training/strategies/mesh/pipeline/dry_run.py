@@ -6,8 +6,8 @@ computed, and the stages together must compute what the model does.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules.hooks import remove_hooks
 from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers
@@ -92,13 +93,8 @@ def _run(
         torch.set_grad_enabled(False)
         while waiting:
             entered.enter_context(waiting.pop(0))
-        first_hook = RemovableHandle.next_id
-        try:
+        with _without_new_hooks(model):
             outputs = forward(*args, **kwargs)
-        finally:
-            # The layers' attributes are restored, so a layer that has registered a hook will do so again.
-            if arithmetic_flags.keeps_caches_whole():
-                remove_hooks(model, first_hook)
         result.outputs = [tensor.clone() for tensor in _dense_leaves(outputs)]
         return outputs
 
@@ -115,6 +111,23 @@ def _run(
     ):
         train_step(on_loss)
     return result
+
+
+@contextmanager
+def _without_new_hooks(model: nn.Module) -> Iterator[None]:
+    """Remove the hooks that the block registers under a layer's flag, since the dry run resets that flag."""
+    places = places_of(model) if arithmetic_flags.keeps_caches_whole() else None
+    flags = {
+        place: place.value
+        for place in (places.all.values() if places else ())
+        if None in place.guards and isinstance(place.owner, nn.Module)
+    }
+    first_hook = RemovableHandle.next_id
+    try:
+        yield
+    finally:
+        if any(flag.value is not before for flag, before in flags.items()):
+            remove_hooks(model, first_hook)
 
 
 def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
