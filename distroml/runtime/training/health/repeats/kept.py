@@ -96,10 +96,8 @@ class ValueBackup:
 
     def add_place(self, place: Place) -> None:
         """Copy an attribute for which ``is_restorable`` holds."""
-        table = place.table
-        value = table[place.name] if place.name in table else _ABSENT  # noqa: SIM401 (TorchScript's has no get)
-        self._undo.append(((), partial(_put_entry, table, place.name, value)))
-        self.add([value])
+        self._undo.append(((), partial(place.bind, place.binding)))
+        self.add([place.binding])
 
     def put_back(self) -> None:
         for _, undo in self._undo:
@@ -166,13 +164,6 @@ def _put_tensor(tensor: Tensor, memory: Tensor, values: Tensor, *, requires_grad
         tensor.detach_()
     tensor.requires_grad_(requires_grad).grad = None
     _put_values(tensor, memory, values)
-
-
-def _put_entry(table: dict[str, Any], name: str, value: Any) -> None:
-    if value is not _ABSENT:
-        table[name] = value
-    elif name in table:
-        del table[name]
 
 
 def _put_member(owner: object, key: members.Key, value: object) -> None:

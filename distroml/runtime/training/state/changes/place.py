@@ -19,6 +19,7 @@ from distroml.runtime.training.torch_compat import buffer_table, non_persistent_
 
 MAX_CACHE_BYTES = 64 * 1024
 """The size above which a non-persistent buffer without a rule is treated as a cache."""
+UNBOUND = object()
 READ_TOO_EARLY = (
     "is used between its update and dist.backward, when it has only one worker's samples"
 )
@@ -69,8 +70,8 @@ class Place:
     """Whether other state is derived from the value after ``dist.backward``."""
     changes_in_evaluation: bool = False
     """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
-    keeps_samples: bool = False
-    """Whether later steps may use batch data stored here, which, unlike a cache, cannot be recomputed."""
+    has_history: bool = False
+    """Whether the value depends on earlier batches, so that a new worker cannot recompute it."""
     is_cache: bool = False
     """Whether any worker can recompute the value, and a step does so only under a condition."""
     is_reset_late: bool = False
@@ -107,6 +108,19 @@ class Place:
         first = getattr(type(self.owner), self.name, None)
         table = self.table  # that of TorchScript has no ``get``
         return table[self.name] if self.name in table else first if is_number(first) else None
+
+    @property
+    def binding(self) -> Any:
+        """The object that the owner holds under this name, or ``UNBOUND`` if it holds none."""
+        table = self.table
+        return table[self.name] if self.name in table else UNBOUND  # noqa: SIM401 (TorchScript's has no get)
+
+    def bind(self, value: Any) -> None:
+        """Make the owner hold ``value`` under this name, or nothing if it is ``UNBOUND``."""
+        if value is not UNBOUND:
+            self.table[self.name] = value
+        elif self.name in self.table:
+            del self.table[self.name]
 
     @property
     def is_buffer(self) -> bool:
@@ -159,8 +173,8 @@ def with_inferred_rule(
     if not steers and _lives_in_one_step(place, changes):
         place = replace(place, rule=Rule.LOCAL, is_reset_late=bool(late) and place.is_used)
         return _as_buffer(place) if place.is_buffer else place
-    place = replace(place, keeps_samples=any(map(_keeps_samples, early)))
-    if rule is Rule.LOCAL and not place.keeps_samples:
+    place = replace(place, has_history=any(map(_keeps_samples, early)))
+    if rule is Rule.LOCAL and not place.has_history:
         place = replace(place, is_cache=all(map(_is_conditional, early)))
     if keeps_old and any(updated(key) in found.used for found, key, _ in early):
         # Running means may be used at once, as BatchNorm's samples are.

@@ -104,17 +104,17 @@ class Places:
                 for place in shared
                 if isinstance(place.value, Tensor)
             }
+        self._guards = index_guards(self.all.values())
         self.buffer_caches = (
-            buffer_caches(self.all) if arithmetic_flags.keeps_caches_whole() else []
+            buffer_caches(self.all, self._guards) if arithmetic_flags.keeps_caches_whole() else []
         )
         """The parts of each cache that spans buffers and attributes of a layer."""
         self.cache_parts = frozenset(part for cache in self.buffer_caches for part in cache)
-        self._guards = index_guards(self.all.values())
         self.local_buffers = frozenset(
             part
             for part in self.cache_parts
             if part.is_buffer and not part.is_saved_buffer
-            if part.is_cache or any(guard.keeps_samples for guard in self.guards_of(part))
+            if part.is_cache or any(guard.has_history for guard in self.guards_of(part))
         )
         """The buffers that each worker rebuilds for its own inputs, so that merging would corrupt them."""
         self.guarded_owners = frozenset(owner_id for owner_id, _ in self._guards)

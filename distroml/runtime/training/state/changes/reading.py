@@ -47,10 +47,12 @@ _OPERATORS: dict[type, str] = {
 }  # fmt: skip
 _GROWING = ("append", "appendleft", "extend", "insert")
 _OF_COLLECTIONS = (*_GROWING, "pop", "popleft", "clear", "update")
-_AROUND_HOOKS = (
+_REPEATABLE = (
     "modules", "named_modules", "children", "parameters", "named_parameters", "enumerate", "isinstance", "partial", "append",
+    "print", "getLogger", "debug", "info", "warn", "warning", "format", "len", "str", "type",
+    "size", "arange", "linspace", "ones", "zeros", "full", "eye", "tril", "triu", "outer", "cos", "sin", "exp",
 )  # fmt: skip
-"""Functions that code commonly calls to register hooks, and that have no hidden effects."""
+"""Functions with which setup code commonly finds layers, logs and builds tables. A new worker may call them again."""
 _CALLING = ("checkpoint", "step", "apply")
 """Functions that call their first argument with the remaining arguments."""
 _UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
@@ -559,7 +561,7 @@ class _Reader:
             rest = terms.opaque(arguments[1:])
             return self.follow(arguments[0].thing, arguments[1:], {}, rest) or rest
         self._note_unread_call(node, name, called, everything)
-        if not (_registers_hook(name) or name in _AROUND_HOOKS):
+        if not (_registers_hook(name) or name in _REPEATABLE):
             self._note_effect(None)
         if isinstance(called, nn.Module):
             self.found.late_objects += [called] * self.is_late

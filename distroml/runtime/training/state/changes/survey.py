@@ -226,8 +226,12 @@ class Survey:
     def _is_lazy_constant(
         self, place: Place, found: Findings, key: Key, changed: Mapping[Key, Any]
     ) -> bool:
-        """Return whether a layer assigns a constant to an attribute, and does so only under a condition."""
-        if place.is_buffer or place.rule is not Rule.ONCE or not place.in_forward:
+        """Return whether a layer conditionally assigns a value that depends on nothing but its input's shape."""
+        if (
+            place.is_buffer
+            or not place.in_forward
+            or not (place.rule is Rule.ONCE or place.is_cache)
+        ):
             return False
         uses = found.early[key].uses
         # The result of a call within a branch counts as a use of the branch's condition.
@@ -272,7 +276,7 @@ class Survey:
                 )
                 guards = ((layer, buffer.name),)
                 yield replace(buffer, rule=Rule.RUNNING)
-                yield replace(length, rule=Rule.LOCAL, keeps_samples=True, guards=guards)
+                yield replace(length, rule=Rule.LOCAL, has_history=True, guards=guards)
 
     def _of_copies(self, places: Mapping[Key, Place]) -> Iterator[tuple[Key, Place]]:
         """Yield the statistics buffers of teacher or averaged models with the rule ``MEAN``.

@@ -15,15 +15,13 @@ from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.shared import Shared
 from distroml.runtime.training.torch_compat import version_of
 
-_ABSENT = object()
-
 
 class _Part:
     """A reference to the value that one buffer or attribute of a cache had at the start of the step."""
 
     def __init__(self, place: Place, *, has_copy: bool) -> None:
         self.place, self._has_copy = place, has_copy
-        self._value = place.table.get(place.name, _ABSENT)
+        self._value = place.binding
         self._first_mark = self._mark()
 
     @property
@@ -32,10 +30,7 @@ class _Part:
         return self._mark() == self._first_mark
 
     def restore(self) -> None:
-        if self._value is _ABSENT:
-            self.place.table.pop(self.place.name, None)
-        else:
-            self.place.table[self.place.name] = self._value
+        self.place.bind(self._value)
 
     def _mark(self) -> object:
         value = self._value

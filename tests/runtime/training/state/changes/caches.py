@@ -1,5 +1,6 @@
 """Layers that keep a cache or a lazy setup in several attributes, and an adapter whose sequence length varies."""
 
+import logging
 from contextlib import ExitStack
 from typing import Any
 
@@ -263,6 +264,25 @@ class FlagAndHook(nn.Module):
         return self.inner(inputs)
 
 
+class HookAndMessage(FlagAndHook):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.is_ready:
+            self.inner.register_forward_hook(lambda *call: call[-1] / 2)
+            print(f"hooked for {len(inputs)} samples")
+            logging.getLogger(__name__).info("hooked %s", type(self.inner))
+            self.is_ready = True
+        return self.inner(inputs)
+
+
+class HookAndTable(FlagAndHook):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.is_ready:
+            self.inner.register_forward_hook(lambda *call: call[-1] / 2)
+            self.cos = angles(8, inputs.shape[2]).cos()
+            self.is_ready = True
+        return self.inner(inputs) * self.cos[: inputs.shape[1]]
+
+
 class HooksInLoop(FlagAndHook):
     def __init__(self) -> None:
         super().__init__()
@@ -320,6 +340,15 @@ class HookAndWeightCopy(FlagAndWeightHook):
             self.first = [weight.detach().clone() for weight in self.parameters()]
             self.is_ready = True
         return inputs * (2 * self.gain - self.first[0])
+
+
+class HookAndTableOfWeights(FlagAndWeightHook):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.is_ready:
+            self.gain.register_hook(torch.nan_to_num)
+            self.first = self.gain.data * torch.ones(inputs.shape[2])
+            self.is_ready = True
+        return inputs * (2 * self.gain - self.first)
 
 
 class FlagAndActivationHook(nn.Module):

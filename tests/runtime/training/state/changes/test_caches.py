@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from distroml.runtime.training.recovery.drift.alignment import align
+from distroml.runtime.training.state import guesses
 from tests.runtime.training.state.changes import caches, kinds
 from tests.runtime.training.strategies.harness import Kill, job, play, undisturbed
 from tests.runtime.training.strategies.sharding.generations import Rank, train
@@ -31,6 +32,8 @@ OWN_LAYERS = [
     "ScaledInPlace",
     "ScaledTable",
     "FlagAndHook",
+    "HookAndMessage",
+    "HookAndTable",
     "HooksInLoop",
     "FlagAndWeightHook",
 ]
@@ -46,7 +49,9 @@ UNEVEN = [
     pytest.param("Uneven", "LongRope", marks=pytest.mark.frameworks),
     pytest.param("Uneven", "DynamicRope", marks=pytest.mark.frameworks),
 ]
-pytestmark = pytest.mark.usefixtures("warning_job")
+WARNED = ("LongRope", "HooksInLoop")
+"""The layers that get a warning, although their result is right in these tests. All others must pass in strict mode."""
+pytestmark = pytest.mark.usefixtures("strict_job")
 
 
 def adapter_with(layer, adapter="Lengthening"):
@@ -84,6 +89,7 @@ def assert_as_plain(kind, weights, accumulate=1):
 @pytest.mark.integration
 @pytest.mark.parametrize("layer", LAYERS)
 def test_shards_micro_batches_and_a_resume_match_plain_pytorch(layer):
+    guesses.begin_job(is_strict=layer not in WARNED)
     kind, fields = adapter_with(layer), {"hyperparameters": {"accumulate": 2}}
     trained = None
     for ranks, steps in ((1, 3), (2, 5), (1, STEPS)):
@@ -99,7 +105,9 @@ def test_state_that_guards_a_temporary_hook_is_saved(kind):
     assert_as_plain(kind, resumed.state.tensors)
 
 
-@pytest.mark.parametrize("layer", ["HookAndInitialization", "HookAndWeightCopy"])
+@pytest.mark.parametrize(
+    "layer", ["HookAndInitialization", "HookAndWeightCopy", "HookAndTableOfWeights"]
+)
 def test_a_resume_does_not_repeat_a_setup_that_does_more_than_register_a_hook(layer):
     kind = adapter_with(layer)
     resumed = train(kind, 2, steps=STEPS, before=train(kind, 2, steps=3))
@@ -115,6 +123,7 @@ def test_a_hook_that_a_step_leaves_gets_one_warning(capfd):
     ("adapter", "strategy"), [("Uneven", "data_parallel"), ("SingleCall", "pipeline")]
 )
 def test_a_persistent_cache_that_may_not_match_its_length_gets_a_warning(adapter, strategy, capfd):
+    guesses.begin_job(is_strict=False)
     train(
         adapter_with("PersistentFrequencies", adapter),
         2,
@@ -127,6 +136,7 @@ def test_a_persistent_cache_that_may_not_match_its_length_gets_a_warning(adapter
 @pytest.mark.integration
 @pytest.mark.parametrize(("adapter", "layer"), UNEVEN)
 def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
+    guesses.begin_job(is_strict=layer not in WARNED)
     kind = adapter_with(layer, adapter)
     spec = loops.spec_of(resources={"workers": 2})
     ranks = [Rank(kind, spec) for _ in range(2)]
@@ -148,6 +158,8 @@ def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
     "layer", ["ScaledFrequencies", "ScaledByPositions", "FlagAndHook", "SetAndHook", *ROPE]
 )
 def test_a_pipeline_matches_plain_pytorch(layer):
+    # A pipeline warns of caches that depend on earlier batches, because it cannot restore them.
+    guesses.begin_job(is_strict=layer not in (*WARNED, "ScaledByPositions", "DynamicRope"))
     kind = adapter_with(layer, "SingleCall")
     trained = train(kind, 2, steps=STEPS, distributed={"strategy": "pipeline"})
     assert_as_plain(kind, trained.state.tensors)
@@ -160,7 +172,7 @@ def spec_of(layer, adapter="Lengthening", accumulate=1, **fields):
         entrypoint=f"{caches.__name__}:{adapter}",
         hyperparameters={"batch_size": 16, "accumulate": accumulate},
         model_options={"layer": layer},
-        strict=False,
+        strict=layer not in WARNED,
         **fields,
     )
 

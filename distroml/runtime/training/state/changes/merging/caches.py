@@ -31,34 +31,42 @@ def with_local_setup(
     """Return ``inferred`` with all parts of a layer's lazy setup left to each worker, as under DDP.
 
     Args:
-        constants: the attributes to which a layer assigns a constant under a condition, with that layer's findings.
+        constants: the attributes that a layer conditionally sets to a constant or to a table for its input's shape, with
+            that layer's findings.
     """
     places, guards = dict(inferred), index_guards(inferred.values())
-    for key, found in constants.items():
-        if _guards_only_hooks(inferred[key], found, inferred):
+    tables = {key for key in constants if inferred[key].is_cache}
+    unused = {key for key, place in inferred.items() if not place.is_used}
+    others = [key for key in constants if key not in tables]
+    for key in others:
+        if _guards_repeatable_hooks(inferred[key], constants[key], tables, unused):
             places[key] = _as_cache(replace(inferred[key], guards=(*inferred[key].guards, None)))
-    for key in filter(guards.__contains__, constants):
+    for key in filter(guards.__contains__, others):
         if all(places[guard.key].is_cache for guard in guards[key]):
             # A number may record that the cache has ever grown, which a new worker cannot tell from its inputs.
             has_history = places[key].holds_number and not places[key].guards
-            places[key] = _as_cache(replace(places[key], keeps_samples=has_history))
+            places[key] = _as_cache(replace(places[key], has_history=has_history))
     return places
 
 
-def _guards_only_hooks(flag: Place, found: Findings, places: Mapping[Key, Place]) -> bool:
-    """Return whether the code under a flag registers hooks, and at most stores their handles.
+def _guards_repeatable_hooks(
+    flag: Place, found: Findings, tables: set[Key], unused: set[Key]
+) -> bool:
+    """Return whether the code under a flag registers hooks, and writes only ``tables`` and ``unused`` attributes.
 
     A new worker runs that code again. It must not do so if the code may also initialize or copy weights.
     """
     if type(flag.value) is not bool or flag.key not in found.hook_guards:
         return False
-    written = (key and places.get(key) for key in found.effects.get(flag.key, ()))
-    return all(place and not place.is_used for place in written)
+    written = found.effects.get(flag.key, set())
+    # The flag of a table counts as used wherever the table is.
+    return written - unused <= ({flag.key, *tables} if written & tables else set())
 
 
-def buffer_caches(places: Mapping[Key, Place]) -> list[list[Place]]:
+def buffer_caches(
+    places: Mapping[Key, Place], guards: Mapping[Key, list[Place]]
+) -> list[list[Place]]:
     """Return the parts of each cache that a layer keeps in buffers, and describes in attributes such as a length."""
-    guards = index_guards(places.values())
     by_owner: dict[int, dict[Key, Place]] = defaultdict(dict)
     for key, place in places.items():
         if place.is_cache or place.guards or key in guards:

@@ -109,7 +109,7 @@ class Roles:
             # A new process gets the flag that marks the cache as filled, so it would never fill its own.
             return Role.UNSAVED
         if place.rule is Rule.LOCAL and not (
-            place.is_declared or (place.keeps_samples and place.is_used)
+            place.is_declared or (place.has_history and place.is_used)
         ):
             # A list that is appended to looks like a log, but if training also reads it, it is a replay buffer.
             is_pool = place.is_used and held.kind == "container" and "append" in held.defines
@@ -117,7 +117,7 @@ class Roles:
         if places.is_own(place):
             return Role.UNSAVED
         if place in places.local_buffers and any(
-            guard.keeps_samples for guard in places.guards_of(place)
+            guard.has_history for guard in places.guards_of(place)
         ):
             return Role.UNSAVED  # like the length that describes it
         if place.is_shared or place.is_buffer:

@@ -183,7 +183,7 @@ class Tracker:
         try:
             changed = self.inventory.changed({*self.tracked, *self._scratch})
             before, self._hooks = self._hooks, len(self.inventory.hooks())
-            self._hooked = self.inventory.newly_hooked()
+            self._hooked = [] if self._has_warned_of_hooks else self.inventory.newly_hooked()
         except Exception as error:
             self.failure = f"{type(error).__name__}: {error}"
             return []
@@ -205,7 +205,7 @@ class Tracker:
             (scratch, "caches, logs or values of one step"),
         ):
             if addresses:
-                text = f"taken for {what}, and not restored after a failure: {named(addresses)}"
+                text = f"taken for {what}, which may not be restored after a failure: {named(addresses)}"
                 guesses.decided(text, text)
         return [address for address in new if address in self.tracked]
 
