@@ -39,6 +39,7 @@ from distroml.runtime.training.health.repeats.effects import SideEffects
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state import arithmetic_flags, guesses
+from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.initialization.initial_weights import (
     OtherWeights,
     first_weights_of,
@@ -147,6 +148,8 @@ class Prepared:
             around = derived.first_set_up() if self.run is None else derived.later_set_up()
         with around:
             self.adapter.set_up(dist)
+        if self.run is None and (places := places_of(self.fresh.model)):
+            places.record_initial_buffers()  # set_up may have allocated some
 
     def note_settings(self) -> None:
         """Record the job's initial settings once, after the first ``set_up`` and before any state is loaded."""

@@ -68,6 +68,7 @@ from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.recovery.variables import VARIABLE_FLAGS
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
+from distroml.runtime.training.state.modules.model_state import cache_paths
 from distroml.runtime.training.state.serialization import model_sha256, with_model
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
@@ -291,7 +292,8 @@ class StateRecovery(RecoveryExecutor):
         blob, fresh = self._adopted(blob), Run(self._prepared.fresh).blob(strategy)
         check_same_model(model_of(blob), model_of(fresh), checkpoint, self._suspects(manifest))
         if self._join.weights_only:
-            self._ensure_run().take(strategy, with_model(fresh, blob), 0)
+            caches = cache_paths(self._prepared.fresh.model)
+            self._ensure_run().take(strategy, with_model(fresh, blob, caches), 0)
         elif (continuation := self._continuation(blob)) is not None:
             self._ensure_run().take(strategy, continuation.blob, manifest.step)
             continuation.apply(strategy, self._ensure_run())

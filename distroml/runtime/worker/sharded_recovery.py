@@ -37,6 +37,7 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.holdings import Handover, disputed_among, losing_a_witness
 from distroml.runtime.training.recovery.state_transfer import ReceivedState
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
+from distroml.runtime.training.state.modules.model_state import cache_paths
 from distroml.runtime.training.state.serialization import contents_of, with_model
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
@@ -229,7 +230,8 @@ class ShardedRecovery(StateRecovery):
             piece: read(piece, continuation) for piece in self._layout.held_by(self._group.rank)
         }
         if weights_only:
-            common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
+            fresh, caches = Run(prepared.fresh).blob(strategy), cache_paths(prepared.fresh.model)
+            common, step = with_model(fresh, common, caches), 0
         elif is_own:
             check_unchanged(common.values, step)
         elif continuation is not None:

@@ -6,7 +6,7 @@ nested in values are stored with the other tensors, under the prefix ``values/``
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
@@ -23,6 +23,8 @@ from distroml.runtime.checkpoint.format.manifest import (
 from distroml.runtime.training.state import lr_schedule, optimizer_state
 from distroml.runtime.training.state.adapter_state import LATE, Carried
 from distroml.runtime.training.state.changes import saved as saved_attributes
+from distroml.runtime.training.state.changes.contents import OF_ATTRIBUTES
+from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules import model_state
 from distroml.runtime.training.state.modules.module_names import parameters_by_name, plain_names
 from distroml.runtime.training.state.train_state import (
@@ -155,9 +157,23 @@ def contents_of(blob: StateBlob) -> set[str]:
     return carried | {name for name in blob.tensors if not name.startswith(STRATEGY_PREFIX)}
 
 
-def with_model(state: StateBlob, other: StateBlob) -> StateBlob:
-    """Return ``state`` with the model tensors and extra state of ``other``, but not its choice of frozen layers."""
-    about = model_state.contents(other.values.get("model", {}))
+def cache_names(state: TrainState) -> set[str]:
+    """Return the serialized names of the layers' cached tensors, which are valid only with the values of the same blob."""
+    places = places_of(state.model)
+    if places is None:
+        return set()
+    names = [model_state.INSIDE + path for path in places.unlisted_caches]
+    names += [OF_ATTRIBUTES + part.path for part in places.cache_parts if not part.is_buffer]
+    return {VALUES_PREFIX + name for name in names}
+
+
+def with_model(state: StateBlob, other: StateBlob, caches: Container[str] = ()) -> StateBlob:
+    """Return ``state`` with the model tensors and extra state of ``other``, but not its choice of frozen layers.
+
+    Args:
+        caches: the paths of the buffers to leave out, since the lengths that describe them are left out too.
+    """
+    about = model_state.contents(other.values.get("model", {}), caches)
     inside = VALUES_PREFIX + model_state.INSIDE
     tensors = {
         name: tensor

@@ -134,7 +134,7 @@ class RunningStatistics:
         self._modules, self._counts = modules, _counts(modules)
         self._extra = [module for module in modules.values() if _has_extra_state(module)]
         separate_frequencies(modules.values())
-        self._lay_out(list(shared_of(modules, self._places)))
+        self._lay_out(list(shared_of(modules, self._places, for_layout=True)))
 
     def _lay_out(self, entries: list[Shared]) -> None:
         """Classify the values, and compute the layout of their packed bytes."""
@@ -172,7 +172,7 @@ class RunningStatistics:
         self._second.begin_step()
         self._collectives_before = self._collectives()
         self._remembered, self._parts, self._all_before = self._shared, [], None
-        self._caches = CacheSnapshot(self._places, self._shared)
+        self._caches = CacheSnapshot(self._places.buffer_caches if self._places else (), self._all)
         self._forms_before = [
             (entry, _in_present_form(entry))
             for entry in self._not_caches
@@ -372,7 +372,10 @@ class RunningStatistics:
             self._lay_out(now)
 
     def _reshaped(self) -> list[Shared]:
-        return [entry for entry in self._not_caches if entry.is_reshaped]
+        reshaped = (entry for entry in self._not_caches if entry.is_reshaped)
+        return [
+            entry for entry in reshaped if not (entry.is_in_cache and entry.place.value is None)
+        ]
 
     def _status(self) -> Tensor:
         if self.size_bytes == self._value_bytes:

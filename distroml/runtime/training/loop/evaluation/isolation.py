@@ -16,12 +16,14 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.state import lr_schedule
+from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.changes.shared import Shared, shared_of
 from distroml.runtime.training.state.changes.snapshot import Snapshot
 from distroml.runtime.training.state.modules import modes
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of, schedulers_of
 from distroml.runtime.training.state.values.plain_values import Aside
+from distroml.runtime.training.step.undo.caches import CacheSnapshot
 from distroml.runtime.training.step.undo.log import UndoLog
 from distroml.runtime.training.torch_compat import NormBase, buffer_table
 
@@ -62,6 +64,7 @@ def _log_side_effects(state: TrainState) -> UndoLog:
     undo = UndoLog()
     for shared, values in _counted(state.model):
         undo.push(partial(shared.put, values))
+    undo.push(CacheSnapshot(_persistent_caches(state.model)).restore)
     for module in _moving(state.model):
         undo.push(_Statistics(module).restore)
     undo.push(lambda: _release_from_inference(state.model.modules()))
@@ -114,6 +117,14 @@ def _counted(model: nn.Module) -> list[tuple[Shared, Tensor]]:
         and shared.place.changes_early
         and not shared.place.changes_in_evaluation
     ]
+
+
+def _persistent_caches(model: nn.Module) -> list[list[Place]]:
+    """Return the caches with a persistent buffer, which must be the same on all workers in the next checkpoint."""
+    places = places_of(model)
+    if places is None or places.adapter.spec.resources.workers == 1:
+        return []
+    return [cache for cache in places.buffer_caches if any(part.is_saved_buffer for part in cache)]
 
 
 class _Statistics:

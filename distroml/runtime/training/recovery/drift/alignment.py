@@ -25,8 +25,7 @@ from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.recovery.holdings import Held, held_in
 from distroml.runtime.training.recovery.state_transfer import ROUND_BYTES
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
-from distroml.runtime.training.state.changes.places import places_of
-from distroml.runtime.training.state.modules.model_state import INSIDE
+from distroml.runtime.training.state.serialization import cache_names
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, param_groups_of
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
@@ -182,14 +181,10 @@ def _holdings(
     tensors: dict[str, list[Held]] = defaultdict(list)
     copies: dict[str, Copy] = {}
     blobs = {COMMON: common, **strategy.give(state)}
-    places = places_of(state.model)
-    # Another rank's cache would not match the length that this rank has stored with it.
-    local = (
-        {f"{VALUES_PREFIX}{INSIDE}{place.path}" for place in places.local_buffers} if places else ()
-    )
+    caches = cache_names(state)
     for entry in sorted(held_in(blobs, USER_PREFIX), key=lambda entry: entry.piece not in owned):
         name, tensor = entry.whole_name, entry.tensor
-        if name in local:
+        if name in caches:
             continue
         key = f"'{entry.name}' ({tensor.dtype}{list(tensor.shape)})"
         digest = blake3(tensor_view(tensor)).digest(HASH_BYTES)

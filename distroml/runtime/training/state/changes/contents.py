@@ -21,6 +21,8 @@ MAX_NESTING = 4
 MAX_MEMBERS = 1024
 """The length above which a collection is assumed to hold data and is not searched in full."""
 MAX_MARKED_BYTES = 1024 * 1024
+OF_ATTRIBUTES = "attributes/"
+"""The prefix of the names under which the tensors in attributes are saved."""
 MODULE_OWN = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
@@ -90,5 +92,5 @@ def keeps_own_sums(thing: object) -> bool:
 
 def plain_form(place: Place, aside: Aside) -> tuple[Any, Aside]:
     """Encode an attribute's value as JSON data, and return it with its tensors under the prefix of ``aside``."""
-    own = Aside(f"{aside.prefix}attributes/")
+    own = Aside(aside.prefix + OF_ATTRIBUTES)
     return to_plain(place.value, place.path, own), own

@@ -17,10 +17,17 @@ from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.changes.contents import keeps_own_sums, mark_of
 from distroml.runtime.training.state.changes.merging.caches import buffer_caches, index_guards
 from distroml.runtime.training.state.changes.merging.certainty import withdraw_uncertain_rules
-from distroml.runtime.training.state.changes.place import Form, Place, form_of, with_declared_rule
+from distroml.runtime.training.state.changes.place import (
+    MAX_CACHE_BYTES,
+    Form,
+    Place,
+    form_of,
+    with_declared_rule,
+)
 from distroml.runtime.training.state.changes.rules import DECLARED, Rule
 from distroml.runtime.training.state.changes.survey import Survey
 from distroml.runtime.training.state.changes.terms import Key
+from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 _OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
 """The buffers of normalization layers. They are matched by name, since a scripted layer loses its class."""
@@ -117,6 +124,18 @@ class Places:
             if part.is_cache or any(guard.has_history for guard in self.guards_of(part))
         )
         """The buffers that each worker rebuilds for its own inputs, so that merging would corrupt them."""
+        self.unlisted_caches = frozenset(
+            place.path
+            for place in self.all.values()
+            if arithmetic_flags.keeps_caches_whole()
+            and place.is_buffer
+            and not place.is_saved_buffer
+            if place.is_cache or place in self.local_buffers
+        )
+        """The paths of the non-persistent buffers that are caches, with or without a length."""
+        self.initial_buffers: dict[Key, Tensor | None] = {}
+        """The non-persistent buffers before any step resized them, with None for those that are not exchanged."""
+        self.record_initial_buffers()
         self.guarded_owners = frozenset(owner_id for owner_id, _ in self._guards)
         """The ids of the objects with an attribute that is assigned under a condition on another one."""
         self.hides_collectives = any(finding.takes_group for finding in survey.findings)
@@ -156,6 +175,19 @@ class Places:
     def is_own(self, place: Place) -> bool:
         """Return whether each worker keeps its own value of ``place``, which is never merged."""
         return place.rule is Rule.LOCAL or place.is_per_worker or place.path in self.differing
+
+    def record_initial_buffers(self) -> None:
+        """Set ``initial_buffers``. Call this only before the first step, and before any state is loaded."""
+        for module in self.model.modules() if arithmetic_flags.keeps_caches_whole() else ():
+            for name, tensor in buffer_table(module).items():
+                if name not in non_persistent_buffers(module) or nn.parameter.is_lazy(tensor):
+                    continue
+                place = self.get(module, name)
+                self.initial_buffers[id(module), name] = None
+                if tensor is not None and (
+                    tensor.nbytes <= MAX_CACHE_BYTES or (place and place.is_shared)
+                ):
+                    self.initial_buffers[id(module), name] = tensor.detach()
 
     def reset_late_buffers(self) -> None:
         """Reset ``late_buffers`` to those found in the source, so that old ranks agree with newly joined ones."""

@@ -220,12 +220,32 @@ class _Digest(Shared):
         """Do nothing, because each worker keeps its own value."""
 
 
-def shared_of(modules: Mapping[str, nn.Module], places: Places | None) -> Iterator[Shared]:
-    """Yield the values that shards exchange: buffers other than large caches, and shared attributes."""
+def _in_layout(module: nn.Module, name: str, places: Places) -> Tensor | None:
+    """Return the tensor that stands for a buffer in the exchange, or None if the buffer is left out."""
+    current = buffer_table(module)[name]
+    initial = places.initial_buffers.get((id(module), name), current)
+    if current is None or not current.nbytes:
+        place = places.get(module, name)
+        if place and place.is_saved_buffer and place in places.cache_parts:
+            # Once it is filled, it is merged like any persistent buffer with a new shape.
+            return torch.zeros(1, dtype=torch.uint8, device=places.adapter.device)
+        return initial
+    return current if initial is not None and initial.shape == current.shape else initial
+
+
+def shared_of(
+    modules: Mapping[str, nn.Module], places: Places | None, *, for_layout: bool = False
+) -> Iterator[Shared]:
+    """Yield the values that shards exchange: buffers other than large caches, and shared attributes.
+
+    Args:
+        for_layout: describe each buffer in a shape on which all ranks agree, even if their caches differ in size.
+    """
     forms = places.forms if places else {}
     inside = {id(module) for module in modules.values()}
     for prefix, module in modules.items():
-        for name, tensor in buffer_table(module).items():
+        for name, current in buffer_table(module).items():
+            tensor = _in_layout(module, name, places) if places and for_layout else current
             rule = places.rule_of_buffer(module, name) if places else Rule.RUNNING
             if tensor is None or not tensor.nbytes or rule is Rule.LOCAL:
                 continue

@@ -15,7 +15,10 @@ from torch.optim import Optimizer
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import source
 from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
-from distroml.runtime.training.state.changes.merging.caches import with_local_setup
+from distroml.runtime.training.state.changes.merging.caches import (
+    with_local_setup,
+    with_matching_lengths,
+)
 from distroml.runtime.training.state.changes.place import (
     Change,
     Place,
@@ -140,7 +143,7 @@ class Survey:
             if len(by) == 1 and self._is_lazy_constant(places[key], *by[0], changes):
                 constants[key] = known[0].found
         if arithmetic_flags.keeps_caches_whole():
-            places = with_local_setup(places, constants)
+            places = with_matching_lengths(with_local_setup(places, constants), self._findings)
             places |= {place.key: place for place in self._of_dynamic_rope()}
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):

@@ -8,7 +8,7 @@ jobs there are none.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -109,15 +109,29 @@ def added(model: nn.Module, built: AsBuilt) -> list[str]:
     return sorted(_forms(model, plain_names(model)).keys() - built.forms.keys())
 
 
-def apply_forms(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> None:
-    """Restore the dtypes, shapes and strides of the model's tensors. Their values must be loaded afterwards."""
+def apply_forms(
+    model: nn.Module, built: AsBuilt, changed: dict[str, Any], unlisted_names: Container[str] = ()
+) -> None:
+    """Restore the dtypes, shapes and strides of the model's tensors. Their values must be loaded afterwards.
+
+    Args:
+        unlisted_names: the tensors outside of the ``state_dict`` for which there are values to load.
+    """
     plain = plain_names(model)
     saved = {name: Form(form[0], *map(tuple, form[1:])) for name, form in changed.items()}
     owners = dict(model.named_modules())
     wanted = {**built.forms, **saved}
     for name, tensor in list(tensors_of(model)):
         form = wanted.get(plain(name))
-        if form is not None and form != _form(tensor):
+        if form is None or form == _form(tensor):
+            continue
+        # A state has no values for an unlisted tensor that is as it was built, so a table that has grown here stays.
+        has_values = (
+            plain(name) in saved
+            or plain(name) not in built.unlisted
+            or plain(name) in unlisted_names
+        )
+        if has_values:
             tensor.data = _empty(form, tensor.device)
     for path, owner in owners.items():
         for leaf, buffer in buffer_table(owner).items():

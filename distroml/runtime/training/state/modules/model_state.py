@@ -3,13 +3,14 @@ leaves out."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules import as_built
 from distroml.runtime.training.state.modules.as_built import AsBuilt
 from distroml.runtime.training.state.modules.module_names import fitted, plain_names
@@ -35,10 +36,11 @@ def dump(
     entries = {plain(name): entry for name, entry in listed.items()}
     tensors = {name: entry for name, entry in entries.items() if isinstance(entry, Tensor)}
     extra = {name: entry for name, entry in entries.items() if not isinstance(entry, Tensor)}
+    caches = cache_paths(model)  # the rank that loads the state may have rebuilt its own
     left_out = {
         name: tensor.detach()
         for name, tensor in as_built.unlisted(model, listed, plain).items()
-        if as_built.fingerprint(tensor) != built.unlisted.get(name)
+        if name in caches or as_built.fingerprint(tensor) != built.unlisted.get(name)
     }
     values = {
         EXTRA: {name: to_plain(entry, INSIDE + name, aside) for name, entry in extra.items()},
@@ -50,9 +52,22 @@ def dump(
     return tensors, {what: value for what, value in values.items() if value}
 
 
-def contents(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the learned part of the values from ``dump``, without the training settings."""
-    return {what: value for what, value in values.items() if what != CHANGED}
+def cache_paths(model: nn.Module) -> frozenset[str]:
+    """Return the paths of the non-persistent buffers that are known to be caches."""
+    places = places_of(model)
+    return places.unlisted_caches if places else frozenset()
+
+
+def contents(values: Mapping[str, Any], caches: Container[str] = ()) -> dict[str, Any]:
+    """Return the learned part of the values from ``dump``, without the training settings and the ``caches``."""
+    learned = {
+        name: entry for name, entry in values.get(UNLISTED, {}).items() if name not in caches
+    }
+    return {
+        what: value
+        for what, value in {**values, UNLISTED: learned}.items()
+        if value and what != CHANGED
+    }
 
 
 def load(
@@ -69,7 +84,7 @@ def load(
     """
     separate_frequencies(model.modules())
     changed = values.get(CHANGED, {})
-    as_built.apply_forms(model, built, changed.get("forms", {}))
+    as_built.apply_forms(model, built, changed.get("forms", {}), values.get(UNLISTED, ()))
     device = next((tensor.device for _, tensor in as_built.tensors_of(model)), None)
     extra = {
         name: from_plain(entry, aside, device) for name, entry in values.get(EXTRA, {}).items()
@@ -92,8 +107,9 @@ def load(
     }
     with torch.no_grad():
         for name, tensor in as_built.tensors_of(model):
-            if plain(name) in left_out:
-                saved = left_out[plain(name)]
+            saved = left_out.get(plain(name))
+            # Another job's weights come without forms, so a table that has grown there may not fit.
+            if saved is not None and saved.shape == tensor.shape:
                 once(tensor).copy_(once(saved, tensor.stride()))
     as_built.apply_flags(model, built, changed)
 

@@ -11,7 +11,6 @@ from collections.abc import Hashable, Sequence
 from torch import Tensor
 
 from distroml.runtime.training.state.changes.place import Place, form_of
-from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.shared import Shared
 from distroml.runtime.training.torch_compat import version_of
 
@@ -45,11 +44,13 @@ class CacheSnapshot:
     """References to the layers' caches at the start of a step.
 
     Args:
+        caches: the parts of each cache.
         copied: the values whose elements the caller restores from its own copies.
     """
 
-    def __init__(self, places: Places | None = None, copied: Sequence[Shared] = ()) -> None:
-        caches = places.buffer_caches if places else []
+    def __init__(
+        self, caches: Sequence[Sequence[Place]] = (), copied: Sequence[Shared] = ()
+    ) -> None:
         with_copy = {entry.place for entry in copied if not entry.is_reshaped} if caches else ()
         self._caches = [
             [_Part(place, has_copy=place in with_copy) for place in cache] for cache in caches

@@ -2,12 +2,14 @@
 
 import logging
 from contextlib import ExitStack
+from functools import partial
+from operator import methodcaller
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from tests.runtime.training.state.changes.kinds import Base
+from tests.runtime.training.state.changes.kinds import Base, points
 
 
 def angles(length: int, width: int = 8) -> Tensor:
@@ -163,6 +165,155 @@ class ResizedInPlace(LengthAndBuffer):
             self.length = inputs.shape[1]
             self.cos.data = angles(self.length).cos()
         return inputs * self.cos.clone()
+
+
+class ReturnedTables(LengthAndTable):
+    """A layer that assigns its table again in every call, from the method that maintains it."""
+
+    def table(self, length: int) -> Tensor:
+        if length != self.length:
+            self.length, self.cos = length, angles(length).cos()
+        return self.cos
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self.cos = self.table(inputs.shape[1])
+        return inputs * self.cos
+
+
+class OnlyBuffer(nn.Module):
+    is_persistent = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("cos", None, persistent=self.is_persistent)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.cos is None or len(self.cos) != inputs.shape[1]:
+            self.cos = angles(inputs.shape[1]).cos()
+        return inputs * self.cos
+
+
+class OnlyPersistentBuffer(OnlyBuffer):
+    is_persistent = True
+
+
+class LengthInBuffer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("length", torch.tensor(0), persistent=False)
+        self.register_buffer("cos", None, persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if inputs.shape[1] != self.length.item():
+            self.length.fill_(inputs.shape[1])
+            self.cos = angles(inputs.shape[1]).cos()
+        return inputs * self.cos
+
+
+class LengthFromMaximum(LengthAndBuffer):
+    def forward(self, inputs: Tensor) -> Tensor:
+        last = inputs.isfinite().cumsum(1).max()
+        if last > self.length:
+            self.fill(last)
+        return inputs * self.cos[: inputs.shape[1]]
+
+
+class PersistentToMaximum(LengthFromMaximum):
+    def fill(self, length: int) -> None:
+        self.length = length
+        self.register_buffer("cos", angles(length).cos())
+
+
+class HiddenCache(LengthAndBuffer):
+    """A layer that rebuilds its table in a way that the source does not show."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if len(self.cos) != inputs.shape[1]:
+            methodcaller("register_buffer", "cos", angles(inputs.shape[1]).cos(), False)(self)
+        return inputs * self.cos
+
+
+class Rows(nn.Module):
+    """A preallocated table whose first rows are filled on demand. Its source does not show that ``count`` is a shape."""
+
+    def __init__(self, capacity: int, *, persistent: bool = False) -> None:
+        super().__init__()
+        self.filled = 0
+        self.register_buffer("cos", torch.zeros(capacity, 8), persistent=persistent)
+
+    def mark_filled(self, count: int) -> None:
+        self.filled = count
+
+    def forward(self, count: int) -> Tensor:
+        if count <= self.filled:
+            return self.cos[:count].clone()
+        self.cos[:count] = rows = angles(count).cos()
+        self.mark_filled(count)
+        return rows
+
+
+class RowsCountedInBuffer(Rows):
+    def __init__(self, capacity: int) -> None:
+        super().__init__(capacity)
+        del self.filled
+        self.register_buffer("filled", torch.tensor(0), persistent=False)
+
+    def mark_filled(self, count: int) -> None:
+        self.filled.copy_(count)
+
+
+class Preallocated(nn.Module):
+    build_rows = staticmethod(partial(Rows, 16))
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows = self.build_rows()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs * self.rows(inputs.shape[1])
+
+
+class PreallocatedLarge(Preallocated):
+    build_rows = staticmethod(partial(Rows, 8192))
+
+
+class PreallocatedPersistent(Preallocated):
+    build_rows = staticmethod(partial(Rows, 8192, persistent=True))
+
+
+class PreallocatedBuffers(Preallocated):
+    build_rows = staticmethod(partial(RowsCountedInBuffer, 8192))
+
+
+class Uncached(nn.Module):
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs * angles(inputs.shape[1]).cos()
+
+
+class AllCached(nn.Module):
+    """The sum of several layers that each compute what ``Uncached`` does."""
+
+    kinds = (
+        LengthAndBuffer,
+        PrivateLength,
+        ReturnedTables,
+        OnlyBuffer,
+        LengthInBuffer,
+        Preallocated,
+        PreallocatedLarge,
+        PreallocatedBuffers,
+    )
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(kind() for kind in self.kinds)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return sum(layer(inputs) for layer in self.layers) / len(self.layers)
+
+
+class NoneCached(AllCached):
+    kinds = (Uncached,) * len(AllCached.kinds)
 
 
 class ScaledFrequencies(nn.Module):
@@ -410,6 +561,23 @@ class Uneven(Lengthening):
 
     def lengths(self, dist: Any) -> tuple[int, ...]:
         return tuple(length + dist.shard for length in LENGTHS[dist.step])
+
+
+class UnevenSingleCall(Uneven):
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"0": "colwise_gather"}
+
+    def lengths(self, dist: Any) -> tuple[int, ...]:
+        return super().lengths(dist)[:1]
+
+
+class Evaluating(Uneven):
+    """An adapter that evaluates on longer inputs than it trains on, with another length on each rank."""
+
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        with torch.inference_mode():
+            inputs = points()[:][0][:, None].repeat(1, 12 + dist.rank, 1)
+            return {"mean": float(state.module(inputs).mean())}
 
 
 class UnevenDeclared(Uneven):

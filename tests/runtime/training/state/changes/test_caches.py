@@ -1,19 +1,30 @@
 """The parts of a layer's cache or lazy setup stay consistent, as in plain PyTorch, after a rollback and on a new rank."""
 
+from copy import deepcopy
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 
 from distroml.runtime.training.recovery.drift.alignment import align
 from distroml.runtime.training.state import guesses
+from distroml.spec.strategies import STRATEGIES
 from tests.runtime.training.state.changes import caches, kinds
-from tests.runtime.training.strategies.harness import Kill, job, play, undisturbed
+from tests.runtime.training.strategies.harness import Kill, RankFailed, job, play, undisturbed
 from tests.runtime.training.strategies.sharding.generations import Rank, train
+from tests.runtime.training.strategies.test_first_weights import of_another_job
 from tests.runtime.worker import loops
 from tests.runtime.worker.rank_threads import run_ranks
 
 STEPS = len(caches.LENGTHS)
+PREALLOCATED = [
+    "Preallocated",
+    "PreallocatedLarge",
+    "PreallocatedBuffers",
+    "PreallocatedPersistent",
+]
+RESIZED_PERSISTENT = ["OnlyPersistentBuffer", "PersistentToMaximum"]
 OWN_LAYERS = [
     "LengthAndTable",
     "TwoTables",
@@ -26,6 +37,9 @@ OWN_LAYERS = [
     "LengthInDict",
     "ScaledOnceGrown",
     "ResizedInPlace",
+    "ReturnedTables",
+    "LengthInBuffer",
+    *PREALLOCATED,
     "ScaledFrequencies",
     "ScaledByPositions",
     "PersistentFrequencies",
@@ -42,6 +56,12 @@ LAYERS = [*OWN_LAYERS, *ROPE]
 UNEVEN = [
     ("Uneven", "LengthAndBuffer"),
     ("Uneven", "PrivateLength"),
+    ("Uneven", "ReturnedTables"),
+    ("Uneven", "OnlyBuffer"),
+    ("Uneven", "HiddenCache"),
+    ("Uneven", "LengthFromMaximum"),
+    ("Uneven", "LengthInBuffer"),
+    *(("Uneven", layer) for layer in PREALLOCATED + RESIZED_PERSISTENT),
     ("Uneven", "ScaledInPlace"),
     ("Uneven", "ScaledByPositions"),
     ("UnevenDeclared", "ScaledAttribute"),
@@ -49,7 +69,7 @@ UNEVEN = [
     pytest.param("Uneven", "LongRope", marks=pytest.mark.frameworks),
     pytest.param("Uneven", "DynamicRope", marks=pytest.mark.frameworks),
 ]
-WARNED = ("LongRope", "HooksInLoop")
+WARNED = ("LongRope", "HooksInLoop", "HiddenCache", *RESIZED_PERSISTENT)
 """The layers that get a warning, although their result is right in these tests. All others must pass in strict mode."""
 pytestmark = pytest.mark.usefixtures("strict_job")
 
@@ -78,7 +98,7 @@ def plain_weights(kind, workers, accumulate):
                 copy.grad = gradient.clone()
         for optimizer in optimizers:
             optimizer.step()
-    return {f"model.{name}": weight for name, weight in models[0].state_dict().items()}
+    return {f"model.{name}": weight for name, weight in models[0].named_parameters()}
 
 
 def assert_as_plain(kind, weights, accumulate=1):
@@ -112,6 +132,19 @@ def test_a_resume_does_not_repeat_a_setup_that_does_more_than_register_a_hook(la
     kind = adapter_with(layer)
     resumed = train(kind, 2, steps=STEPS, before=train(kind, 2, steps=3))
     assert_as_plain(kind, resumed.state.tensors)
+
+
+@pytest.mark.parametrize(
+    "layer", ["LengthAndBuffer", "PrivateLength", "ScaledFrequencies", "HiddenCache"]
+)
+def test_a_grown_cache_is_valid_after_loading_a_state_in_which_it_never_grew(layer):
+    rank = Rank(adapter_with(layer), loops.spec_of())
+    state, short = rank.run.state, torch.ones(1, 1, 6)
+    initial = deepcopy(rank.run.blob(rank.strategy))
+    expected = state.model(short)
+    state.model(torch.ones(1, 5, 6))
+    rank.run.take(rank.strategy, initial, 0)
+    assert state.model(short).equal(expected)
 
 
 def test_a_hook_that_a_step_leaves_gets_one_warning(capfd):
@@ -155,7 +188,8 @@ def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "layer", ["ScaledFrequencies", "ScaledByPositions", "FlagAndHook", "SetAndHook", *ROPE]
+    "layer",
+    ["ScaledFrequencies", "ScaledByPositions", "FlagAndHook", "SetAndHook", *PREALLOCATED, *ROPE],
 )
 def test_a_pipeline_matches_plain_pytorch(layer):
     # A pipeline warns of caches that depend on earlier batches, because it cannot restore them.
@@ -165,12 +199,12 @@ def test_a_pipeline_matches_plain_pytorch(layer):
     assert_as_plain(kind, trained.state.tensors)
 
 
-def spec_of(layer, adapter="Lengthening", accumulate=1, **fields):
+def spec_of(layer, adapter="Lengthening", accumulate=1, workers=2, **fields):
     return job(
-        workers=2,
+        workers=workers,
         steps=STEPS,
         entrypoint=f"{caches.__name__}:{adapter}",
-        hyperparameters={"batch_size": 16, "accumulate": accumulate},
+        hyperparameters={"batch_size": 8 * workers, "accumulate": accumulate},
         model_options={"layer": layer},
         strict=layer not in WARNED,
         **fields,
@@ -188,8 +222,18 @@ def test_a_kill_while_a_cache_changes_keeps_the_result(agent, layer):
 @pytest.mark.slow
 @pytest.mark.parametrize(("adapter", "layer"), UNEVEN)
 def test_a_kill_among_workers_with_different_lengths_keeps_the_result(agent, adapter, layer):
-    played = play(agent, spec_of(layer, adapter), Kill(1, step=3), Kill(0, step=5), Kill(1, step=6))
-    assert played.digest == undisturbed(agent, spec_of(layer, adapter)).digest
+    spec = spec_of(layer, adapter, workers=3)  # so that the survivors' caches differ too
+    played = play(agent, spec, Kill(1, step=3), Kill(0, step=5), Kill(1, step=6))
+    assert played.digest == undisturbed(agent, spec).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layer", [*PREALLOCATED, *RESIZED_PERSISTENT, "LengthAndBuffer", "LengthInBuffer"]
+)
+def test_an_evaluation_on_longer_inputs_keeps_the_result(agent, layer):
+    played = play(agent, spec_of(layer, "Evaluating", evaluate_every_n_steps=1))
+    assert played.digest == undisturbed(agent, spec_of(layer, "Uneven")).digest
 
 
 @pytest.mark.slow
@@ -205,3 +249,44 @@ def test_audits_of_micro_batches_keep_the_result(agent, layer):
     played = play(agent, spec_of(layer, accumulate=2, health={"audit_every_n_steps": 1}))
     assert played.digest == undisturbed(agent, spec_of(layer, accumulate=2)).digest
     assert not played.ranks[0].anomalies
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_caches_and_a_kill_change_no_bit_with_any_strategy(agent, strategy):
+    mesh = {"mesh": {"shard": 2, "pipeline": 2}} if strategy == "hybrid" else {}
+    workers = {"hybrid": 4, "hsdp": 4, "pipeline": 2, "tensor": 2}.get(strategy, 3)
+    cached, uncached = (
+        spec_of(layer, "UnevenSingleCall", 2, workers, strategy=strategy, distributed=mesh)
+        for layer in ("AllCached", "NoneCached")
+    )
+    kill = Kill(1, step=3)
+    assert play(agent, cached, kill).digest == play(agent, uncached, kill).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["data_parallel", "fsdp"])
+def test_a_job_takes_the_weights_of_another_without_its_caches(agent, monkeypatch, strategy):
+    saved = {
+        layer: undisturbed(agent, spec_of(layer)).checkpoint
+        for layer in ("AllCached", "NoneCached")
+    }
+    spawn, replace = agent.spawn, msgspec.structs.replace
+    monkeypatch.setattr(
+        agent,
+        "spawn",
+        lambda plan: spawn(replace(plan, join=replace(plan.join, weights_only=True))),
+    )
+    fields = {"strategy": strategy, "init_from": {"job": "other", "weights_only": True}}
+    cached, uncached = (
+        play(agent, spec_of(layer, **fields), checkpoint=of_another_job(agent, checkpoint))
+        for layer, checkpoint in saved.items()
+    )
+    assert cached.digest == uncached.digest
+
+
+@pytest.mark.slow
+def test_a_cache_with_history_is_reported_in_a_job_that_may_shrink(agent):
+    spec = spec_of("ScaledByPositions", "Uneven", resources={"min_workers": 1})
+    with pytest.raises(RankFailed, match="min_workers"):
+        play(agent, spec)

@@ -1,7 +1,7 @@
 """Averages the changes that a round made to each worker's state, weighted by samples and summed in shard order.
 
-Tensors that no worker changed, such as frozen layers, are not sent. Values that cannot be averaged (counters, plain
-values) are taken from worker 0, except for the sums, maxima and masks that ``counts`` merges.
+Tensors that no worker changed, such as frozen layers, are not sent. Values that cannot be averaged (counters, caches,
+plain values) are taken from worker 0, except for the sums, maxima and masks that ``counts`` merges.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from msgspec import Struct
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.versions import Move
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.compression.casting import wire_dtype
 from distroml.runtime.training.gradients.reduction import OrderedSum
-from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.spec import Compression
@@ -112,6 +113,21 @@ class Averaging:
             self._group.on(self._device).wait_for(torch.accelerator.current_stream())
             self._group.confirm()
         return changes, values
+
+    def of_first_worker(
+        self, ends: Mapping[int, StateBlob], names: Collection[str]
+    ) -> dict[str, Tensor]:
+        """Return those tensors of worker 0 that have one of ``names``. All ranks call this with the same names."""
+        if not names:
+            return {}
+        source, ranks = self._shards.owner_of(0), range(self._group.world_size)
+        own = {}
+        if 0 in ends:
+            own[0] = StateBlob(
+                {name: tensor for name, tensor in ends[0].tensors.items() if name in names}, {}
+            )
+        moves = [Move(0, source, rank) for rank in ranks if rank != source]
+        return (own | send_pieces(self._group, moves, own))[0].tensors
 
     def _compare(
         self, start: StateBlob, ends: Mapping[int, StateBlob]

@@ -25,6 +25,7 @@ from distroml.runtime.training.recovery.copies import keep, send_kept
 from distroml.runtime.training.recovery.vote import copy_of
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.optimizer_state import OWN_SLOT
+from distroml.runtime.training.state.serialization import cache_names
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.asynchronous.base import (
     DecoupledStrategy,
@@ -190,14 +191,18 @@ class LocalWorkers(DecoupledStrategy):
             for name, first in optimized_names(state).items()
         }
         tied = {name for name, first in first_names.items() if name != first}
+        blobs, caches = now.resting | {now.active: live}, cache_names(state)
+        apart = tied | caches
         ends = {
-            worker: StateBlob({n: t for n, t in blob.tensors.items() if n not in tied}, blob.values)
-            for worker, blob in (now.resting | {now.active: live}).items()
+            worker: StateBlob(
+                {n: t for n, t in blob.tensors.items() if n not in apart}, blob.values
+            )
+            for worker, blob in blobs.items()
         }
         trained = {name for name in live.tensors if name in first_names or name.endswith(OWN_SLOT)}
         changes, values = self._averaging.changes(now.start, ends, samples, trained)
         now.counts.merge(self.rank_context.group, samples)
-        tensors = dict(live.tensors)
+        tensors = live.tensors | self._averaging.of_first_worker(blobs, caches)
         for name, (base, delta) in changes.items():
             moved = base.add_(self.outer_step(name, delta) if name in trained else delta)
             tensors[name] = moved.to(tensors[name].device, tensors[name].dtype)
