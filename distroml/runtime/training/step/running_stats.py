@@ -372,10 +372,7 @@ class RunningStatistics:
             self._lay_out(now)
 
     def _reshaped(self) -> list[Shared]:
-        reshaped = (entry for entry in self._not_caches if entry.is_reshaped)
-        return [
-            entry for entry in reshaped if not (entry.is_in_cache and entry.place.value is None)
-        ]
+        return [entry for entry in self._not_caches if entry.is_reshaped]
 
     def _status(self) -> Tensor:
         if self.size_bytes == self._value_bytes:

@@ -20,6 +20,7 @@ from distroml.runtime.training.torch_compat import buffer_table, non_persistent_
 MAX_CACHE_BYTES = 64 * 1024
 """The size above which a non-persistent buffer without a rule is treated as a cache."""
 UNBOUND = object()
+"""The ``binding`` of an attribute that does not exist."""
 READ_TOO_EARLY = (
     "is used between its update and dist.backward, when it has only one worker's samples"
 )

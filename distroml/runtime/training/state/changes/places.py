@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary, ref
 
+import torch
 from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
@@ -115,7 +116,7 @@ class Places:
         self.buffer_caches = (
             buffer_caches(self.all, self._guards) if arithmetic_flags.keeps_caches_whole() else []
         )
-        """The parts of each cache that spans buffers and attributes of a layer."""
+        """The parts of each cache that a layer keeps in buffers, including attributes such as a length."""
         self.cache_parts = frozenset(part for cache in self.buffer_caches for part in cache)
         self.local_buffers = frozenset(
             part
@@ -184,10 +185,17 @@ class Places:
                     continue
                 place = self.get(module, name)
                 self.initial_buffers[id(module), name] = None
-                if tensor is not None and (
-                    tensor.nbytes <= MAX_CACHE_BYTES or (place and place.is_shared)
-                ):
+                if tensor is None or tensor.layout != torch.strided:
+                    continue
+                if tensor.nbytes <= MAX_CACHE_BYTES or (place and place.is_shared):
                     self.initial_buffers[id(module), name] = tensor.detach()
+
+    def is_resized(self, buffer: Place) -> bool:
+        """Return whether a step has allocated or resized a non-persistent buffer, which is then no longer merged."""
+        if buffer.key not in self.initial_buffers or buffer.value is None:
+            return False
+        initial = self.initial_buffers[buffer.key]
+        return initial is None or initial.shape != buffer.value.shape
 
     def reset_late_buffers(self) -> None:
         """Reset ``late_buffers`` to those found in the source, so that old ranks agree with newly joined ones."""

@@ -117,6 +117,8 @@ class Findings:
     """The attributes that are passed to a collective or multiplied by the number of workers."""
     positions: set[Key] = field(default_factory=set)
     """The attributes that serve as a slice start or write index, or are written by position in the batch."""
+    bounds: set[Key] = field(default_factory=set)
+    """The attributes that are compared by order, as with ``<``."""
     handed_on: set[Key] = field(default_factory=set)
     """The attributes that are passed to a function without source, which may change them."""
     layer: nn.Module | None = None
@@ -475,6 +477,10 @@ class _Reader:
             and parts[0].needs is not BatchDependence.VALUES
         ):
             self.found.positions |= attributes(parts[0].uses)
+        if isinstance(node, ast.Compare) and isinstance(
+            node.ops[0], ast.Lt | ast.LtE | ast.Gt | ast.GtE
+        ):
+            self.found.bounds |= attributes(terms.opaque(parts).uses)
         contents = parts if isinstance(node, ast.Dict) else []
         memory = frozenset(token for part in contents for token in part.memory)
         return replace(terms.opaque(parts), memory=memory)

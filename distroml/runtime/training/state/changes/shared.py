@@ -22,6 +22,8 @@ from distroml.runtime.training.state.modules.as_built import fingerprint
 from distroml.runtime.training.state.values.plain_values import Aside
 from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
+_SYNCHRONOUS_REPLICAS = ("data_parallel", "zero", "fsdp", "hsdp")
+
 
 @dataclass(frozen=True)
 class Shared:
@@ -61,7 +63,7 @@ class Shared:
 
     @property
     def is_in_cache(self) -> bool:
-        """Whether attributes of the same layer describe the value, as a length describes a table."""
+        """Whether the value is part of a layer's cache."""
         return self.places is not None and self.place in self.places.cache_parts
 
     @property
@@ -220,17 +222,27 @@ class _Digest(Shared):
         """Do nothing, because each worker keeps its own value."""
 
 
-def _in_layout(module: nn.Module, name: str, places: Places) -> Tensor | None:
+def _layout_tensor(module: nn.Module, name: str, places: Places) -> Tensor | None:
     """Return the tensor that stands for a buffer in the exchange, or None if the buffer is left out."""
     current = buffer_table(module)[name]
     initial = places.initial_buffers.get((id(module), name), current)
-    if current is None or not current.nbytes:
-        place = places.get(module, name)
-        if place and place.is_saved_buffer and place in places.cache_parts:
-            # Once it is filled, it is merged like any persistent buffer with a new shape.
-            return torch.zeros(1, dtype=torch.uint8, device=places.adapter.device)
-        return initial
-    return current if initial is not None and initial.shape == current.shape else initial
+    if current is not None and current.numel():
+        return current if initial is not None and initial.shape == current.shape else initial
+    if _is_merged_once_allocated(places.get(module, name), places):
+        # The real tensor will differ from this placeholder, and is then merged like any buffer with a new shape.
+        return torch.zeros(1, dtype=torch.uint8, device=places.adapter.device)
+    return initial
+
+
+def _is_merged_once_allocated(place: Place | None, places: Places) -> bool:
+    """Return whether an empty buffer is persistent, and several replicas may allocate it with different values."""
+    spec = places.adapter.spec
+    has_replicas = spec.resources.workers > 1 and spec.distributed.kind in _SYNCHRONOUS_REPLICAS
+    if not (
+        place and place.is_saved_buffer and has_replicas and arithmetic_flags.keeps_caches_whole()
+    ):
+        return False
+    return place in places.cache_parts or place.rule in (Rule.MEAN, Rule.MAX, Rule.MIN)
 
 
 def shared_of(
@@ -245,9 +257,14 @@ def shared_of(
     inside = {id(module) for module in modules.values()}
     for prefix, module in modules.items():
         for name, current in buffer_table(module).items():
-            tensor = _in_layout(module, name, places) if places and for_layout else current
+            tensor = _layout_tensor(module, name, places) if places and for_layout else current
             rule = places.rule_of_buffer(module, name) if places else Rule.RUNNING
-            if tensor is None or not tensor.nbytes or rule is Rule.LOCAL:
+            if (
+                tensor is None
+                or tensor.layout != torch.strided
+                or not tensor.nbytes
+                or rule is Rule.LOCAL
+            ):
                 continue
             known = places and places.get(module, name)
             is_persistent = name not in non_persistent_buffers(module)

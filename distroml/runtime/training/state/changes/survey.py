@@ -15,10 +15,8 @@ from torch.optim import Optimizer
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes import source
 from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
-from distroml.runtime.training.state.changes.merging.caches import (
-    with_local_setup,
-    with_matching_lengths,
-)
+from distroml.runtime.training.state.changes.merging.caches import with_local_setup
+from distroml.runtime.training.state.changes.merging.lengths import with_matching_lengths
 from distroml.runtime.training.state.changes.place import (
     Change,
     Place,
@@ -129,7 +127,7 @@ class Survey:
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         steering = self._steering(used)
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
-        constants: dict[Key, Findings] = {}
+        lazy_values: dict[Key, Findings] = {}
         for key, by in changes.items():
             place, kind = self._place(key), type(self._owners[key[0]][1])
             # Torch's layers are not read. They use no list that a hook keeps on them.
@@ -140,10 +138,10 @@ class Survey:
             places[key] = with_inferred_rule(
                 place, known, exchanges=exchanges, steers=key[1] in steering
             )
-            if len(by) == 1 and self._is_lazy_constant(places[key], *by[0], changes):
-                constants[key] = known[0].found
+            if len(by) == 1 and self._is_lazy_value(places[key], *by[0], changes):
+                lazy_values[key] = known[0].found
         if arithmetic_flags.keeps_caches_whole():
-            places = with_matching_lengths(with_local_setup(places, constants), self._findings)
+            places = with_matching_lengths(with_local_setup(places, lazy_values), self._findings)
             places |= {place.key: place for place in self._of_dynamic_rope()}
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
@@ -226,7 +224,7 @@ class Survey:
         uses = sources(found.early.get(key, DATA).uses) - {key}
         return not any(other_key in changed or self._is_weight(other_key) for other_key in uses)
 
-    def _is_lazy_constant(
+    def _is_lazy_value(
         self, place: Place, found: Findings, key: Key, changed: Mapping[Key, Any]
     ) -> bool:
         """Return whether a layer conditionally assigns a value that depends on nothing but its input's shape."""

@@ -125,7 +125,7 @@ def apply_forms(
         form = wanted.get(plain(name))
         if form is None or form == _form(tensor):
             continue
-        # A state has no values for an unlisted tensor that is as it was built, so a table that has grown here stays.
+        # Resizing a tensor for which the state has no values would leave it uninitialized.
         has_values = (
             plain(name) in saved
             or plain(name) not in built.unlisted

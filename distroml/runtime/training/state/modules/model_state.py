@@ -108,7 +108,7 @@ def load(
     with torch.no_grad():
         for name, tensor in as_built.tensors_of(model):
             saved = left_out.get(plain(name))
-            # Another job's weights come without forms, so a table that has grown there may not fit.
+            # Only with init_from.weights_only can shapes still differ: a table may have grown in the other job.
             if saved is not None and saved.shape == tensor.shape:
                 once(tensor).copy_(once(saved, tensor.stride()))
     as_built.apply_flags(model, built, changed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import torch
 from torch import Tensor
 
 from distroml.errors import InvalidSpec
@@ -58,7 +59,7 @@ def _always_save_small_buffers(state: TrainState) -> None:
     assert state.built is not None
     plain = plain_names(state.model)
     for name, buffer in state.model.named_buffers():
-        if buffer.nbytes <= MAX_CACHE_BYTES:
+        if buffer.layout == torch.strided and buffer.nbytes <= MAX_CACHE_BYTES:
             state.built.model.unlisted.pop(plain(name), None)
 
 

@@ -285,6 +285,74 @@ class PreallocatedBuffers(Preallocated):
     build_rows = staticmethod(partial(RowsCountedInBuffer, 8192))
 
 
+class RefilledPersistent(Rows):
+    def __init__(self) -> None:
+        super().__init__(16, persistent=True)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        count = inputs.shape[1]
+        if count != self.filled:
+            self.cos[:count], self.filled = angles(count) / count, count
+        return inputs * self.cos[:count].clone()
+
+
+class UsedCodes(nn.Module):
+    """A layer whose preallocated table has a length like a cache, but records the samples."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.length = 0
+        self.register_buffer("used", torch.zeros(16, 256), persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        length, outputs = inputs.shape[1], inputs + self.used.sum() / 200
+        if length > self.length:
+            self.used[self.length : length], self.length = 0, length
+        self.used[:length, (inputs.detach()[:, 0, 0].abs() * 100).long() % 256] = 1.0
+        return outputs
+
+
+class LazyMean(nn.Module):
+    is_persistent = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", None, persistent=self.is_persistent)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.mean is None:
+            self.mean = torch.zeros(inputs.shape[-1])
+        outputs = inputs - self.mean
+        self.mean = 0.5 * self.mean + 0.5 * inputs.detach().mean((0, 1))
+        return outputs
+
+
+class LazyPersistentMean(LazyMean):
+    is_persistent = True
+
+
+class BroadcastMean(LazyMean):
+    def __init__(self) -> None:
+        super().__init__()
+        self.mean = torch.zeros(1)
+
+
+class SparseConstant(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("adjacency", torch.eye(8).roll(1, 0).to_sparse(), persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs @ self.adjacency.to_dense()
+
+
+class FilledOnce(OnlyPersistentBuffer):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.cos is None:
+            self.cos = angles(1, inputs.shape[-1]).cos()
+        return inputs * self.cos
+
+
 class Uncached(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         return inputs * angles(inputs.shape[1]).cos()

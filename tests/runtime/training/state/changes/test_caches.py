@@ -38,6 +38,8 @@ OWN_LAYERS = [
     "ScaledOnceGrown",
     "ResizedInPlace",
     "ReturnedTables",
+    "RefilledPersistent",
+    "SparseConstant",
     "LengthInBuffer",
     *PREALLOCATED,
     "ScaledFrequencies",
@@ -290,3 +292,21 @@ def test_a_cache_with_history_is_reported_in_a_job_that_may_shrink(agent):
     spec = spec_of("ScaledByPositions", "Uneven", resources={"min_workers": 1})
     with pytest.raises(RankFailed, match="min_workers"):
         play(agent, spec)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layer", ["UsedCodes", "LazyMean", "LazyPersistentMean", "BroadcastMean"])
+def test_statistics_that_resemble_a_cache_survive_kills(agent, layer):
+    spec = spec_of(layer, "SingleCall", workers=3)
+    played = play(agent, spec, Kill(1, step=0), Kill(0, step=3), Kill((0, 1, 2), step=6))
+    assert played.digest == undisturbed(agent, spec).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layer", ["FilledOnce", "SparseConstant"])
+@pytest.mark.parametrize(
+    ("strategy", "workers"),
+    [("data_parallel", 1), ("fsdp", 2), ("pipeline", 2), ("parameter_server", 2)],
+)
+def test_a_constant_buffer_does_not_fail_a_strict_job(agent, layer, strategy, workers):
+    assert play(agent, spec_of(layer, "SingleCall", 2, workers, strategy=strategy)).digest

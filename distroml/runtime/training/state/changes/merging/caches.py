@@ -10,14 +10,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-import torch
-from torch import Tensor
-
 from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.reading import Findings
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.changes.source import is_torch
-from distroml.runtime.training.state.changes.terms import BatchDependence, BatchReduction, Key
+from distroml.runtime.training.state.changes.terms import Key
 
 
 def index_guards(places: Iterable[Place]) -> dict[Key, list[Place]]:
@@ -30,79 +27,27 @@ def index_guards(places: Iterable[Place]) -> dict[Key, list[Place]]:
 
 
 def with_local_setup(
-    inferred: Mapping[Key, Place], constants: Mapping[Key, Findings]
+    inferred: Mapping[Key, Place], lazy_values: Mapping[Key, Findings]
 ) -> dict[Key, Place]:
     """Return ``inferred`` with all parts of a layer's lazy setup left to each worker, as under DDP.
 
     Args:
-        constants: the attributes that a layer conditionally sets to a constant or to a table for its input's shape, with
-            that layer's findings.
+        lazy_values: the attributes that a layer conditionally sets to a constant or to a table for its input's shape,
+            with that layer's findings.
     """
     places, guards = dict(inferred), index_guards(inferred.values())
-    tables = {key for key in constants if inferred[key].is_cache}
+    tables = {key for key in lazy_values if inferred[key].is_cache}
     unused = {key for key, place in inferred.items() if not place.is_used}
-    others = [key for key in constants if key not in tables]
+    others = [key for key in lazy_values if key not in tables]
     for key in others:
-        if _guards_repeatable_hooks(inferred[key], constants[key], tables, unused):
-            places[key] = _as_cache(replace(inferred[key], guards=(*inferred[key].guards, None)))
+        if _guards_repeatable_hooks(inferred[key], lazy_values[key], tables, unused):
+            places[key] = as_cache(replace(inferred[key], guards=(*inferred[key].guards, None)))
     for key in filter(guards.__contains__, others):
         if all(places[guard.key].is_cache for guard in guards[key]):
             # A number may record that the cache has ever grown, which a new worker cannot tell from its inputs.
             has_history = places[key].holds_number and not places[key].guards
-            places[key] = _as_cache(places[key], has_history=has_history)
+            places[key] = as_cache(places[key], has_history=has_history)
     return places
-
-
-def with_matching_lengths(
-    inferred: Mapping[Key, Place], findings: Iterable[Findings]
-) -> dict[Key, Place]:
-    """Return ``inferred`` with each cached table and its length either both merged or both left to each worker."""
-    places = dict(inferred)
-    for found in findings:
-        for key, written in found.effects.items():
-            if key in written and key in inferred and _is_length(inferred[key], found):
-                others = (inferred.get(other) for other in written if other and other != key)
-                tables = [other for other in others if other and other.owner is inferred[key].owner]
-                places |= {part.key: part for part in _matched(inferred[key], tables, found)}
-    return places
-
-
-def _is_length(place: Place, found: Findings) -> bool:
-    """Return whether a layer overwrites an integer with a value from its input, or with their maximum."""
-    value, new = place.value, found.early.get(place.key)
-    is_integer = type(value) is int or (
-        isinstance(value, Tensor)
-        and value.numel() == 1
-        and value.dtype in (torch.int32, torch.int64)
-    )
-    if not (new and new.needs and place.in_forward and (is_integer or value is None)):
-        return False
-    return not place.changes_late and (place.key not in new.uses or place.rule is Rule.MAX)
-
-
-def _matched(length: Place, tables: list[Place], found: Findings) -> list[Place]:
-    """Return the parts of a cache whose rules must change, given the ``tables`` that ``length`` decides on."""
-    is_saved = any(part.is_saved_buffer for part in (length, *tables))
-    new = found.early[length.key]
-    is_size = new.needs is BatchDependence.SHAPE or new.over is BatchReduction.EACH
-    if is_size and any(table.rule is Rule.ELEMENTS for table in tables):
-        # The first rows of a preallocated table are filled. Merged, it has all rows up to the greatest length.
-        if is_saved:
-            return [replace(_as_cache(length), rule=Rule.MAX, is_cache=False, is_shared=True)]
-        rows = [table for table in tables if table.rule is Rule.ELEMENTS]
-        guards = (*length.guards, *((table.owner, table.name) for table in rows))
-        return [_as_cache(part) for part in (replace(length, guards=guards), *rows)]
-    is_rebuilt = any(table.rule is Rule.RUNNING and table.key in found.used for table in tables)
-    if length.rule is Rule.MAX and is_rebuilt and not is_saved:
-        return [_as_cache(length, has_history=True)]
-    if length.is_cache:
-        # A table may also be assigned unconditionally, from the method that maintains it.
-        return [
-            _as_cache(table)
-            for table in tables
-            if table.rule is Rule.LOCAL and not table.has_history
-        ]
-    return []
 
 
 def _guards_repeatable_hooks(
@@ -115,7 +60,7 @@ def _guards_repeatable_hooks(
     if type(flag.value) is not bool or flag.key not in found.hook_guards:
         return False
     written = found.effects.get(flag.key, set())
-    # The flag of a table counts as used wherever the table is.
+    # The source analysis marks a flag as used if it decides on a table that is used.
     return written - unused <= ({flag.key, *tables} if written & tables else set())
 
 
@@ -155,7 +100,8 @@ def _guarded_by(place: Place) -> set[Key]:
     return {(id(owner), name) for owner, name in filter(None, place.guards)}
 
 
-def _as_cache(place: Place, *, has_history: bool = False) -> Place:
+def as_cache(place: Place, *, has_history: bool = False) -> Place:
+    """Return a copy of ``place`` that each worker maintains for itself."""
     rule = Rule.RUNNING if place.is_buffer else Rule.LOCAL
     return replace(
         place,

@@ -120,6 +120,8 @@ class Roles:
             guard.has_history for guard in places.guards_of(place)
         ):
             return Role.UNSAVED  # like the length that describes it
+        if place.changes_early and place.rule is not Rule.RUNNING and places.is_resized(place):
+            return Role.UNSAVED
         if place.is_shared or place.is_buffer:
             return Role.IGNORED
         is_saved = contents.is_data(value) and not contents.has_state_dict(place.owner)
