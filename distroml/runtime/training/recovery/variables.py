@@ -262,11 +262,15 @@ class VariableSync(AttemptObserver):
                 own.append(None)
         of_ranks = gather_short(self._group, own, list[bytes | None], SHORT_MESSAGE_BYTES)
         of_shards = [of_ranks[shards.owner_of(shard)] for shard in range(shards.count)]
-        return {
+        complete = {
             address: [new or old for new, old in zip(sent, mirrors[address], strict=True)]
             for address, *sent in zip(mirrors, *of_shards, strict=True)
             if None not in sent
         }
+        # A layer must not get back the length of a cache without its table.
+        inventory = self._tracker.inventory
+        partial = {at.owner for at in mirrors.keys() - complete.keys() if inventory.is_in_layer(at)}
+        return {at: by_shard for at, by_shard in complete.items() if at.owner not in partial}
 
     def _report(self) -> None:
         tracker = self._tracker

@@ -277,6 +277,10 @@ class PreallocatedLarge(Preallocated):
     build_rows = staticmethod(partial(Rows, 8192))
 
 
+class PreallocatedHuge(Preallocated):
+    build_rows = staticmethod(partial(Rows, 65536))
+
+
 class PreallocatedPersistent(Preallocated):
     build_rows = staticmethod(partial(Rows, 8192, persistent=True))
 
@@ -351,6 +355,15 @@ class FilledOnce(OnlyPersistentBuffer):
         if self.cos is None:
             self.cos = angles(1, inputs.shape[-1]).cos()
         return inputs * self.cos
+
+
+class HugeToMaximum(LengthFromMaximum):
+    def forward(self, inputs: Tensor) -> Tensor:
+        return super().forward(inputs[..., None]).mean(-1)
+
+    def fill(self, length: int) -> None:
+        self.length = length
+        self.register_buffer("cos", angles(length).cos()[..., None].repeat(1, 1, 2**14), False)
 
 
 class Uncached(nn.Module):
@@ -650,6 +663,10 @@ class Evaluating(Uneven):
 
 class UnevenDeclared(Uneven):
     state_rules = {"1.cos": "local", "1.length": "local"}
+
+
+class UnevenRowsDeclared(Uneven):
+    state_rules = {"1.rows.*": "local"}
 
 
 class Inspecting(Base):

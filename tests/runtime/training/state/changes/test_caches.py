@@ -71,7 +71,7 @@ UNEVEN = [
     pytest.param("Uneven", "LongRope", marks=pytest.mark.frameworks),
     pytest.param("Uneven", "DynamicRope", marks=pytest.mark.frameworks),
 ]
-WARNED = ("LongRope", "HooksInLoop", "HiddenCache", *RESIZED_PERSISTENT)
+WARNED = ("LongRope", "HooksInLoop", "HiddenCache", "HugeToMaximum", *RESIZED_PERSISTENT)
 """The layers that get a warning, although their result is right in these tests. All others must pass in strict mode."""
 pytestmark = pytest.mark.usefixtures("strict_job")
 
@@ -310,3 +310,18 @@ def test_statistics_that_resemble_a_cache_survive_kills(agent, layer):
 )
 def test_a_constant_buffer_does_not_fail_a_strict_job(agent, layer, strategy, workers):
     assert play(agent, spec_of(layer, "SingleCall", 2, workers, strategy=strategy)).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("adapter", "layer"),
+    [
+        ("UnevenRowsDeclared", "PreallocatedHuge"),
+        ("UnevenDeclared", "LargeTable"),
+        ("Uneven", "HugeToMaximum"),
+    ],
+)
+def test_a_length_is_not_restored_if_its_table_is_too_large_for_that(agent, adapter, layer):
+    spec = spec_of(layer, adapter, workers=3)
+    kills = Kill(2, step=2), Kill(2, step=3), Kill(1, step=5), Kill((0, 1, 2), step=6)
+    assert play(agent, spec, *kills).digest == undisturbed(agent, spec).digest

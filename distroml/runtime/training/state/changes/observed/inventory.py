@@ -162,7 +162,10 @@ class Inventory:
         """Return whether a variable belongs to a nested helper object, rather than the adapter, a layer or a Python
         module.
         """
-        return "/" in address.owner and not info_of(type(self.owner_of(address))).is_layer
+        return "/" in address.owner and not self.is_in_layer(address)
+
+    def is_in_layer(self, address: Address) -> bool:
+        return info_of(type(self.owner_of(address))).is_layer
 
     def read(self, address: Address) -> Any:
         return members.members_of(self.owner_of(address)).get(address.name, ABSENT)
