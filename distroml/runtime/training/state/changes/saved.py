@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.state.changes import contents
-from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.place import UNBOUND, Place
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain
@@ -56,9 +56,9 @@ def load(
         if entry is None or not is_saved or not contents.is_data(place.value):
             continue
         if ABSENT in entry:
-            place.table.pop(place.name, None)
+            place.bind(UNBOUND)
         else:
-            place.table[place.name] = _into(place.value, from_plain(entry[VALUE], aside, device))
+            place.bind(_into(place.value, from_plain(entry[VALUE], aside, device)))
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:

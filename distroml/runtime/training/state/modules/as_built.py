@@ -110,7 +110,7 @@ def added(model: nn.Module, built: AsBuilt) -> list[str]:
 
 
 def apply_forms(
-    model: nn.Module, built: AsBuilt, changed: dict[str, Any], unlisted_names: Container[str] = ()
+    model: nn.Module, built: AsBuilt, changed: dict[str, Any], unlisted_names: Container[str]
 ) -> None:
     """Restore the dtypes, shapes and strides of the model's tensors. Their values must be loaded afterwards.
 

@@ -100,11 +100,13 @@ def plain_weights(kind, workers, accumulate):
                 copy.grad = gradient.clone()
         for optimizer in optimizers:
             optimizer.step()
-    return {f"model.{name}": weight for name, weight in models[0].named_parameters()}
+    return [
+        {f"model.{name}": weight for name, weight in model.state_dict().items()} for model in models
+    ]
 
 
-def assert_as_plain(kind, weights, accumulate=1):
-    expected = plain_weights(kind, 2, accumulate)
+def assert_as_plain(kind, weights, accumulate=1, shard=0):
+    expected = plain_weights(kind, 2, accumulate)[shard]
     torch.testing.assert_close({name: weights[name] for name in expected}, expected)
 
 
@@ -185,7 +187,8 @@ def test_workers_with_different_lengths_match_plain_pytorch(adapter, layer):
         return rank.run.blob(rank.strategy).tensors
 
     for weights in run_ranks(2, train_with_alignment):
-        assert_as_plain(kind, weights)
+        # A persistent table is that of the worker with the longer inputs.
+        assert_as_plain(kind, weights, shard=1)
 
 
 @pytest.mark.integration
@@ -325,3 +328,11 @@ def test_a_length_is_not_restored_if_its_table_is_too_large_for_that(agent, adap
     spec = spec_of(layer, adapter, workers=3)
     kills = Kill(2, step=2), Kill(2, step=3), Kill(1, step=5), Kill((0, 1, 2), step=6)
     assert play(agent, spec, *kills).digest == undisturbed(agent, spec).digest
+
+
+def test_local_sgd_does_not_send_a_table_on_which_the_workers_agree():
+    trained = train(
+        adapter_with("PreallocatedLarge"), 2, steps=STEPS, distributed={"strategy": "local_sgd"}
+    )
+    first = trained.ranks[0]
+    assert 0 < first.sent_bytes < first.run.state.model[1].rows.cos.nbytes

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.model.layout.versions import Move
+from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
@@ -117,17 +118,25 @@ class Averaging:
     def of_first_worker(
         self, ends: Mapping[int, StateBlob], names: Collection[str]
     ) -> dict[str, Tensor]:
-        """Return those tensors of worker 0 that have one of ``names``. All ranks call this with the same names."""
-        if not names:
+        """Return worker 0's tensors for those ``names`` on which workers differ. All ranks pass the same names."""
+        if not (differing := self._differing(ends, sorted(names))):
             return {}
         source, ranks = self._shards.owner_of(0), range(self._group.world_size)
         own = {}
         if 0 in ends:
             own[0] = StateBlob(
-                {name: tensor for name, tensor in ends[0].tensors.items() if name in names}, {}
+                {name: tensor for name, tensor in ends[0].tensors.items() if name in differing}, {}
             )
         moves = [Move(0, source, rank) for rank in ranks if rank != source]
         return (own | send_pieces(self._group, moves, own))[0].tensors
+
+    def _differing(self, ends: Mapping[int, StateBlob], names: Sequence[str]) -> set[str]:
+        """Return those ``names`` whose tensors are not bitwise identical on all workers."""
+        if not names:
+            return set()
+        own = [{_digest(end.tensors.get(name)) for end in ends.values()} for name in names]
+        by_name = zip(names, *gather_values(self._group, own, list[set[str]]), strict=True)
+        return {name for name, *of_ranks in by_name if len(set().union(*of_ranks)) > 1}
 
     def _compare(
         self, start: StateBlob, ends: Mapping[int, StateBlob]
@@ -233,6 +242,10 @@ def _numbers(scalars: Sequence[Tensor | bool]) -> list[float]:
     read = torch.stack(list(on_gpu.values())).tolist() if on_gpu else []
     known = dict(zip(on_gpu, read, strict=True))
     return [float(known.get(at, value)) for at, value in enumerate(scalars)]
+
+
+def _digest(tensor: Tensor | None) -> str:
+    return "" if tensor is None else state_digest(StateBlob({"": tensor}, {}))
 
 
 def _forms_digest(blob: StateBlob) -> bytes:
