@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from distroml.spec.frameworks.huggingface_section import Arguments
 
 FIRST: Final = 1
-NEWEST: Final = 17
+NEWEST: Final = 18
 """The highest level that this version knows. All that is added between two releases shares one level."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -62,6 +62,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
     "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
     "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
+    18: "a cluster at its limit of nodes forgets those that are gone before those that are drained",
 }
 
 
@@ -167,6 +168,8 @@ class Feature:
     """A job that has too many checkpoints does not lose its best one."""
     JOINT_CHECKPOINTS: Final = 17
     """After a restart, only the node of rank 0 gets all shards of a script's distributed checkpoints."""
+    GONE_NODES_FIRST: Final = 18
+    """At the limit of nodes, a drained node that still runs is forgotten only if no node that is gone can be."""
 
 
 COMMANDS: Final[dict[str, int]] = {

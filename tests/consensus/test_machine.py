@@ -449,6 +449,20 @@ class TestManyNodes:
         log.ok(node("d", incarnation=2))
         assert sorted(log.state.nodes) == ["a", "c", "d"], "who is known needs no room"
 
+    @pytest.mark.parametrize(("level", "order"), [(17, "abc"), (18, "bca")])
+    def test_a_drained_node_that_runs_makes_room_last(
+        self, level: int, order: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(nodes, "MAX_NODES", 3)
+        log = Log(level=level)
+        statuses = {"a": NodeStatus.DRAINING, "b": NodeStatus.LOST, "c": NodeStatus.LEFT}
+        for name, status in statuses.items():
+            log.ok(node(name))
+            log.ok(c.SetNodeStatus(name=name, incarnation=1, status=status, reason="a test"))
+        for newcomer, forgotten in zip("xyz", order, strict=True):
+            log.ok(node(newcomer))
+            assert forgotten not in log.state.nodes
+
     def test_a_node_whose_rank_may_still_run_is_not_forgotten(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:

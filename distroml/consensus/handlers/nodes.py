@@ -133,20 +133,22 @@ def nodes_with_ranks(state: ClusterState) -> set[str]:
 def _longest_gone(state: ClusterState) -> str:
     """Return the node to evict: the least recently changed one that is not alive and has no rank.
 
-    Raises Refused if there is none.
+    A drained node that still runs comes after all that are gone. Raises Refused if there is no node to evict.
     """
     members = nodes_with_ranks(state)
-    gone = [
+    unused = [
         node
         for node in state.nodes.values()
         if node.status is not NodeStatus.ALIVE and node.name not in members
     ]
-    if not gone:
+    if state.level >= Feature.GONE_NODES_FIRST:
+        unused = [node for node in unused if node.status in GONE] or unused
+    if not unused:
         raise Refused(
             "too-many-requests",
             f"the cluster has {MAX_NODES} nodes, and none that is gone can be forgotten.",
         )
-    return min(gone, key=lambda node: (node.changed_at, node.name)).name
+    return min(unused, key=lambda node: (node.changed_at, node.name)).name
 
 
 def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeStatus) -> Change:

@@ -11,7 +11,7 @@ from typing import Final
 
 FIRST_PROTOCOL: Final = 1
 """The worker protocol version assumed for nodes that do not report one."""
-WORKER_PROTOCOL: Final = 14
+WORKER_PROTOCOL: Final = 15
 """The worker protocol version of this release. All changes between two releases share one number.
 
 Increase it if a worker of the last release could not join the same generation, or could not be supervised by this
@@ -19,7 +19,7 @@ agent. That is the case when control messages or messages between ranks change, 
 when a name that workers import is moved or removed. After an upgrade to a higher number, each node terminates its
 forkserver and workers when it restarts.
 """
-RANK_PROTOCOL: Final = 13
+RANK_PROTOCOL: Final = 15
 """The oldest worker protocol whose ranks can train with this release's ranks.
 
 Ranks find each other only if this number is equal. When a release is installed over a running node, new scripts run the

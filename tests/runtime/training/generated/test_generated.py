@@ -113,7 +113,7 @@ def test_a_paused_job_has_the_bits_of_a_release_only_with_its_arithmetic(
     job = Job(release=release, paused=True, targets="uneven", blocks=("samples_seen",))
     verdict = try_job(runner, job)
     assert verdict.passed == (f"the bits of {release}",), told(verdict)
-    monkeypatch.setattr(trial, "ARITHMETICS", {"39b54a0f": 2, "d87c5ace": 1})
+    monkeypatch.setattr(trial, "ARITHMETICS", dict.fromkeys(ARITHMETICS, 1) | {"39b54a0f": 2})
     assert try_job(runner, job).kind == f"not the bits of {release}"
 
 
