@@ -92,8 +92,6 @@ class SumOptions(NamedTuple):
     feedback: ErrorFeedback
     is_fast: bool = False
     """Whether the backend may choose the order of the additions."""
-    has_old_ranks: bool = False
-    """Whether some rank runs an earlier release, whose buckets and messages all must use then."""
 
 
 class GradientMean:
@@ -107,13 +105,11 @@ class GradientMean:
         self, group: RankGroup, parameters: list[nn.Parameter], options: SumOptions
     ) -> None:
         self._group, self._parameters, self._options = group, parameters, options
-        compression, feedback, is_fast, has_old_ranks = options
+        compression, feedback, is_fast = options
         line = group.on(parameters[0].device)
         shards = LogicalShards(group.world_size, group.rank, group.world_size)
-        self._sum: BucketSum = (
-            FastSum(line, shards) if is_fast else OrderedSum(line, shards, aligns=not has_old_ranks)
-        )
-        self._by_layer = not (has_old_ranks or compression.enabled)
+        self._sum: BucketSum = FastSum(line, shards) if is_fast else OrderedSum(line, shards)
+        self._by_layer = not compression.enabled
         self._names = {parameter: str(index) for index, parameter in enumerate(parameters)}
         self._compressor: Compressor | None = None
         if compression.enabled:

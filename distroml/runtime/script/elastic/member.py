@@ -101,10 +101,10 @@ class Member:
         self._devices: DeviceGroup | None = None
         self._transferred_bytes = 0
         self._spec, self._feedback = options, ErrorFeedback()
-        self._gradients = self._alone = self._new_mean(has_old_ranks=False)
+        self._gradients = self._alone = self._new_mean()
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._store = ReplicatedState(state, saver)
-        self._copies, self._has_old_ranks = copies, False
+        self._copies = copies
         self._protection = self._new_protection()
         self._marks = Marks()
         self._timing: StepTiming | None = None
@@ -264,10 +264,10 @@ class Member:
         context = RecoveryContext(
             self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
         )
-        step, source, self._has_old_ranks = self._store.resume(group, context)
+        step, source = self._store.resume(group, context)
         self._restart_if_ahead_of(step)
         self.step, self._protection.skipped_copy = step, False
-        self._gradients = self._new_mean(has_old_ranks=self._has_old_ranks)
+        self._gradients = self._new_mean()
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         elif group.rank == 0 and self._saver and not self._spec.compression.has_error_feedback:
@@ -278,11 +278,11 @@ class Member:
         if self._copies.reason and self._store.size_bytes > SMALL_STATE_BYTES:
             say(f"distroml: {self._copies.reason}.")
 
-    def _new_mean(self, *, has_old_ranks: bool) -> GradientMean:
+    def _new_mean(self) -> GradientMean:
         group, state, spec = self.group, self._state, self._spec
         is_fast = spec.distributed.reduction == "fast"
-        options = SumOptions(spec.compression, self._feedback, is_fast, has_old_ranks)
-        if group.world_size == 1 or (state.device == CPU and has_old_ranks):
+        options = SumOptions(spec.compression, self._feedback, is_fast)
+        if group.world_size == 1:
             return GradientMean(group, state.parameters, options)
         if state.device == CPU:
             return ThreadedMean(group, state.parameters, options)
@@ -389,8 +389,7 @@ class Member:
         local = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
         local[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
         local[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
-        if not self._has_old_ranks:
-            local[_COPY] = b"!" * self._protection.wants_copy(step_s)
+        local[_COPY] = b"!" * self._protection.wants_copy(step_s)
         if group.world_size > 1:
             local[_BUFFERS] = state.buffers()
             if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
@@ -410,7 +409,7 @@ class Member:
             log({DATA_WAIT: max(waits_s)}, step=done)
         stop = any(by_rank.pop(_STOP))
         saves = any(by_rank.pop(_SAVE)) or stop or done == self._total_steps
-        copies = self._has_old_ranks or any(by_rank.pop(_COPY))
+        copies = any(by_rank.pop(_COPY))
         self._protection.commit(group, done, by_rank, copies=copies, saves=saves)
         self.step = done
         if saves:

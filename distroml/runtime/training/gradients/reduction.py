@@ -34,16 +34,11 @@ Line = Group
 
 
 class OrderedSum:
-    """Sums buckets over all logical shards in shard order, reusing its scratch memory across steps.
+    """Sums buckets over all logical shards in shard order, reusing its scratch memory across steps."""
 
-    Args:
-        aligns: whether an accelerator's buckets are sent in few, aligned messages. All ranks must agree on this. The
-            default follows the job's arithmetic version, which scripts do not have.
-    """
-
-    def __init__(self, line: Line, shards: LogicalShards, *, aligns: bool | None = None) -> None:
+    def __init__(self, line: Line, shards: LogicalShards) -> None:
         self._line, self._shards = line, shards
-        self._cuts_for_devices = arithmetic_flags.cuts_for_devices() if aligns is None else aligns
+        self._cuts_for_devices = arithmetic_flags.cuts_for_devices()
         self._short_line = HostLine.of(line) if isinstance(line, RankGroup) else line
         self._scratch: dict[tuple[int | torch.dtype, str], Tensor] = {}
         """Scratch buffers, keyed by (bucket id, use) for small buckets and by (dtype, use) for large ones."""

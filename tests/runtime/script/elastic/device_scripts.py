@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import sys
 import time
 from collections.abc import Iterable
 from contextlib import nullcontext
@@ -20,7 +19,6 @@ from torch.utils.checkpoint import checkpoint
 import distroml
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.training.communication.backends import nccl, shared_memory
-from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.gradients import buckets
 from distroml.runtime.training.gradients.reduction import OrderedSum
 from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now, springs
@@ -90,31 +88,6 @@ def apart(options: str = "{}") -> Any:
     """Run ``irregular`` as on several hosts."""
     patch.object(shared_memory, "_make", return_value=None).start()
     return irregular(options)
-
-
-def mixed(package: str) -> Any:
-    """Run ``apart``, with another version of the package where a trap says so."""
-    if springs("old release"):
-        path = os.pathsep.join([package, str(ROOT), os.environ.get("PYTHONPATH", "")])
-        code = "from tests.runtime.script.elastic.scripts import main; main()"
-        command = [sys.executable, "-c", code, *sys.argv[1:]]
-        os.execve(sys.executable, command, os.environ | {"PYTHONPATH": path})
-    if is_old := distroml.__file__.startswith(package):
-        _send_all_to_all_as_messages()
-    return apart(), is_old
-
-
-def _send_all_to_all_as_messages() -> None:
-    """Release d87c5ace calls torch's all_to_all: a batch of messages with NCCL, but a collective of its own on the stand-in."""
-    put = nccl.DeviceGroup._put
-
-    def put_or_connect(group: nccl.DeviceGroup, operation: str, begin: Any) -> None:
-        if operation == "connecting GPUs":
-            group.all_gather(torch.zeros(1, device="standin"))
-        else:
-            put(group, operation, begin)
-
-    patch.multiple(nccl.DeviceGroup, all_to_all=Group.all_to_all, _put=put_or_connect).start()
 
 
 def overlapping() -> Any:

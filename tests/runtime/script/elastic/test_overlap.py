@@ -6,8 +6,6 @@ import json
 
 import pytest
 
-from tests.compat.releases import LAST
-from tests.compat.versions import need_package
 from tests.runtime.script.elastic.conftest import Start, Undisturbed
 from tests.runtime.script.elastic.test_devices import IRREGULAR, OPTIONS, SCRIPTS
 
@@ -49,15 +47,3 @@ def test_the_fast_sum_of_two_ranks_equals_the_ordered_one(
     job = start(2, IRREGULAR, json.dumps({"reduction": "fast"}), on_gpus=on_gpus)
     job.trap(1, "within 3")
     assert job.finish() == undisturbed(2, IRREGULAR)
-
-
-@pytest.mark.parametrize("on_gpus", [False, True])
-def test_ranks_keep_to_the_exchanges_of_one_from_the_last_release(
-    start: Start, undisturbed: Undisturbed, on_gpus: bool
-) -> None:
-    job = start(3, f"{SCRIPTS}:mixed", str(need_package(LAST.commit).path), on_gpus=on_gpus)
-    job.trap(1, "old release")
-    job.trap(2, "within 3")
-    digests, are_old = zip(*job.finish(), strict=True)
-    assert are_old == (False, True, False)
-    assert list(digests) == undisturbed(3, IRREGULAR, "{}")

@@ -72,10 +72,10 @@ def data_parallel(group, weights, reduction):
         placed.sum.reduce(bucket)
 
 
-def elastic(group, weights, reduction, has_old_ranks=False):
+def elastic(group, weights, reduction):
     for weight in weights:
         weight.grad = torch.empty_like(weight)
-    options = SumOptions(Compression(), ErrorFeedback(), reduction == "fast", has_old_ranks)
+    options = SumOptions(Compression(), ErrorFeedback(), reduction == "fast")
     GradientMean(group, weights, options).average(set(range(len(weights))))
 
 
@@ -134,14 +134,12 @@ def test_the_ordered_sum_between_two_hosts_takes_a_few_launches_per_bucket(
     assert launches <= factor * launches_of_ddp(model, torch.float32)
 
 
-def test_ranks_of_an_earlier_release_get_their_cuts(monkeypatch):
-    of_script, of_adapter = CountingGroup(8, 3), CountingGroup(8, 3)
-    elastic(of_script, parameters("7B", torch.float32), "deterministic", has_old_ranks=True)
+def test_a_job_of_an_earlier_arithmetic_keeps_its_cuts(monkeypatch):
+    group = CountingGroup(8, 3)
     monkeypatch.setattr(arithmetic, "_version", 3)
-    data_parallel(of_adapter, parameters("7B", torch.float32), "deterministic")
-    for group in (of_script, of_adapter):
-        assert 4 * (4096 * 4096 // 8 + 1) in set(map(len, group.messages))
-        assert group.launches == 30
+    data_parallel(group, parameters("7B", torch.float32), "deterministic")
+    assert 4 * (4096 * 4096 // 8 + 1) in set(map(len, group.messages))
+    assert group.launches == 30
 
 
 @pytest.mark.parametrize(("width", "counts"), [(2048, [2, 2, 2]), (2047, [1, 2, 2, 1])])

@@ -13,11 +13,7 @@ from distroml.errors import DistroMLError
 from distroml.model.layout.recovery_plan import FromCheckpoint, FromPeers, Lost, RecoveryPlan
 from distroml.runtime.script.elastic.peers import compare
 from distroml.runtime.script.elastic.recovery.state import State
-from distroml.runtime.script.elastic.recovery.status import (
-    ScriptStatus,
-    check_agreement,
-    has_old_ranks,
-)
+from distroml.runtime.script.elastic.recovery.status import ScriptStatus, check_agreement
 from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -53,7 +49,6 @@ class Resumed(NamedTuple):
     step: int
     origin: str
     """The origin of the state, as shown to users."""
-    has_old_ranks: bool
 
 
 class SnapshotRecovery(RecoveryExecutor):
@@ -77,7 +72,6 @@ class SnapshotRecovery(RecoveryExecutor):
         self._group, self._state, self._meeting = group, state, meeting
         self._file, self._generation = file, generation
         self._snapshot: Snapshot | None = None
-        self._has_old_ranks = False
 
     def gather_statuses(self, memory_step: int | None = None) -> list[ScriptStatus]:
         """Exchange statuses with all ranks, and return them in rank order.
@@ -98,7 +92,6 @@ class SnapshotRecovery(RecoveryExecutor):
         rows = self._group.all_gather(torch.frombuffer(bytearray(encoded), dtype=torch.uint8))
         statuses = [ScriptStatus.decode(bytes(row.numpy()), sharded=sharded) for row in rows]
         check_agreement(statuses)
-        self._has_old_ranks = has_old_ranks(statuses)
         return statuses
 
     def recover(self, plan: RecoveryPlan, local: Snapshot | None) -> tuple[Snapshot, Resumed]:
@@ -110,7 +103,7 @@ class SnapshotRecovery(RecoveryExecutor):
         self._snapshot = local
         origin = self.execute(plan)
         assert self._snapshot is not None
-        return self._snapshot, Resumed(self._snapshot.step, origin, self._has_old_ranks)
+        return self._snapshot, Resumed(self._snapshot.step, origin)
 
     def _from_peers(self, plan: FromPeers) -> str:
         self._snapshot = self._share(self._snapshot, plan.source, plan.behind)
@@ -148,7 +141,7 @@ class SnapshotRecovery(RecoveryExecutor):
         """
         group, delivery = self._group, self._meeting.delivery
         senders = []
-        if behind and not self._has_old_ranks:
+        if behind:
             holders = [rank for rank in range(group.world_size) if rank not in behind]
             senders = choose_senders(holders, behind[0], self._meeting.nodes)
         transfer = Transfer(group, source, behind, delivery, senders=senders)

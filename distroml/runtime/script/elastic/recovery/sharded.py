@@ -84,7 +84,7 @@ class ShardedState(ReplicatedState):
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
         super().__init__(state, saver)
-        self._pieces, self._has_old_ranks = pieces, False
+        self._pieces = pieces
         self._spare: Snapshot | None = None
         """A second memory snapshot, stored while this rank does not know which of the two steps the others have."""
 
@@ -107,7 +107,6 @@ class ShardedState(ReplicatedState):
                 for path in handover_paths
             )
         snapshot, resumed = self._recover(group, meeting)
-        self._has_old_ranks = resumed.has_old_ranks
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
         self._spare, self._recovered_generation = None, group.generation
@@ -227,7 +226,7 @@ class ShardedState(ReplicatedState):
         """Save the state if all ranks are leaving the loop together, and return whether it was saved."""
         with suppress(CollectiveBroken):
             if all_leave(group):
-                if not self._has_old_ranks and all(gather_values(group, bool(self._spare), bool)):
+                if all(gather_values(group, bool(self._spare), bool)):
                     self._snapshot, self._spare = self._spare, None
                 try:
                     self.save(group)

@@ -10,14 +10,7 @@ from distroml.errors import DistroMLError
 from distroml.model.layout.recovery_plan import Position, RankMemory, Saved
 from distroml.model.layout.versions import Holding
 
-REVISION = 1
-"""The version of the exchanges between ranks.
-
-Release d87c5ace reports 0. Its ranks meet newer ones when a new version is installed while a job runs.
-"""
-_ROW = struct.Struct(">qq32s32sqq2081s")
-_PADDING = bytes(33) + b"null"
-"""The unused end of a serialized status, which release d87c5ace still parses."""
+_ROW = struct.Struct(">qq32s32sq")
 _NO_STATE = -1
 
 
@@ -35,7 +28,6 @@ class ScriptStatus(NamedTuple):
     """The step of a replicated memory snapshot. Sharded ranks exchange a ``Holding`` instead."""
     saved_step: int | None = None
     """The step of the rank's newest state file. It is only sent if ``memory_step`` is None."""
-    revision: int = REVISION
 
     def encode(self, *, sharded: bool) -> bytes:
         """Serialize the status as a row of fixed size.
@@ -49,13 +41,13 @@ class ScriptStatus(NamedTuple):
         else:
             step = _NO_STATE
         settings = self.total_steps, self.options, self.registered
-        return _ROW.pack(step, *settings, self.revision, self.generation, _PADDING)
+        return _ROW.pack(step, *settings, self.generation)
 
     @classmethod
     def decode(cls, row: bytes, *, sharded: bool) -> ScriptStatus:
         """Parse a row that ``encode`` produced."""
-        step, total_steps, options, registered, revision, generation, _ = _ROW.unpack(row)
-        status = cls(total_steps, options, registered, generation, revision=revision)
+        step, total_steps, options, registered, generation = _ROW.unpack(row)
+        status = cls(total_steps, options, registered, generation)
         if step == _NO_STATE:
             return status
         step, in_memory = (step, False) if sharded else divmod(step, 2)
@@ -71,10 +63,8 @@ class ScriptStatus(NamedTuple):
             positions = [Position(step) for step in holding.pieces]
             return RankMemory(positions, holding, self.generation, has_started)
         positions = [] if self.memory_step is None else [Position(self.memory_step)]
-        # Another generation may have computed the same step with another world size. Ranks of
-        # revision 0 also expect a transfer between ranks of different revisions.
-        lineage = self.generation, self.revision
-        return RankMemory(positions, None, self.generation, has_started, lineage)
+        # Another generation may have computed the same step with another world size.
+        return RankMemory(positions, None, self.generation, has_started, lineage=(self.generation,))
 
 
 def newest_saved(statuses: Sequence[ScriptStatus]) -> Saved | None:
@@ -85,11 +75,6 @@ def newest_saved(statuses: Sequence[ScriptStatus]) -> Saved | None:
         if status.saved_step is not None
     ]
     return max(files, key=lambda file: file.step, default=None)
-
-
-def has_old_ranks(statuses: Sequence[ScriptStatus]) -> bool:
-    """Return whether any rank has an earlier ``REVISION``, whose exchanges all ranks must then use."""
-    return any(status.revision < REVISION for status in statuses)
 
 
 def check_agreement(statuses: Sequence[ScriptStatus]) -> None:
