@@ -18,6 +18,7 @@ pytest_plugins = [
     "tests.suite.budget",
     "tests.suite.failures",
     "tests.suite.logs",
+    "tests.suite.record",
     "tests.suite.rotation",
     "tests.suite.skips",
 ]

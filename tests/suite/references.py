@@ -28,6 +28,10 @@ _CHOOSE_KERNELS = ("ATEN_", "DNNL_", "MKL_", "ONEDNN_", "OPENBLAS_")
 """Prefixes of the environment variables that affect which kernels the math libraries choose."""
 
 
+def cache_folder() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
+
+
 def file_for(name: str, *inputs: bytes | str) -> Path:
     """Return the path of a cached reference result, keyed by the inputs and by all else that affects its bits."""
     lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text().splitlines())
@@ -37,8 +41,7 @@ def file_for(name: str, *inputs: bytes | str) -> Path:
         sorted(one for one in os.environ.items() if one[0].startswith(_CHOOSE_KERNELS)),
         [version("torch"), version("numpy"), platform.python_version(), *platform.libc_ver()],
     ]
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
-    return cache / f"{name}-{hashlib.sha256(msgspec.json.encode(facts)).hexdigest()}.json"
+    return cache_folder() / f"{name}-{hashlib.sha256(msgspec.json.encode(facts)).hexdigest()}.json"
 
 
 async def kept(file: Path, compute: Callable[[], Awaitable[Digests]]) -> Digests:
