@@ -28,7 +28,7 @@ from bench.processes import die_with_parent
 from distroml.runtime.training.adapter.builtin.adapter import load_adapter
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, parse_spec
 

@@ -58,7 +58,7 @@ from distroml.runtime.script.progress.tracker import ScriptProgress
 from distroml.runtime.script.survivors.outlook import RecoveryEvidence
 from distroml.runtime.script.survivors.relay import Relay
 from distroml.runtime.script.survivors.survival import Survival
-from distroml.runtime.training.step.metrics import first_of
+from distroml.runtime.training.communication.metrics import first_of
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 from distroml.runtime.workspace.workdir.restoring import Restart

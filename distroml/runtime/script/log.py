@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
 from distroml.common.text.losses import NOT_IN_PLACE
 from distroml.errors import DistroMLError
-from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.communication.metrics import as_metrics
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.rank import Rank

@@ -20,7 +20,7 @@ from distroml.runtime.training.batches.registered import (
 from distroml.runtime.training.batches.streamed import StreamedBatches
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.runtime.training.state.seeding import seed_build
+from distroml.runtime.training.state.values.seeding import seed_build
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.worker.prepared import DATA, Prepared
 

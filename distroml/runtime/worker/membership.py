@@ -42,7 +42,7 @@ from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.training import Boundary, Training
 from distroml.runtime.training.recovery.sharded_digest import gathered_digest
-from distroml.runtime.training.state.seeding import seed_build
+from distroml.runtime.training.state.values.seeding import seed_build
 from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.observer import StepObserver

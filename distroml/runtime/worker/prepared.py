@@ -44,14 +44,14 @@ from distroml.runtime.training.state.initialization.initial_weights import (
     OtherWeights,
     first_weights_of,
 )
-from distroml.runtime.training.state.seeding import (
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.state.values.seeding import (
     keep_generators,
     key_unseeded_generators,
     seed_all,
     seed_build,
 )
-from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.state.user_generators import generators_of_module
+from distroml.runtime.training.state.values.user_generators import generators_of_module
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.training.strategies.registry import strategy_of

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from distroml.model.reports import WorkerOutcome
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker import trained_kinds
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker

@@ -4,6 +4,6 @@ Each step is a transaction. It is committed once all ranks have finished it; oth
 snapshot and repeated. All of this package runs in the script's process: ``run`` is the public API, ``member`` runs the
 loop, and ``recovery`` stores and transfers the snapshot.
 
-Collectives, codecs, sharded optimizers and state serialization are in ``training``. The worker's end of the connection
-is ``script.survivors.relay``.
+Collectives, codecs, sharded optimizers and state serialization are in ``training``. The connection to the worker is
+``script.in_place.worker_link``.
 """

@@ -15,8 +15,9 @@ import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.snapshots.loaders import parts_of
 from distroml.runtime.script.snapshots.randomness import Randomness
-from distroml.runtime.training.state.changes.contents import has_state_dict
+from distroml.runtime.training.state.values.stateful import has_state_dict
 
 _END = object()
 _READER = "distroml.runtime.datasets.reading.dataset"
@@ -199,12 +200,6 @@ def reads_registered() -> bool:
 def is_registered(loader: object) -> bool:
     """Return whether ``loader`` is a dataset that ``distroml.dataset`` opened."""
     return reads_registered() and isinstance(loader, sys.modules[_READER].Dataset)
-
-
-def parts_of(loader: object) -> list[Any]:
-    """Return a loader, its dataset and its samplers, with None for those that it does not have."""
-    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-    return [loader, *parts, getattr(parts[-1], "sampler", None)]
 
 
 def _unchanged(batch: Any) -> Any:

@@ -33,6 +33,7 @@ from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
 from distroml.runtime.control.worker_side.link import end_process
+from distroml.runtime.control.worker_side.step_clock import StepClock
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.script.elastic.batches import reads_registered
 from distroml.runtime.script.elastic.device_mean import DeviceMean
@@ -49,21 +50,19 @@ from distroml.runtime.script.elastic.recovery.sharded import ShardedState
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.copying import SMALL_STATE_BYTES, CopyPolicy
 from distroml.runtime.script.elastic.snapshots.saving import Saver
+from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S
 from distroml.runtime.script.log import log, loop_ended, step_committed
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
-from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
 from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.spec import JobSpec
 
 STOPPED_EXIT = 128 + signal.SIGTERM
 """The exit code of any script that ends on SIGTERM."""
-ORDER_TIMEOUT_S = 10.0
-"""The time that an exiting rank waits for its worker to be notified of the reason."""
 COMPARE_EVERY = 100
 """The steps between checks that all ranks have equal parameters. The first and last step are checked too."""
 LEAST_PART_BYTES = 2**20

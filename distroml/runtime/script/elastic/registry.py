@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader
 from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.batches import Batches
 from distroml.runtime.script.elastic.snapshots import values
-from distroml.runtime.training.state.changes.contents import has_state_dict
-from distroml.runtime.training.state.user_generators import GENERATORS
-from distroml.runtime.training.step.optimizer_watch import is_within_step, parameters_of
+from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
+from distroml.runtime.training.state.values.user_generators import GENERATORS
+from distroml.runtime.training.step.optimizer_watch import is_within_step
 
 _PLACE_VARIABLES = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})
 

@@ -21,7 +21,6 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.script.elastic.batches import Batches, is_registered
-from distroml.runtime.script.elastic.launchers import place_in_environment
 from distroml.runtime.script.elastic.loop_exits import may_leave_early
 from distroml.runtime.script.elastic.member import Member
 from distroml.runtime.script.elastic.options import as_spec, is_option
@@ -33,11 +32,12 @@ from distroml.runtime.script.elastic.registry import (
 )
 from distroml.runtime.script.elastic.snapshots.copying import CopyPolicy, choose_copies
 from distroml.runtime.script.elastic.snapshots.saving import STATE_FILE, Saver
+from distroml.runtime.script.in_place.worker_link import place_in_environment
 from distroml.runtime.script.inside.workdir.external import own_file
 from distroml.runtime.script.log import count_steps
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.device import CPU, vendor
-from distroml.runtime.training.state.user_generators import GENERATORS
+from distroml.runtime.training.state.values.user_generators import GENERATORS
 from distroml.runtime.training.torch_compat import Part
 from distroml.spec import JobSpec
 

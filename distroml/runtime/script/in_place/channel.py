@@ -29,7 +29,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
-from distroml.runtime.training.state.seeding import accelerator_in_use
+from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 MAX_QUEUED = 1024

@@ -25,11 +25,10 @@ from distroml.runtime.control.messages import Progress
 from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
-from distroml.runtime.script.elastic.launchers import Worker
-from distroml.runtime.script.elastic.member import ORDER_TIMEOUT_S
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
+from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -76,7 +75,7 @@ class Member:
         self._is_new = self._is_meeting = True
         self._is_open = self._has_left = False
         self._marks, self._transferred_bytes = Marks(), 0
-        self._worker = Worker(address, self._progress)
+        self._worker = WorkerLink(address, self._progress)
         self._restarting = threading.Lock()
         """The lock that the first thread to request a restart acquires and never releases."""
         self._thread = threading.Thread(

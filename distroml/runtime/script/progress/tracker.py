@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml.model.reports import StepTiming
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
+from distroml.runtime.control.worker_side.step_clock import StepClock
 from distroml.runtime.script.log import LAST_STEP
 from distroml.runtime.script.progress.metrics import Reading
 from distroml.runtime.script.progress.metrics.pending import PendingValues
@@ -37,7 +38,6 @@ from distroml.runtime.script.progress.pipe import (
     Trains,
 )
 from distroml.runtime.script.progress.saves import SaveTimes
-from distroml.runtime.training.loop.timing import StepClock
 
 MAX_NAMES = 1024
 MAX_SAVES = 32

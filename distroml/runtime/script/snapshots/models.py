@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import local_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ModelState:

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from torch.optim import Optimizer
 
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.kinds import info_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 _OF_TORCH: Final = frozenset(("defaults", "param_groups", "step", "grad_scale", "found_inf"))

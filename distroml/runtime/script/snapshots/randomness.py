@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from distroml.runtime.training.state.seeding import accelerator_in_use, seed_all
-from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
+from distroml.runtime.training.state.values.seeding import accelerator_in_use, seed_all
+from distroml.runtime.training.state.values.user_generators import OwnGenerators, generators_in
 
 _ACCELERATOR = "#cuda"
 """The key of the accelerator's RNG in saved states, for every type of accelerator."""

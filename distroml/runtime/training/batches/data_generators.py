@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
 from distroml.runtime.training.state import arithmetic_flags, guesses
-from distroml.runtime.training.state.seeding import is_seeded, seed_all
-from distroml.runtime.training.state.user_generators import Controls, controls_of
+from distroml.runtime.training.state.values.seeding import is_seeded, seed_all
+from distroml.runtime.training.state.values.user_generators import Controls, controls_of
 from distroml.runtime.training.state.values.variables.encoding import encode
 from distroml.runtime.training.state.values.variables.kinds import class_attribute, info_of, name_of
 from distroml.runtime.training.state.values.variables.members import last_of, length_of, members_of

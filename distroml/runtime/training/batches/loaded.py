@@ -20,8 +20,8 @@ from distroml.runtime.training.batches.data_generators import EpochGenerators
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.batches.parts import Cutting, Parts, has_packed_rows
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.runtime.training.state.seeding import seed_all
-from distroml.runtime.training.state.user_generators import OwnGenerators
+from distroml.runtime.training.state.values.seeding import seed_all
+from distroml.runtime.training.state.values.user_generators import OwnGenerators
 
 UNKNOWN = -1.0
 """The value that a rank sends to the others if it does not know its number of batches."""

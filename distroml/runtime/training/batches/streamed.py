@@ -16,15 +16,10 @@ from distroml.runtime.datasets.order.mixing import STAND_IN_SAMPLES
 from distroml.runtime.datasets.order.permutation import rank_slice
 from distroml.runtime.training.batches.collated import Collate, join
 from distroml.runtime.training.batches.data_generators import EpochGenerators, seeded
-from distroml.runtime.training.batches.indexed import (
-    BatchSource,
-    LocalBatch,
-    Ranks,
-    is_indexed,
-)
+from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks, is_indexed
 from distroml.runtime.training.batches.parts import Cutting
-from distroml.runtime.training.state.seeding import seed_all
-from distroml.runtime.training.state.user_generators import OwnGenerators
+from distroml.runtime.training.state.values.seeding import seed_all
+from distroml.runtime.training.state.values.user_generators import OwnGenerators
 
 
 def is_stream(samples: Any) -> bool:

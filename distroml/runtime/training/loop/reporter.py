@@ -10,9 +10,9 @@ from distroml.model.reports import WorkerPhase
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT, WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink, Position
+from distroml.runtime.control.worker_side.step_clock import StepClock
 from distroml.runtime.training.communication.device import gpu_uuid
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
 from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.observer import AttemptObserver

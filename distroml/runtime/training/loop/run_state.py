@@ -25,6 +25,7 @@ from distroml.runtime.checkpoint.format.manifest import (
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.user_code import run_values
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
+from distroml.runtime.training.communication.metrics import first_of
 from distroml.runtime.training.health.divergence.record import SpikeRecord
 from distroml.runtime.training.health.holders.record import HolderRecord
 from distroml.runtime.training.loop.evaluation.best_checkpoints import Score
@@ -35,7 +36,6 @@ from distroml.runtime.training.state.modules import modes
 from distroml.runtime.training.state.modules.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
-from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.training.step.undo.state_copy import Serializer
 
 EVALUATED_VALUE = "evaluated"

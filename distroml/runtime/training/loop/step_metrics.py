@@ -19,11 +19,11 @@ from typing import Any
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
+from distroml.runtime.training.communication.metrics import as_metrics, first_of
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
 
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4

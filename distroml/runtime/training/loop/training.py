@@ -25,6 +25,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, R
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.checkpointing.awaited_save import AwaitedSave
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
+from distroml.runtime.training.communication.metrics import as_metrics, first_of
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.health.fingerprint import verifying
@@ -49,9 +50,8 @@ from distroml.runtime.training.recovery.variables import VariableSync
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules.precision import computing_in
-from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
-from distroml.runtime.training.step.metrics import as_metrics, first_of
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.step.observer import StepObserver
 from distroml.runtime.training.step.stop_request import EARLY_STOP, take_stop
 from distroml.spec.frameworks.fine_tunes import schedule

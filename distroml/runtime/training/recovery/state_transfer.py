@@ -30,7 +30,7 @@ from distroml.runtime.training.recovery.device_transfer import (
     relay,
 )
 from distroml.runtime.training.recovery.rounds import in_rounds, joined, staging_buffer
-from distroml.runtime.training.recovery.striped_transfer import replicate
+from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES, replicate
 from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 
@@ -38,8 +38,6 @@ ROUND_BYTES = 16 * 1024 * 1024
 """The most bytes sent at once, which bounds the extra memory that a transfer needs."""
 FIRST_BYTES = 64 * 1024
 """Size of the first message, which holds the sizes and as much of the header as fits."""
-STRIPED_TENSOR_BYTES = 256 * 1024
-"""The tensor size from which a separate message is cheaper than two copies through a staging buffer."""
 STRIPED_STATE_BYTES = 32 * 1024 * 1024
 """The smallest state for which striping is worth its extra exchanges."""
 _SIZES = struct.Struct(">qq")

@@ -19,14 +19,12 @@ from torch import Tensor
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.collectives import TAGS, Route
-from distroml.runtime.training.recovery.device_transfer import (
-    ROW_BYTES,
-    THROUGH_THE_HOST,
-    Delivery,
-)
+from distroml.runtime.training.recovery.device_transfer import ROW_BYTES, THROUGH_THE_HOST, Delivery
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 from distroml.runtime.training.state.values.words import WORD_BYTES, rows_of_words
 
+STRIPED_TENSOR_BYTES = 256 * 1024
+"""The tensor size from which a separate message is cheaper than two copies through a staging buffer."""
 MAX_SENDERS = 8
 """The most senders. Beyond this the receiver's link is the limit, and messages would only get smaller."""
 _ROUTE = Route(group=0, tag=TAGS + 1, in_turn=True)

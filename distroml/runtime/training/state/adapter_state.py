@@ -25,11 +25,7 @@ from distroml.runtime.checkpoint.format.manifest import VALUES_PREFIX
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state import arithmetic_flags, guesses, lr_schedule, optimizer_state
-from distroml.runtime.training.state.changes.contents import (
-    MAX_MEMBERS,
-    has_state_dict,
-    keeps_own_sums,
-)
+from distroml.runtime.training.state.changes.contents import MAX_MEMBERS, keeps_own_sums
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.modules import model_state
 from distroml.runtime.training.state.modules.as_built import (
@@ -42,6 +38,7 @@ from distroml.runtime.training.state.modules.as_built import (
 from distroml.runtime.training.state.modules.module_names import parameters_by_name, plain_names
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of, schedulers_of
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
+from distroml.runtime.training.state.values.stateful import has_state_dict
 
 NOT_CARRIED = frozenset(("holdout",))
 """Adapter attributes that the runtime creates and that are not saved."""

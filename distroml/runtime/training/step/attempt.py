@@ -23,8 +23,8 @@ from distroml.runtime.training.batches.parts import Cutting, parts_of
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.state.modules.precision import computing_in
-from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.step.backward.passes import BackwardPasses, BatchPart, StepRequests
 from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist

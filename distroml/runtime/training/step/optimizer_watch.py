@@ -17,6 +17,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from distroml.runtime.training.state.values.stateful import parameters_of
+
 _in_thread = threading.local()
 """Per-thread state: the active ``watch``, and ``is_within``, which ``as_one_step`` sets."""
 
@@ -199,12 +201,6 @@ def norm_of(gradients: Iterable[Tensor]) -> Tensor:
     ]
     total: Tensor = nn.utils.get_total_norm(dense)
     return total
-
-
-def parameters_of(*optimizers: Optimizer) -> list[nn.Parameter]:
-    """Return the parameters of all groups of these optimizers."""
-    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-    return [parameter for group in groups for parameter in group["params"]]
 
 
 def add_late_momenta(optimizer: Optimizer) -> None:

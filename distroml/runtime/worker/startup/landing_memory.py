@@ -14,7 +14,8 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from distroml.common.host.memory.advice import advise
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, OPTIMIZER_PREFIX
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
-from distroml.runtime.training.recovery.state_transfer import STRIPED_TENSOR_BYTES, Form
+from distroml.runtime.training.recovery.state_transfer import Form
+from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 

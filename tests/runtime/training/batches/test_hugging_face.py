@@ -11,7 +11,7 @@ import pytest
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
 from distroml.runtime.training.batches.streamed import is_stream
-from distroml.runtime.training.state.seeding import seed_build
+from distroml.runtime.training.state.values.seeding import seed_build
 from tests.runtime.training.batches.test_streamed import alone, source_of
 
 pytestmark = pytest.mark.frameworks

@@ -25,7 +25,7 @@ from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import serialization
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 
 _RANDOM, _LAYOUT = "#random", "layout"
 

@@ -12,19 +12,15 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.checkpoint.format.shard_file import TensorBytes
-from distroml.runtime.training.state.changes.contents import has_state_dict
-from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
-from distroml.runtime.training.state.values.tensor_bytes import as_tensor, dtype_name, tensor_view
+from distroml.runtime.script.snapshots import plain_bytes
+from distroml.runtime.training.state.values.stateful import has_state_dict
 
 _CONTAINERS = (dict, list, set, deque, Tensor, np.ndarray)
-_Encoded = tuple[Any, list[tuple[str, str, tuple[int, ...], bytearray]]]
 
 
 def can_restore(thing: object) -> bool:
@@ -38,33 +34,18 @@ def encode(thing: Any, name: str) -> bytes:
     Raises:
         DistroMLError: the state contains something that is not a plain value.
     """
-    aside = Aside()
-    plain = to_plain(_state_of(thing), name, aside)
-    if aside.problems:
+    try:
+        return plain_bytes.dumps(_state_of(thing), name)
+    except plain_bytes.NotPlain as problem:
         raise DistroMLError(
-            f"distroml.elastic: {aside.problems[0]}, which cannot be sent to another worker. Keep numbers, text, tensors, "
+            f"distroml.elastic: {problem}, which cannot be sent to another worker. Keep numbers, text, tensors, "
             "arrays, and lists, tuples, sets or dicts of them; register objects that have a state_dict by themselves."
-        )
-    tensors = [
-        (
-            key,
-            dtype_name(tensor.dtype),
-            tuple(tensor.shape),
-            tensor_view(tensor) if tensor.numel() else b"",
-        )
-        for key, tensor in aside.tensors.items()
-    ]
-    return msgspec.msgpack.encode((plain, tensors))
+        ) from None
 
 
 def restore(thing: Any, name: str, data: bytes, device: torch.device) -> None:
     """Restore an object in place from the ``data`` that ``encode`` returned."""
-    plain, listed = msgspec.msgpack.decode(data, type=_Encoded)
-    tensors = {
-        key: as_tensor(TensorBytes(key, dtype, shape, memoryview(content))).clone()
-        for key, dtype, shape, content in listed
-    }
-    saved = from_plain(plain, tensors, device)
+    saved = plain_bytes.loads(data, device)
     if has_state_dict(thing):
         thing.load_state_dict(saved)
     elif isinstance(thing, Tensor):

@@ -12,11 +12,11 @@ import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
-from distroml.runtime.script.elastic.launchers import place_in_environment
 from distroml.runtime.script.in_place.hooks import objects
 from distroml.runtime.script.in_place.hooks.group import WaitingGroup
 from distroml.runtime.script.in_place.hooks.objects import arguments_of
 from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.in_place.worker_link import place_in_environment
 from distroml.runtime.script.inside.imports import wrap
 from distroml.runtime.script.inside.line import DIRECTORY, is_under_torchrun
 from distroml.runtime.training import torch_compat

@@ -15,8 +15,7 @@ from distroml.runtime.checkpoint import host_memory
 from distroml.runtime.script.snapshots import pickling
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import Delivery
-from distroml.runtime.training.recovery.state_transfer import STRIPED_TENSOR_BYTES
-from distroml.runtime.training.recovery.striped_transfer import replicate
+from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES, replicate
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, tensor_view
 
 BLOCK_BYTES = 32 * 2**20

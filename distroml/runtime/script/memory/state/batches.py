@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.elastic.batches import parts_of
 from distroml.runtime.script.in_place.frameworks.shared.loaders.batches import Batches
 from distroml.runtime.script.in_place.frameworks.shared.loaders.tracking import track
 from distroml.runtime.script.inside.imports import wrap
+from distroml.runtime.script.snapshots.loaders import parts_of
 from distroml.runtime.training import torch_compat
 
 _END = object()

@@ -16,9 +16,8 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.carried import
 from distroml.runtime.script.in_place.frameworks.shared.variables.frames import Callers
 from distroml.runtime.script.memory.state import batches, shards
 from distroml.runtime.script.memory.state.batches import Epochs
-from distroml.runtime.training.state.changes.contents import has_state_dict
+from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
 from distroml.runtime.training.state.values.variables import members
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ScriptObjects:

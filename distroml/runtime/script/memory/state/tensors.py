@@ -17,10 +17,7 @@ from distroml.runtime.script.memory.state import shards
 from distroml.runtime.script.memory.state.buckets import Buckets
 from distroml.runtime.script.snapshots import pickling
 from distroml.runtime.script.snapshots.digests import digests_of
-from distroml.runtime.script.snapshots.models import (
-    ModelState,
-    check_same_names,
-)
+from distroml.runtime.script.snapshots.models import ModelState, check_same_names
 from distroml.runtime.script.snapshots.optimizers import (
     innermost,
     optimizers_within,
@@ -29,8 +26,8 @@ from distroml.runtime.script.snapshots.optimizers import (
 )
 from distroml.runtime.script.snapshots.randomness import Randomness
 from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 _Find = Callable[[Digest], Tensor]
 

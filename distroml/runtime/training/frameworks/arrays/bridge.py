@@ -24,12 +24,7 @@ from distroml.runtime.training.batches.indexed import as_dataset, is_indexed
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
-from distroml.runtime.training.frameworks.arrays.data import (
-    Columns,
-    as_numpy,
-    has_columns,
-    shaped,
-)
+from distroml.runtime.training.frameworks.arrays.data import Columns, as_numpy, has_columns, shaped
 from distroml.runtime.training.frameworks.arrays.engine import (
     DESCRIPTION_VALUE,
     Arrays,
@@ -49,8 +44,8 @@ from distroml.runtime.training.frameworks.arrays.watched import (
     set_epoch,
 )
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
-from distroml.runtime.training.state.seeding import seed_all, seed_build
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.state.values.seeding import seed_all, seed_build
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 

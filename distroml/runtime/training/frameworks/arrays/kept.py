@@ -29,8 +29,8 @@ import numpy as np
 import torch
 
 from distroml.runtime.training.state import guesses
-from distroml.runtime.training.state.seeding import keep_generators
-from distroml.runtime.training.state.user_generators import GENERATORS, MAX_ELEMENTS
+from distroml.runtime.training.state.values.seeding import keep_generators
+from distroml.runtime.training.state.values.user_generators import GENERATORS, MAX_ELEMENTS
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.members import assign
 from distroml.runtime.training.state.values.variables.search import (

@@ -16,7 +16,7 @@ import torch
 
 from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed
 from distroml.runtime.training.state import guesses
-from distroml.runtime.training.state.user_generators import GENERATORS
+from distroml.runtime.training.state.values.user_generators import GENERATORS
 
 Result = TypeVar("Result")
 

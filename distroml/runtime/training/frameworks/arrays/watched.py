@@ -29,7 +29,7 @@ from distroml.runtime.training.frameworks.arrays.kept import (
     is_within,
 )
 from distroml.runtime.training.state import guesses
-from distroml.runtime.training.state.seeding import seed_build
+from distroml.runtime.training.state.values.seeding import seed_build
 
 MAX_READ_AGAIN = 64
 """The maximum number of recent batches that are read again to find the one that changed a variable."""

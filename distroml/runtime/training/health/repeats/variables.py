@@ -12,12 +12,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatches
-from distroml.runtime.training.state import seeding
 from distroml.runtime.training.state.changes import contents
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules.hooks import hooks_of
 from distroml.runtime.training.state.modules.replaced_forward import is_forwarded
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.state.values import seeding
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.search import (
     Found,
@@ -25,10 +25,7 @@ from distroml.runtime.training.state.values.variables.search import (
     Variable,
     variables,
 )
-from distroml.runtime.training.torch_compat import (
-    buffer_table,
-    non_persistent_buffers,
-)
+from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 _ENGINES = frozenset(("torch", "jax", "jaxlib", "flax", "optax", "tensorflow", "keras"))
 """The packages whose objects are not searched. They hold only runtime-managed weights and compiled code."""

@@ -69,11 +69,6 @@ def mark_of(value: Any) -> str:
     return repr(value) if is_number(value) else ""
 
 
-def has_state_dict(thing: object) -> bool:
-    can = all(callable(getattr(thing, call, None)) for call in ("state_dict", "load_state_dict"))
-    return can and not isinstance(thing, type)
-
-
 def marks_set_up(place: Place, carried: Container[int]) -> bool:
     """Return whether an attribute guards per-process setup, such as opening a file or registering a hook.
 

@@ -13,6 +13,7 @@ from distroml.runtime.training.state.changes.place import UNBOUND, Place
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain
+from distroml.runtime.training.state.values.stateful import has_state_dict
 from distroml.runtime.training.torch_compat import buffer_table
 
 VALUE, ABSENT = "value", "absent"
@@ -86,7 +87,7 @@ def _rest_of_cache(cache: list[Place]) -> list[Place]:
 
 
 def _is_state(place: Place) -> bool:
-    saves_itself = contents.has_state_dict(place.owner) and not isinstance(place.owner, nn.Module)
+    saves_itself = has_state_dict(place.owner) and not isinstance(place.owner, nn.Module)
     return place.rule is not Rule.LOCAL and not place.is_buffer and not saves_itself
 
 

@@ -24,17 +24,10 @@ from distroml.runtime.training.state.changes.merging.writes import stamp_of
 from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.source import is_library
+from distroml.runtime.training.state.values.stateful import has_state_dict
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
-from distroml.runtime.training.state.values.variables.search import (
-    Limits,
-    View,
-    variables,
-)
-from distroml.runtime.training.torch_compat import (
-    buffer_table,
-    lazy_clone,
-    parameter_table,
-)
+from distroml.runtime.training.state.values.variables.search import Limits, View, variables
+from distroml.runtime.training.torch_compat import buffer_table, lazy_clone, parameter_table
 
 MAX_COPIED_MEMBERS = 16_384
 """The length of the longest collection that is copied. It easily fits one average per weight tensor."""
@@ -156,7 +149,7 @@ class Snapshot:
                 self._undo.append(partial(_put_into, table, own))
                 held += own.values()
             return self._remember_attributes(value, depth) + self._to_enter(held, depth)
-        elif contents.has_state_dict(value) or not is_library(type(value)):
+        elif has_state_dict(value) or not is_library(type(value)):
             return self._remember_attributes(value, depth)
         return []
 

@@ -25,7 +25,7 @@ from distroml.runtime.training.state.initialization import library_init
 from distroml.runtime.training.state.initialization.protocols import ModelBuilder
 from distroml.runtime.training.state.modules.as_built import tensors_of
 from distroml.runtime.training.state.modules.module_names import plain_names
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.torch_compat import (
     RESET_PARAMETERS,
     buffer_table,

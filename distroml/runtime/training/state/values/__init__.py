@@ -1,1 +1,4 @@
-"""Serialization of tensors and nested Python values."""
+"""Finds, serializes and seeds values: tensors, nested Python values, variables and random generators.
+
+Scripts use this package too, so it knows nothing of adapters.
+"""

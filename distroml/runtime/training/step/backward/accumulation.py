@@ -13,7 +13,8 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.modules.module_names import fitted
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step.optimizer_watch import OptimizerWatch, parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
+from distroml.runtime.training.step.optimizer_watch import OptimizerWatch
 
 
 class AccumulatedGradients:

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.metrics import as_metrics
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.modules.precision import LossScale, at_full_precision
 from distroml.runtime.training.step import checks
 from distroml.runtime.training.step.backward.scaled_loss import unscaled
 from distroml.runtime.training.step.context import StepContext
-from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.notes import (
     BUSY,
     CALLED,

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.metrics import as_metrics
 from distroml.runtime.training.state import arithmetic_flags, guesses
-from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.weighting.terms import Kind, Term, shows_its_count, terms_of
 
 IGNORED = -100

@@ -20,6 +20,7 @@ from distroml.common import step_ranges
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.communication.metrics import as_metrics, first_of
 from distroml.runtime.training.health.divergence.skipping import pass_over
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.evaluation.outcome import stop_reason
@@ -28,7 +29,6 @@ from distroml.runtime.training.loop.reporter import StepTimes
 from distroml.runtime.training.loop.step_metrics import MAX_METRICS_OF_STEP, loss_in
 from distroml.runtime.training.loop.training import Boundary, Stepper, StepResult, Training
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.stop_request import take_stop
 from distroml.runtime.training.strategies.asynchronous.checks import DecoupledChecks
 from distroml.runtime.training.strategies.asynchronous.reports import (

@@ -19,9 +19,9 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.meta_parameters import hollow
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.mesh.evaluation import serving
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages

@@ -19,15 +19,15 @@ from torch import Tensor
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.communication.device import moved
+from distroml.runtime.training.communication.metrics import as_metrics
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.health.stage_results import StageRecorder, total_of
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.precision import computing_in
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.step.attempt import StepAttempt, intercepted, seed_part
 from distroml.runtime.training.step.backward.scaled_loss import unscaled
 from distroml.runtime.training.step.checks import check_loss
-from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.choice import Weighting
 from distroml.runtime.training.step.weighting.queued import queue_share

@@ -21,11 +21,7 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
-from distroml.runtime.training.recovery.vote import (
-    all_will_update,
-    spill_copies,
-    take_in_memory,
-)
+from distroml.runtime.training.recovery.vote import all_will_update, spill_copies, take_in_memory
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
@@ -34,8 +30,8 @@ from distroml.runtime.training.state.modules.meta_parameters import hollow, is_h
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.modules.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
-from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.strategies.sharding.cutting import Cut
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import needing_whole, refusal
 from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSums

@@ -20,8 +20,8 @@ from distroml.runtime.training.frameworks.arrays.optimizer import ArrayOptimizer
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.state.values.stateful import has_state_dict
 from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state import WORKER_PREFIX
 from distroml.runtime.worker.startup.settings import notices, record, replacement, unrecorded
 from distroml.runtime.worker.startup.settings.record import ATTRIBUTE, Options, Settings

@@ -26,7 +26,7 @@ from transformers import (
     AutoTokenizer,
 )
 
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.values.seeding import seed_all
 from tests.runtime.training.frameworks.huggingface import models
 from tests.runtime.training.frameworks.huggingface.conftest import Node
 

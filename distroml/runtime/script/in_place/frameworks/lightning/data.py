@@ -7,14 +7,13 @@ from typing import Any
 
 import torch
 
-from distroml.runtime.script.elastic.snapshots import values
 from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.frameworks.lightning.coverage import length_of, why_not_data
 from distroml.runtime.script.in_place.frameworks.shared.loaders.batches import Batches
 from distroml.runtime.script.in_place.frameworks.shared.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.in_place.frameworks.shared.loaders.tracking import track
 from distroml.runtime.script.in_place.frameworks.shared.patching import replaced
-from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots import pickling, plain_bytes
 from distroml.runtime.script.snapshots.randomness import Randomness
 
 
@@ -49,7 +48,7 @@ class Data:
         """Run a loop's ``setup_data``. If it creates loaders, record the epoch, RNG and loader states it started from."""
         name = "training" if loop is self._trainer.fit_loop else "validation"
         before = loop._combined_loader
-        generators = values.encode(self._randomness, "generators")
+        generators = plain_bytes.dumps(self._randomness.state_dict(), "generators")
         states = getattr(loop, "_combined_loader_states_to_load", [])
         conditions = pickling.dumps((self._trainer.current_epoch, generators, states))
         setup_data()
@@ -99,7 +98,7 @@ class Data:
         for name, conditions in state["makings"].items():
             if name not in self._makings or self._makings[name].digest != conditions.digest:
                 progress.completed, generators, states = pickling.loads(conditions.parts[0])
-                values.restore(self._randomness, "generators", generators, torch.device("cpu"))
+                self._randomness.load_state_dict(plain_bytes.loads(generators, torch.device("cpu")))
                 if name == "validation":
                     self._trainer.validating = True
                 else:

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 
 _watching: dict[int, UpdateHooks] = {}
 """The hooks of the optimizers whose state is being watched, by the optimizer's ``id``."""

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from distroml.runtime.script.snapshots import pickling
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 
 
 class Trained(NamedTuple):

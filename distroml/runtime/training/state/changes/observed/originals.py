@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from distroml.runtime.training.state.changes.observed.marks import THOROUGH, mark_of
-from distroml.runtime.training.state.seeding import is_seeded
+from distroml.runtime.training.state.values.seeding import is_seeded
 from distroml.runtime.training.state.values.variables import native, policy
 from distroml.runtime.training.state.values.variables.kinds import info_of
 

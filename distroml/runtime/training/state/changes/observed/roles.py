@@ -13,6 +13,7 @@ from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of, schedulers_of
+from distroml.runtime.training.state.values.stateful import has_state_dict
 from distroml.runtime.training.state.values.variables import members
 from distroml.runtime.training.state.values.variables.kinds import SCALARS, class_attribute, info_of
 from distroml.runtime.training.state.values.variables.user_code import FRAMEWORKS, OURS
@@ -124,7 +125,7 @@ class Roles:
             return Role.UNSAVED
         if place.is_shared or place.is_buffer:
             return Role.IGNORED
-        is_saved = contents.is_data(value) and not contents.has_state_dict(place.owner)
+        is_saved = contents.is_data(value) and not has_state_dict(place.owner)
         return Role.COMMON if is_saved or id(place.owner) in self.layers else Role.UNSAVED
 
     def _of_set_up_guard(self, guard: Place, value: object) -> Role:

@@ -19,7 +19,7 @@ from distroml.runtime.training.state.optimizer_state import groups_of
 from distroml.runtime.training.state.serialization import to_store
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 
 WORKER_PREFIX = f"{STRATEGY_PREFIX}worker."
 OUTLINE = "outline"

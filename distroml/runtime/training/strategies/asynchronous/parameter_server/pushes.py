@@ -23,7 +23,7 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.strategies.asynchronous.solo import SoloRules
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import takes_stand_ins
 from distroml.runtime.training.strategies.sharding.optimizers.updating import ShardedOptimizer

@@ -21,7 +21,7 @@ from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.guards import ShardedGradient
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.strategies.asynchronous.parameter_server.pushes import (
     Clip,
     Push,

@@ -18,10 +18,10 @@ from torch.utils.hooks import RemovableHandle
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.communication.metrics import as_metrics
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules.hooks import remove_hooks
-from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers
 from distroml.runtime.training.strategies.mesh.pipeline.calls import StageDone, forwarding
 from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned, flatten

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.state import arithmetic_flags, guesses
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.strategies.sharding.optimizers import trial
 
 DECLARATION = "distroml_updates_by"

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.torch_compat import HOOKS_SUFFIX, STEP_PRE_HOOKS
 
 TRIAL_SIDE = 32

@@ -21,19 +21,12 @@ from torch.optim import Optimizer
 
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.runtime.training.state.guards import (
-    ShardedGradient,
-    ShardedSlots,
-    state_is_sharded,
-)
+from distroml.runtime.training.state.guards import ShardedGradient, ShardedSlots, state_is_sharded
 from distroml.runtime.training.state.optimizer_state import FURTHER_STATE
 from distroml.runtime.training.state.values.memory_layout import laid_out
 from distroml.runtime.training.state.values.plain_values import Aside, to_plain
-from distroml.runtime.training.step.optimizer_watch import (
-    add_late_momenta,
-    as_one_step,
-    parameters_of,
-)
+from distroml.runtime.training.state.values.stateful import parameters_of
+from distroml.runtime.training.step.optimizer_watch import add_late_momenta, as_one_step
 from distroml.runtime.training.strategies.sharding.cutting import Part
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
     is_known,

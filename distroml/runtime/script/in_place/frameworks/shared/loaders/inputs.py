@@ -19,7 +19,7 @@ from distroml.runtime.script.in_place.frameworks.shared.loaders.values import (
     GeneratorState,
     Values,
 )
-from distroml.runtime.training.state.seeding import accelerator_in_use
+from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.variables import members, native
 from distroml.runtime.training.state.values.variables.encoding import encode
 from distroml.runtime.training.state.values.variables.kinds import info_of

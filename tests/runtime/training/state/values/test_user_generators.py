@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from distroml.runtime.training.state.seeding import key_unseeded_generators, seed_all
-from distroml.runtime.training.state.user_generators import (
+from distroml.runtime.training.state.values.seeding import key_unseeded_generators, seed_all
+from distroml.runtime.training.state.values.user_generators import (
     MAX_SEARCHED,
     OwnGenerators,
     generators_in,

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from distroml.runtime.training.loop.timing import SLOWEST_OF, StepClock
+from distroml.runtime.control.worker_side.step_clock import SLOWEST_OF, StepClock
 
 
 def test_the_parts_of_a_step_add_up() -> None:

@@ -11,7 +11,7 @@ import torch
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
-from distroml.runtime.training.step.metrics import as_metrics, first_of
+from distroml.runtime.training.communication.metrics import as_metrics, first_of
 
 
 @pytest.mark.parametrize(

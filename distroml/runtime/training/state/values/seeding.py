@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.random import bit_generator
 
-from distroml.runtime.training.state.user_generators import OwnGenerators
+from distroml.runtime.training.state.values.user_generators import OwnGenerators
 
 _kept = OwnGenerators()
 """The generators found in the user's adapter, modules and data."""
