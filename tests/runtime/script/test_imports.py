@@ -1,0 +1,51 @@
+"""A script's process loads nothing frozen, whatever the import contracts cannot see: packages, hooks and names in strings."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.integration
+
+FROZEN = (
+    "distroml.deploy",
+    "distroml.runtime.datasets.formats",
+    "distroml.runtime.integrations",
+    "distroml.runtime.script.elastic",
+    "distroml.runtime.training.arithmetic",
+    "distroml.runtime.training.frameworks",
+    "distroml.runtime.training.health",
+    "distroml.runtime.training.state.arithmetic_flags",
+    "distroml.runtime.training.state.changes",
+    "distroml.runtime.training.state.initialization",
+    "distroml.runtime.training.step",
+    "distroml.runtime.training.strategies",
+    "distroml.runtime.workspace.environments",
+    "distroml.sdk.orchestrator",
+)
+SCRIPT = """
+import importlib, pkgutil, sys
+import distroml
+from distroml.runtime.script import in_place, memory, snapshots
+
+distroml.log, distroml.saved, distroml.time_left, distroml.epochs, list(distroml.steps(1))
+for package in (in_place, memory, snapshots):
+    for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
+        try:
+            importlib.import_module(module.name)
+        except ModuleNotFoundError as error:
+            assert error.name == "transformers", error  # optional, and only the Trainer's support needs it
+in_place.install()
+memory.frameworks.install()
+print(*sys.modules)
+"""
+
+
+def test_steps_and_recovery_in_place_load_nothing_frozen() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    loaded = done.stdout.split()
+    assert "distroml.runtime.script.in_place.frameworks.lightning.data" in loaded
+    assert not [name for name in loaded if name.startswith(FROZEN)]
