@@ -83,13 +83,13 @@ def pytest_collection_finish() -> None:
 @pytest.fixture
 def first_arithmetic(monkeypatch):
     """Use arithmetic version 1, as for a job that began before feature level 9."""
-    monkeypatch.setattr("distroml.runtime.training.arithmetic._version", 1)
+    monkeypatch.setattr("distroml.runtime.training.state.arithmetic_flags._version", 1)
 
 
 @pytest.fixture
 def second_arithmetic(monkeypatch):
     """Use arithmetic version 2, as for a job that began under release d87c5ace."""
-    monkeypatch.setattr("distroml.runtime.training.arithmetic._version", 2)
+    monkeypatch.setattr("distroml.runtime.training.state.arithmetic_flags._version", 2)
 
 
 @pytest.fixture

@@ -59,8 +59,6 @@ from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 
 UNKNOWN_STEPS = 0
 """The step count that a rank sends to the others if the true count is known only when the data ends."""
-PATIENT_ARITHMETIC = 4
-"""The first arithmetic version with a barrier after the final save. Older jobs may have ranks without it."""
 TRANSFER_REPORT_S = 0.25
 """How often a rank reports that state is still arriving. Most recoveries are over sooner."""
 
@@ -309,8 +307,7 @@ class Membership:
         nodes.
         """
         checkpoint_step = training.save_last(None if moves else self._group.check)
-        if self._prepared.plan.arithmetic >= PATIENT_ARITHMETIC:
-            self._group.wait_for_slowest()  # a store outage may have delayed only some ranks
+        self._group.wait_for_slowest()  # a store outage may have delayed only some ranks
         run, strategy = training.run, training.strategy
         common = run.blob(strategy)
         if self._layout.holders:

@@ -15,7 +15,6 @@ from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.user_code import loaded
 from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
 from distroml.runtime.storage.stores.opening import Stores
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter import job_labels
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
 from distroml.runtime.training.adapter.job_data import (
@@ -177,7 +176,7 @@ def prepare(
         on_built: called with the adapter and the new model, before the model moves to its device.
     """
     tell()
-    arithmetic.use(plan.arithmetic)
+    arithmetic_flags.use(plan.arithmetic)
     guesses.begin_job(is_strict=plan.spec.strict)
     seed = plan.spec.seed
     key_unseeded_generators()

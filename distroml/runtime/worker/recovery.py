@@ -258,7 +258,7 @@ class StateRecovery(RecoveryExecutor):
     def _transfer(self, holder: int, behind: list[int], peers: Sequence[int] = ()) -> Transfer:
         """Plan a transfer from ``holder``, with the help of the ``peers`` that are at the same step."""
         senders = []
-        if behind and arithmetic_flags.stripes_transfers():
+        if behind:
             are_equal = self.replicas.round_alike and not self.replicas.have_drifted
             holders = [holder, *peers] if are_equal else [holder]
             senders = choose_senders(holders, behind[0], self._join.nodes)
@@ -266,16 +266,14 @@ class StateRecovery(RecoveryExecutor):
 
     def _pack(self, blob: StateBlob, step: int, records: Sequence[MetricRecord]) -> PackedState:
         device = self._delivery.device
-        striped = worth_striping(blob, device) if arithmetic_flags.stripes_transfers() else []
-        return pack(blob, step, records, device, striped=striped)
+        return pack(blob, step, records, device, striped=worth_striping(blob, device))
 
     def wait_for_slow_ranks(self) -> None:
         """Wait without a timeout for ranks that are still reading or initializing weights.
 
         The coordinator aborts a start that makes no progress.
         """
-        if arithmetic_flags.starts_together():
-            self._group.wait_for_slowest()
+        self._group.wait_for_slowest()
 
     def _load_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Load the run from a checkpoint of this job, or of the job that ``init_from`` names."""

@@ -63,7 +63,6 @@ NOT_OF_TORCH = {
     "runtime/training/strategies/mesh/tensor/sliced.py": {"tensors[0]._each"},
     "runtime/training/state/changes/observed/packing.py": {"_name_"},
     "runtime/training/state/changes/observed/roles.py": {"_g", "_orig"},
-    "runtime/training/state/arithmetic_flags.py": {"arithmetic._version"},
     "runtime/training/checkpointing/portable_sha256.py": {"_hashlib"},
     "runtime/training/state/initialization/initial_weights.py": {
         *[

@@ -31,7 +31,6 @@ from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.torch_compat import accumulation_hooks
 
 MAX_LAYOUTS = 4
@@ -135,7 +134,7 @@ class GradientSync:
             self._on_gradient,
             fast=self._fast,
             carries=self._line is self._group and self._compressor is None,
-            by_layer=is_exact and arithmetic_flags.buckets_by_layer(),
+            by_layer=is_exact,
         )
         if self._compressor is not None:
             layout.sum = self._compressor.wrap(layout.sum, self._followed)

@@ -21,11 +21,10 @@ from distroml.runtime.checkpoint.format.regions import Region, check_cover
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes, size_of
 from distroml.runtime.checkpoint.format.whole_tensors import whole_name
 from distroml.runtime.training.checkpointing import portable_sha256
-from distroml.runtime.training.checkpointing.digest import digest_of, feed, hashed_names, heading
+from distroml.runtime.training.checkpointing.digest import feed, hashed_names, heading
 from distroml.runtime.training.checkpointing.stored_pieces import stored_pieces
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.transfer import gather_values
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import (
     as_tensor,
@@ -71,15 +70,6 @@ def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateB
     own = stored_pieces(pieces)
     listed = _parts_of_all(group, own)
     parts = _by_tensor(listed)
-    if not arithmetic_flags.hashes_state_once():  # ranks of an earlier release expect all parts
-        return digest_of(
-            {*common.tensors, *parts},
-            lambda name: (
-                _gather_on_all(group, parts[name], own.tensors)
-                if name in parts
-                else common.tensors[name]
-            ),
-        )
     digest = _hash_in_turns(group, common.tensors, parts, own.tensors)
     holders = Counter(part.stored_name for part in listed)
     copies = {name: tensor for name, tensor in common.tensors.items() if name not in parts}
@@ -235,23 +225,6 @@ def _by_tensor(listed: Sequence[_Part]) -> dict[str, list[_Part]]:
     except ValueError as error:
         raise DistroMLError(f"The pieces of the state do not fit together: {error}.") from None
     return parts
-
-
-def _gather_on_all(group: RankGroup, parts: Sequence[_Part], own: Mapping[str, Tensor]) -> Tensor:
-    """Assemble ``parts`` into the whole tensor on every rank."""
-    sizes = [0] * group.world_size
-    for part in parts:
-        sizes[part.rank] += part.size_bytes
-    sent = [tensor_view(own[part.stored_name]) for part in parts if part.rank == group.rank]
-    data = _gather_bytes(group, sent, sizes)
-    whole = torch.empty(parts[0].region.shape, dtype=dtype_of(parts[0].dtype))
-    for part in parts:
-        received = as_tensor(
-            TensorBytes("", part.dtype, part.region.sizes, data[: part.size_bytes])
-        )
-        whole[part.region.index].copy_(own.get(part.stored_name, received).detach())
-        data = data[part.size_bytes :]
-    return whole
 
 
 def _gather_bytes(

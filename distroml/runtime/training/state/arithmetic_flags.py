@@ -1,9 +1,7 @@
 """Named flags for the behaviors that depend on a job's arithmetic version.
 
-Some flags change only communication and not results. They are versioned because all ranks must use one protocol.
-
-A running script of release d87c5ace may import this file after a new version was installed over it. It then still has that release's
-``arithmetic``, so this module uses only ``_version`` from there.
+A job keeps the version that it started with, so an upgrade neither changes its result nor rejects code that used to
+run. ``docs/reference/behavior/upgrades.md`` lists the differences.
 """
 
 from __future__ import annotations
@@ -11,12 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from distroml.runtime.training import arithmetic
+from distroml.model import NEWEST_ARITHMETIC
+
+_version = NEWEST_ARITHMETIC
+
+
+def use(version: int) -> None:
+    """Set the arithmetic version for the whole process, which serves a single job."""
+    global _version
+    _version = version
 
 
 def _since(version: int) -> Callable[[], bool]:
     """Return a flag that is true for jobs of this version of the arithmetic and of later ones."""
-    return lambda: arithmetic._version >= version
+    return lambda: _version >= version
 
 
 weights_loss_by_count: Final = _since(2)
@@ -74,31 +80,14 @@ applies_changed_settings: Final = _since(4)
 agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps at which they exchange metrics, so each rank may return different metrics."""
 saves_best_evaluations: Final = _since(4)
-"""Ranks checkpoint after each new best evaluation under ``keep_best``. Only communication changes."""
-overlaps_mesh_exchanges: Final = _since(4)
-"""A mesh overlaps receiving activations and summing gradients with computation. Only communication changes."""
-copies_during_rounds: Final = _since(4)
-"""Local SGD replicates large optimizer states to buddy ranks during the next round. Only communication changes."""
+"""Ranks checkpoint after each new best evaluation under ``keep_best``."""
 carries_variables: Final = _since(4)
 """Variables observed to change are compared across ranks, saved, and restored after an interrupted step."""
 keeps_caches_whole: Final = _since(4)
 """The parts of a layer's cache or lazy setup, such as a table and its length, are rolled back and saved together."""
-buckets_by_layer: Final = _since(4)
-"""A bias or norm shares the gradient bucket of the adjacent weight. Only communication changes."""
 cuts_for_devices: Final = _since(4)
 """Accelerator gradients use a few aligned messages, or all-reduces with ``reduction: fast``."""
-starts_together: Final = _since(4)
-"""Ranks share the initialization of a large model and synchronize after long work. Only communication changes."""
 keeps_base_files: Final = _since(4)
 """The state of a fine-tune also has those files of its pretrained model that only an export needs. The weights are the same."""
-stripes_transfers: Final = _since(4)
-"""All survivors send parts of a large state in parallel. Only communication changes."""
-hashes_state_once: Final = _since(4)
-"""Each part of a sharded state is hashed by a single rank. Only communication changes."""
-exchanges_by_layer: Final = _since(4)
-"""``fsdp`` and ``zero`` exchange whole layers on accelerators, and overlap exchanges with computation on CPUs.
-
-Results are bitwise identical.
-"""
 skips_unlearned_logits: Final = _since(4)
 """A fine-tune computes logits only where there is a label, which rounds differently."""

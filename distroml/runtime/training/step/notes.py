@@ -196,7 +196,7 @@ def size_of(note: ShardNote) -> int:
 def _more_evidence(shard: Evidence) -> tuple[Any, ...]:
     """Return the ``Evidence`` fields that ``NoteHeader`` omits.
 
-    Older jobs send none, since their ranks may run an earlier release.
+    Jobs that do not compare losses send none.
     """
     if not arithmetic_flags.compares_losses():
         return ()

@@ -74,7 +74,7 @@ class Zero(ShardedStrategy):
 
     def join(self, rank_context: RankContext) -> None:
         super().join(rank_context)
-        if rank_context.line is not None and self.exchanges_layers:
+        if rank_context.line is not None:
             bucket_bytes = max(BUCKET_BYTES, self._gpu_bucket_bytes())
             self._weights = PackedWeights(
                 self.pieces, self.transport, rank_context.layout, rank_context.line, bucket_bytes

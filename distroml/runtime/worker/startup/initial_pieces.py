@@ -14,7 +14,6 @@ from torch import Tensor
 
 from distroml.runtime.training.adapter.base import overrides
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.initialization.initial_weights import first_weights
 from distroml.runtime.training.state.modules.meta_parameters import is_hollow
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
@@ -60,8 +59,6 @@ def _agree_to_share(strategy: ShardedStrategy) -> bool:
 
     They do not if the adapter has its own ``init_module``, which may rely on seeing every module.
     """
-    if not arithmetic_flags.starts_together():
-        return False
     adapter, pieces = strategy.adapter, strategy.pieces
     drawn_repeatedly = sum(
         parameter.nbytes

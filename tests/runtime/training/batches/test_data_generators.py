@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.batches.data_generators import (
     MAX_VARIABLES,
     find_generators,
@@ -20,6 +19,7 @@ from distroml.runtime.training.batches.data_generators import (
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.batches.streamed import StreamedBatches
+from distroml.runtime.training.state import arithmetic_flags
 
 CODE = """
 import functools, random, types
@@ -137,7 +137,7 @@ def test_a_replacement_reads_the_same_samples(new_code: NewCode, place: str, kin
 def test_older_jobs_and_first_epochs_draw_what_a_plain_loop_does(
     new_code: NewCode, monkeypatch: pytest.MonkeyPatch, version: int, kind: str
 ) -> None:
-    monkeypatch.setattr(arithmetic, "_version", version)
+    monkeypatch.setattr(arithmetic_flags, "_version", version)
     plain = new_code().closure()
     assert drawn(new_code(), "closure", kind, range(2)) == [plain() for _ in range(4)]
 

@@ -11,13 +11,13 @@ import torch.distributed as dist
 from torch import nn
 
 from distroml.runtime.script.elastic.gradients import GradientMean, SumOptions
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients import layout
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.gradients.sync import GradientSync
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.spec import Compression
 
 GPUS_PER_HOST = 8
@@ -136,7 +136,7 @@ def test_the_ordered_sum_between_two_hosts_takes_a_few_launches_per_bucket(
 
 def test_a_job_of_an_earlier_arithmetic_keeps_its_cuts(monkeypatch):
     group = CountingGroup(8, 3)
-    monkeypatch.setattr(arithmetic, "_version", 3)
+    monkeypatch.setattr(arithmetic_flags, "_version", 3)
     data_parallel(group, parameters("7B", torch.float32), "deterministic")
     assert 4 * (4096 * 4096 // 8 + 1) in set(map(len, group.messages))
     assert group.launches == 30

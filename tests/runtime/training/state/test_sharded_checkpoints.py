@@ -22,7 +22,6 @@ from distroml.runtime.checkpoint.format.manifest import decode_manifest
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.storage.stores.file import FileStore
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.checkpointing import checkpointer as snapshot
 from distroml.runtime.training.checkpointing import portable_sha256
 from distroml.runtime.training.checkpointing.checkpointer import (
@@ -264,9 +263,8 @@ def test_a_manifest_with_wrong_regions_is_refused(
         decode_manifest(json.dumps(told).encode())
 
 
-@pytest.mark.parametrize(("version", "large_bytes"), [(3, 0), (4, 0), (4, 2**20)])
-def test_the_gathered_digest_is_that_of_the_whole_state(version, large_bytes, monkeypatch) -> None:
-    monkeypatch.setattr(arithmetic, "_version", version)
+@pytest.mark.parametrize("large_bytes", [0, 2**20])
+def test_the_gathered_digest_is_that_of_the_whole_state(large_bytes, monkeypatch) -> None:
     monkeypatch.setattr(sharded_digest, "GATHERED_BYTES", large_bytes)
     monkeypatch.setattr(sharded_digest, "MEETING_BYTES", large_bytes)
     expected = state_digest(WHOLE)

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.spec import JobSpec
 
 SAMPLES = 16
@@ -43,7 +43,7 @@ class WithMasters(torch.optim.SGD):
 class Plain(FrameworkAdapter):
     def init_distributed(self, plan: Any) -> None:
         if self.spec.model_options.get("as_earlier_versions"):
-            arithmetic.use(1)
+            arithmetic_flags.use(1)
 
     def build_model(self, spec: JobSpec) -> nn.Module:
         options = spec.model_options

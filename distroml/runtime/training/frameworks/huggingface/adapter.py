@@ -293,8 +293,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
                 self._section,
                 "has other weights on some nodes. Set huggingface.revision, or copy its folder again",
             )
-        # The other strategies have hooks or loops of their own. A worker of d87c5ace may run this file, and lacks the check.
-        if self.spec.distributed.kind != "data_parallel" or not hasattr(dist, "check_generation"):
+        # The other strategies have hooks or loops of their own.
+        if self.spec.distributed.kind != "data_parallel":
             return super().train_step(state, batch, dist)
         with checking_between_layers(state.model, dist.check_generation):
             return super().train_step(state, batch, dist)

@@ -17,7 +17,6 @@ from torch import Tensor
 from distroml.common.lru import trim
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.fsdp.exchange_queue import ExchangeQueue, Join
 from distroml.runtime.training.strategies.fsdp.unit import Targets
 from distroml.runtime.training.strategies.sharding.packed.gather import PackedGather, PackedGathers
@@ -67,7 +66,7 @@ class Gathering:
 
         This helps only over sockets. Exchanges through shared memory would compete with the computation for CPU cores.
         """
-        return self._transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
+        return self._transport.uses_sockets
 
     def fetch(self, unit: int, targets: Targets) -> Join:
         """Start gathering a unit's full parameters, and return a function that waits for them."""

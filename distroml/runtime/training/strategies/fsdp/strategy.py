@@ -91,9 +91,8 @@ class Fsdp(ShardedStrategy):
     def join(self, rank_context: RankContext) -> None:
         super().join(rank_context)
         HostLine.of(rank_context.group).open_early()
-        line = rank_context.line if self.exchanges_layers else None
         self._gathering = Gathering(
-            list(self._forms.values()), self.sums, rank_context.shards, line
+            list(self._forms.values()), self.sums, rank_context.shards, rank_context.line
         )
         self._generation.callback(self._gathering.queue.close)
 

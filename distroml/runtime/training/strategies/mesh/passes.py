@@ -170,7 +170,7 @@ class Passes:
         return bool(group.all_gather(torch.tensor([differs])).any())
 
     def _run(self, wants_outputs: bool) -> list[Report]:
-        if self._local.transport.uses_sockets and arithmetic_flags.overlaps_mesh_exchanges():
+        if self._local.transport.uses_sockets:
             self._mail.receive_ahead(self._local.neighbours)
         awaited = self._send_micro_batches(wants_outputs)
         if self._recorder is not None:

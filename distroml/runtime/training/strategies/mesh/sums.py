@@ -22,7 +22,6 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.mesh.early_sums import Bucket, EarlySums, buckets_of
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
 from distroml.runtime.training.strategies.mesh.pipeline.schedules import Action
@@ -214,7 +213,7 @@ class GradientSums:
         # Sums in shared memory compete with the computation for CPUs. NCCL would queue them with the exchanges between
         # tensor slices.
         can_overlap = split.mesh.tensor == 1 if transport.on_gpu else transport.uses_sockets
-        if not (can_overlap and arithmetic_flags.overlaps_mesh_exchanges()):
+        if not can_overlap:
             return []
         groups = buckets_of(split, used, on_gpu=transport.on_gpu)
         return groups if len(groups) > 1 else []

@@ -22,7 +22,6 @@ from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.vote import all_will_update, spill_copies, take_in_memory
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
 from distroml.runtime.training.state.initialization.initial_weights import first_weights
@@ -95,8 +94,8 @@ class ShardedStrategy(Strategy, ABC):
 
     @property
     def exchanges_layers(self) -> bool:
-        """Whether the ranks have GPUs, and the job's arithmetic version allows exchanges of whole layers."""
-        return self.rank_context.line is not None and arithmetic_flags.exchanges_by_layer()
+        """Whether the ranks exchange whole layers, as they do on GPUs."""
+        return self.rank_context.line is not None
 
     def gpu_round_bytes(self) -> int:
         """Return the preferred size of one transfer round between GPUs, or 0 for the transport's default."""

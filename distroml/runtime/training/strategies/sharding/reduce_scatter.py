@@ -27,7 +27,6 @@ from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
 from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSums, PackedSum
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
@@ -335,7 +334,7 @@ class ReduceScatter:
     @property
     def _reaches_buddies(self) -> bool:
         """Whether each bucket's sums are forwarded to the redundant holders immediately, overlapping the backward pass."""
-        return self._sums.transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
+        return self._sums.transport.uses_sockets
 
     def _ship(self, bucket: Bucket, read: Read) -> Ticket:
         bucket.shipment = bucket.shipment or self._plan(bucket)

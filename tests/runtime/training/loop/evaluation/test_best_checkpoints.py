@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from distroml.runtime.checkpoint.commit import metric_of
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.checkpointing import awaited_save
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop.evaluation import outcome
 from distroml.runtime.training.loop.evaluation.best_checkpoints import advice
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.spec import Checkpointing
 from tests.runtime.worker.loops import Plain, Rank, ranks_of, train
 
@@ -90,7 +90,7 @@ def test_a_step_metric_of_the_same_name_does_not_displace_the_best_evaluation(
 def test_a_job_of_an_earlier_release_saves_as_its_old_ranks_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(arithmetic, "_version", 3)
+    monkeypatch.setattr(arithmetic_flags, "_version", 3)
     train(ranks := saving_ranks(), 14)
     assert ranks[0].checkpointer.saved == {7: 1.0}
 

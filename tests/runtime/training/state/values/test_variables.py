@@ -13,8 +13,6 @@ import pytest
 
 from distroml.runtime.training.state.values.variables.search import (
     Limits,
-    changed,
-    fingerprints,
     variables,
 )
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
@@ -57,14 +55,6 @@ def test_variables_are_found_read_and_assigned_wherever_they_are_kept() -> None:
     for one in found:
         one.assign(other := random.Random(1))
         assert one.read() is other
-
-
-def test_only_what_has_changed_is_listed() -> None:
-    data = dataset()
-    before = fingerprints(variables({"data": data}, LIMITS))
-    data.samples[500] = data.transform()
-    names = [one.name for one in changed(before, variables({"data": data}, LIMITS))]
-    assert names == ["data.samples", "data.transform.in_closure"]
 
 
 def test_exhausted_limits_are_reported() -> None:

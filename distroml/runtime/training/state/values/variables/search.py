@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from distroml.runtime.training.state.values.variables import members
-from distroml.runtime.training.state.values.variables.encoding import encode
 from distroml.runtime.training.state.values.variables.kinds import (
     SCALARS,
     class_attribute,
@@ -55,10 +54,6 @@ class Variable:
     def assign(self, value: object) -> None:
         """Set the variable's value. Raise ``TypeError`` if its owner is immutable."""
         members.assign(self.owner, self.path[-1], value)
-
-    def fingerprint(self) -> bytes:
-        """Return a digest of the current value, which is the same for equal values in any process."""
-        return encode(self.read()).digest()
 
 
 @dataclass(frozen=True)
@@ -122,20 +117,6 @@ class Found:
 def variables(roots: Mapping[str, object], limits: Limits | None = None) -> Found:
     """Find all variables of ``roots``, and those of the user's modules and classes to which they lead."""
     return Search(limits or Limits()).run(roots)
-
-
-def fingerprints(found: Found) -> dict[Path, bytes]:
-    """Return a fingerprint of each leaf variable in the search result ``found``, for comparison by ``changed``."""
-    return {variable.path: variable.fingerprint() for variable in _leaves(found)}
-
-
-def changed(before: Mapping[Path, bytes], after: Found) -> list[Variable]:
-    """Return the variables that are new, or whose values differ from those of earlier ``fingerprints``."""
-    return [
-        variable
-        for variable in _leaves(after)
-        if before.get(variable.path) != variable.fingerprint()
-    ]
 
 
 def spelled(path: Path) -> str:
@@ -359,9 +340,3 @@ def _scopes_of(values: Iterable[Any]) -> Iterator[tuple[str, object]]:
             names = value.__globals__ if cls is FunctionType else globals_of(value)
             if is_user_code(names.get("__name__")):
                 yield names["__name__"], names
-
-
-def _leaves(found: Found) -> Iterator[Variable]:
-    for variable in found:
-        if variable.path not in found.owners and not found.is_alias(variable):
-            yield variable

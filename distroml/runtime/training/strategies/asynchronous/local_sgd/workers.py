@@ -23,7 +23,6 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.copies import keep, send_kept
 from distroml.runtime.training.recovery.vote import copy_of
-from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.optimizer_state import OWN_SLOT
 from distroml.runtime.training.state.serialization import cache_names
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
@@ -144,8 +143,7 @@ class LocalWorkers(DecoupledStrategy):
     def _copies_in_background(self, state: TrainState) -> bool:
         """Return whether to send state backups during the next round. All ranks agree, since they have the same model."""
         size_bytes = sum(weight.nbytes for weight in state.model.parameters())
-        is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.rank_context.layout.nodes)) > 1
-        return is_slow and arithmetic_flags.copies_during_rounds()
+        return size_bytes >= BACKGROUND_BYTES and len(set(self.rank_context.layout.nodes)) > 1
 
     def leave(self) -> None:
         # Closing the group ends the transfer. Wait for that, since a recovery reads the copies that it modifies.

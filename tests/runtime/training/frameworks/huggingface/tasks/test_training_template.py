@@ -20,11 +20,11 @@ from trl import chat_template_utils
 from distroml.client.code.chat_settings import chat_settings
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.runtime.training import arithmetic
 from distroml.runtime.training.frameworks.huggingface.tasks import chats
 from distroml.runtime.training.frameworks.huggingface.tasks.training_template import (
     find_training_template,
 )
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.spec.frameworks import chat_templates
 from distroml.spec.frameworks.chat_templates import template_named, trl_files
 from distroml.spec.frameworks.huggingface_section import Arguments, HuggingFace
@@ -175,7 +175,7 @@ def remove_trl(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_job_of_an_earlier_release_keeps_its_masks(
     start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(arithmetic, "_version", 2)
+    monkeypatch.setattr(arithmetic_flags, "_version", 2)
     assert shown(start(), ONE_TURN)[1] == INFERRED
 
 
