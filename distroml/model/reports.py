@@ -23,6 +23,8 @@ from distroml.model.nodes.loose_files import DiskSearch
 
 MISCONFIGURED_EXIT = 78
 """The exit code (``EX_CONFIG`` of sysexits.h) with which a script signals that a restart would fail too."""
+INSTALLED_OVER = "DistroML was replaced by another version; restart the node"
+"""``NodeReport.broken`` of a node that awaits its restart. Leaders of all versions compare this text."""
 GIVEN_UP = "recovery in place is given up, and all ranks restart: "
 """The prefix of the error with which a script exits when in-place recovery is abandoned. The reason follows it."""
 HOST_LEAVES = "its distroml-run has received a signal"
@@ -384,6 +386,8 @@ class Condition(Struct, frozen=True, gc=False, kw_only=True):
     """
     search: DiskSearch | None = None
     """The last search for loose files, or None from an older node, which does not search."""
+    replaced_files: str = ""
+    """What has happened to DistroML's own files since the node started; empty if nothing has."""
 
 
 class NodeReport(Struct, frozen=True, gc=False, kw_only=True):

@@ -349,6 +349,7 @@ class Composition:
                 unfit=lambda: self.supervisor.unfit,
                 unfit_for_adapters=lambda: self.supervisor.unfit_for_adapters,
                 condition=self.self_check.now,
+                worker_failed=self.self_check.worker_failed,
                 torch_warning=lambda: self.supervisor.torch_warning,
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.agreement.comparison.newest,

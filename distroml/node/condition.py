@@ -1,4 +1,4 @@
-"""A node's self-checks of its disks, Raft log, certificates, clock and peer links."""
+"""A node's self-checks of its disks, installation, Raft log, certificates, clock and peer links."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from distroml.common.host.reserve import Reserve
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.model.nodes.loose_files import DiskSearch
-from distroml.model.reports import Condition, TooFar
+from distroml.model.reports import INSTALLED_OVER, Condition, TooFar
 from distroml.node.config.checked import NodeConfig
 from distroml.node.config.distance import too_far
 from distroml.node.disk_watch import DiskWatch
+from distroml.node.installation import Installation
 from distroml.runtime.agent.identity import STORE_MARK
 from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.control.host_clock import host_time
@@ -30,6 +31,8 @@ ROUND_TRIPS_S: Final = 5.0
 LOG_STALL_S: Final = 3.0
 """How long Raft log writes must stall before the node stops accepting new ranks. One slow sync is tolerated."""
 MAX_UNLINKED: Final = 16
+INSTALLATION_WAIT_S: Final = 0.05
+"""How long the report of a failed worker may wait for a check of the installation."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -67,6 +70,7 @@ class SelfCheck:
         if keys.path is not None:
             self._of_links["cluster key"] = ClusterKeyFile(keys, keys.path)
         self._credentials = [*self._of_links.values(), *filter(None, [config.certificate])]
+        self._installation = Installation()
         self._due_s = 0.0
         self._settings = config.settings
         self._round_trips_due_s = 0.0
@@ -101,15 +105,25 @@ class SelfCheck:
             if now_s >= self._round_trips_due_s:
                 self._round_trips_due_s = now_s + ROUND_TRIPS_S
                 self._measure_round_trips()
+            self._installation.start_check(now_s)
             log_trouble = self._log_trouble(now_s)
             condition = self._condition(log_trouble)
             troubles = (*(disk.trouble for disk in condition.disks), log_trouble)
             broken = next(filter(None, troubles), "")
+            if self._installation.expects_restart(now_s):
+                broken = INSTALLED_OVER
             if broken != self._found[0]:
                 message = f"gets no new ranks: {broken}" if broken else "can take ranks again"
                 _log.warning("this node %s", message)
             self._found = (broken, condition)
         return self._found
+
+    def worker_failed(self) -> None:
+        """Check the installation at once, so that the report of a failure also has this possible cause."""
+        now_s = time.monotonic()
+        self._installation.start_check(now_s, INSTALLATION_WAIT_S)
+        if self._installation.expects_restart(now_s):
+            self._due_s = 0.0
 
     def _measure_round_trips(self) -> None:
         measured = {voter: self._links.round_trip_s(voter) for voter in self._raft.voters}
@@ -145,4 +159,5 @@ class SelfCheck:
             copies_missing=sum(upkeep.lacking for upkeep in upkeeps),
             files_lost=sum(upkeep.lost for upkeep in upkeeps),
             search=self._search(),
+            replaced_files=self._installation.problem,
         )

@@ -26,7 +26,7 @@ from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import GpuState
 from distroml.model.nodes.inventory import SCRIPTS_ONLY
 from distroml.model.nodes.pools import is_drained_by_pool, terminating_pool
-from distroml.model.reports import ALL_NODES, Condition, DiskFact
+from distroml.model.reports import ALL_NODES, INSTALLED_OVER, Condition, DiskFact
 from distroml.security.renewal import TITLES, expiry, utc
 
 SILENT_S: Final = 10.0
@@ -344,7 +344,7 @@ def _disks(facts: _Facts) -> Iterator[Finding]:
             elif shortage := _shortage(disk):
                 yield Finding("warning", name, f"its {disk.use} disk has {shortage}", space_advice)
         broken = facts.heard[name].report.broken
-        if broken and not any(disk.trouble for disk in condition.disks):
+        if broken not in ("", INSTALLED_OVER) and not any(disk.trouble for disk in condition.disks):
             yield Finding(
                 "error", name, f"it gets no ranks: {broken}", "Check its disk and its log."
             )
@@ -429,6 +429,10 @@ def _versions(facts: _Facts) -> Iterator[Finding]:
     elif len(versions) > 1:
         problem = f"the nodes run different versions: {', '.join(versions)}"
         yield Finding("warning", None, problem, "'distroml upgrade' shows each node's version.")
+    for name, condition in facts.conditions.items():
+        if condition.replaced_files:
+            advice = "Restart it now. Next time, stop it first, or install into a new environment."
+            yield Finding("warning", name, condition.replaced_files, advice)
     if older := [name for name in facts.heard if name not in facts.conditions]:
         problem = f"disks, certificates and clocks of {', '.join(older)} were not checked"
         yield Finding("warning", None, problem, "Their version does not report them: upgrade it.")

@@ -24,6 +24,7 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
+from distroml.runtime.coordinator.monitoring.facts import has_dropped_out
 from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 
 GATHER_S = 0.001
@@ -61,6 +62,8 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     data_cache_bytes: int = 0
     condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
     """Callback for ``NodeReport.broken`` and ``NodeReport.condition``."""
+    worker_failed: Callable[[], None] = lambda: None
+    """Callback that precedes ``condition`` if the report has a worker that has failed or left its generation."""
 
 
 class Reporter:
@@ -150,6 +153,9 @@ class Reporter:
     def _build(self) -> NodeReport:
         self._sequence += 1
         use = self._usage.now()
+        workers = self._sources.workers()
+        if any(map(has_dropped_out, workers)):
+            self._sources.worker_failed()
         broken, condition = self._sources.condition()
         unfit_for_adapters = self._sources.unfit_for_adapters()
         return NodeReport(
@@ -158,7 +164,7 @@ class Reporter:
             sequence=self._sequence,
             at=host_time(),
             slots=self._slots,
-            workers=self._sources.workers(),
+            workers=workers,
             applied_index=self._sources.applied_index(),
             draining=self.draining,
             notice_s=self._sources.notice_s(),

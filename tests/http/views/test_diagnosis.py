@@ -17,7 +17,15 @@ from distroml.model.nodes.gpus import Gpu, GpuDevice, GpuReadings, GpuSample, Gp
 from distroml.model.nodes.host_failures import Exclusion, HostFailures
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.pools import HostStatus, Pool, PoolHost, PoolSettings
-from distroml.model.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach, TooFar
+from distroml.model.reports import (
+    INSTALLED_OVER,
+    Condition,
+    CredentialFact,
+    DiskFact,
+    NodeReport,
+    Reach,
+    TooFar,
+)
 from tests.fake_nodes import fake_nodes, says
 from tests.http.node import MemoryNode, Observed, Raft, served
 
@@ -154,6 +162,10 @@ def found(*harms: Harm) -> list[str]:
         (finds("a", clock_set_s=60.0), "warning clocks a: its clock is 60 s ahead of that of b"),
         (reports("c", at=NOW - 5), "warning clocks c: its clock is 5 s behind"),
         (reports("c", version="2"), "warning versions None: the nodes run different versions"),
+        (
+            reports("c", broken=INSTALLED_OVER, condition=replace(WELL, replaced_files="replaced")),
+            "warning versions c: replaced",
+        ),
         (state(level=levels.NEWEST - 1), "warning versions None: the upgrade from level"),
         (reports("c", condition=None), "warning versions None: disks, certificates and clocks of"),
         (pool(trouble="expired"), "warning pools None: pool p cannot use its provider: expired"),

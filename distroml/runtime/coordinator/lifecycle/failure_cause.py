@@ -16,6 +16,7 @@ from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
+    INSTALLED_OVER,
     WorkerFact,
     WorkerFailure,
     WorkerPhase,
@@ -146,6 +147,8 @@ def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -
         return None  # its work is done and its last shard durable, whatever became of it since
     starting = fact is None or fact.phase in _STARTING
     node_gone = scene.survey.gone(member, starting=starting)
+    if node_gone is None and fact is not None and has_dropped_out(fact):
+        node_gone = _installed_over(scene, member)
     # If the node announced its shutdown, that explains its workers' exits.
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
     if fact is not None and has_dropped_out(fact):
@@ -380,6 +383,17 @@ def _lack_of_torch(scene: _Scene, member: Member) -> GoneNode | None:
     if scene.generation.running_at is not None:
         return None
     return GoneNode(FailureKind.NODE_LEFT, f"cannot run adapters ({report.unfit_for_adapters})")
+
+
+def _installed_over(scene: _Scene, member: Member) -> GoneNode | None:
+    """Return a node failure if a failed rank may have imported the files of another version.
+
+    This cannot repeat, since the node gets no new ranks meanwhile.
+    """
+    report = scene.survey.views[member.node].report
+    if report is None or report.broken != INSTALLED_OVER:
+        return None
+    return GoneNode(FailureKind.NODE_LEFT, f"cannot run workers ({INSTALLED_OVER})")
 
 
 def _of_node(scene: _Scene, member: Member, gone: GoneNode, fact: WorkerFact | None) -> Evidence:

@@ -6,7 +6,7 @@ import pytest
 
 from distroml.model import FailureKind, JobStatus
 from distroml.model import commands as c
-from distroml.model.reports import WorkerPhase
+from distroml.model.reports import INSTALLED_OVER, WorkerFailure, WorkerPhase
 from tests.builders import drain
 from tests.runtime.coordinator.gpu_scenes import GpuScene
 from tests.runtime.coordinator.scenes import Scene, only, reasons, why_waiting
@@ -44,6 +44,21 @@ def test_ranks_that_train_stay_and_their_failure_is_the_jobs() -> None:
     assert scene.job().status is JobStatus.RUNNING
     scene.dies(0, exit_code=1)
     assert only(scene.step(5), c.FailGeneration).cause.kind is FailureKind.EXIT
+
+
+def test_a_failure_after_an_installation_is_neither_the_jobs_nor_the_hosts() -> None:
+    scene = Scene("a").submitted(workers=1, max_restarts=0)
+    only(scene.step(), c.FormGeneration)
+    error = "InvalidSpec: the entrypoint cannot be imported"
+    failure = WorkerFailure(kind=FailureKind.ERROR, error=error, traceback=error, at=0.0)
+    failed = scene.worker(0, phase=WorkerPhase.FAILED, failure=failure)
+    scene.hears("a", failed, broken=INSTALLED_OVER)
+    assert only(scene.step(), c.FailGeneration).cause.kind is FailureKind.NODE_LEFT
+    assert (scene.job().strikes, scene.job().ruled_out) == (0, ())
+    scene.hears("a", broken=INSTALLED_OVER)
+    assert scene.step() == []
+    scene.hears("a")
+    only(scene.step(), c.FormGeneration)
 
 
 def test_a_job_shrinks_to_a_rank_that_trains_on_a_broken_node() -> None:
