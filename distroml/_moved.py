@@ -12,7 +12,6 @@ from typing import Any, Final
 _PROGRAMS: Final = {
     "config.checked": "node.config.checked",  # `distroml up` imports it on hosts of any version
     "demo.__main__": "local_cluster.demo.__main__",  # people run it
-    "host.sandbox": "common.host.isolation.sandbox",  # an agent that has not restarted yet runs it
     "kubernetes.__main__": "deploy.kubernetes.__main__",  # manifests run it
     "runtime.dataset_jobs.__main__": "runtime.datasets.tasks.__main__",  # stored jobs run it
     "slurm.task": "deploy.slurm.task",  # running allocations start it
@@ -47,8 +46,8 @@ _MENTIONED: Final = (
     "client.sizes client.streams client.target client.trace_headers commands commands.accounts commands.base "
     "commands.checkpoints commands.cluster commands.datasets commands.generations commands.housekeeping commands.jobs "
     "commands.pausing commands.projects commands.tracking commands.webhooks commands.worker_groups dataset_tasks "
-    "datasets durable host.sandbox_plan lacking launchers levels misspelt model.dataset_tasks model.events "
-    "model.generations model.host_failures model.incidents model.inventory model.owners model.platforms model.roster "
+    "datasets durable host host.sandbox host.sandbox_plan lacking launchers levels misspelt model.dataset_tasks "
+    "model.events model.generations model.host_failures model.incidents model.inventory model.owners model.platforms model.roster "
     "model.saved model.stacks model.standing model.statuses model.timesheets model.traces printable projects reports "
     "runtime.training.metrics selection spec_errors spec_scripts store_urls text text.causes text.decoding "
     "text.documents text.json_text text.lookalikes text.toml_text text.values tokens trees webhooks worker_groups"

@@ -219,8 +219,7 @@ def _open_path(place: Place, how: Parsing, *, pin: bool) -> Member:
     With ``pin``, a restarted job reads the same files that it found there before.
     """
     link = NodeLink.of_environment() if pin else None
-    # If DistroML was upgraded under a running node, its workers may have an older Address without this field.
-    if link and getattr(link.address, "run_dir", None):
+    if link and link.address.run_dir:
         member = paths.pinned(absolute(place), how, link)
     else:
         member = paths.open_unpinned(absolute(place), how)

@@ -1,6 +1,6 @@
-"""Today's package can be installed over running nodes of the last release, which are restarted afterwards.
+"""An operator who installs over a running node, and then restarts it, loses no job and nothing that was stored.
 
-In between, old processes import new files, and processes of the new version train with those of the old one.
+Until the restart, the node's processes import new files into the old modules that they have loaded.
 """
 
 from __future__ import annotations
@@ -8,48 +8,55 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import signal
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from distroml import __version__
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from distroml.model import levels
+from distroml.model import BLAMELESS, FailureKind, levels
+from distroml.model.reports import INSTALLED_OVER
+from tests.compat.memory import forgotten, remembered
 from tests.compat.releases import LAST
 from tests.compat.rolling import PATIENCE_S
 from tests.compat.versions import ROOT, Package, need_package
-from tests.compat.workload import SHARDED, complete, small_job
-from tests.integration.jobs import SLOW_NODES, until_step
+from tests.compat.workload import complete
+from tests.integration.jobs import SLOW_NODES, until_checkpoint, until_step
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 USER_CODE = Path(__file__).parent / "user_code"
-ADAPTER: dict[str, Any] = {
-    "entrypoint": "paced:Paced",
-    "resources": {"workers": 2},
-    "hyperparameters": {"epochs": 100},
-    "checkpointing": {"every_n_steps": 100},
-    "steps": 1000,
-    "seed": 3,
-    "max_restarts": 10,
-}
-SCRIPT: dict[str, Any] = {
-    "script": "python -m paced_elastic",
-    "resources": {"workers": 2},
-    "max_restarts": 10,
+JOBS: dict[str, dict[str, Any]] = {
+    "adapter": {
+        "entrypoint": "paced:Paced",
+        "resources": {"workers": 2},
+        "hyperparameters": {"epochs": 100},
+        "checkpointing": {"every_n_steps": 5},
+        "steps": 300,
+        "seed": 3,
+    },
+    "script": {"script": "python -m paced_elastic", "resources": {"workers": 2}},
 }
 
 
-def _install(source: Path, site: Path) -> None:
-    """Replace the package's files by two renames, so that no process imports half of a copy."""
-    shutil.copytree(source / "distroml", site / "next")
+def _install(source: Path | None, site: Path) -> None:
+    """Replace the package in ``site`` by that of ``source``, or by one of which no module can be imported."""
+    shutil.copytree((source or ROOT) / "distroml", staged := site / "next")
+    for file in () if source else staged.rglob("*.py"):
+        file.write_text("raise ImportError('this module has moved')\n")
+    shutil.rmtree(site / "previous", ignore_errors=True)
     if (site / "distroml").exists():
         (site / "distroml").rename(site / "previous")
-    (site / "next").rename(site / "distroml")
+    staged.rename(site / "distroml")
+
+
+def _node_on(site: Path, slots: int) -> LocalCluster:
+    """Return a cluster of one node, so that no job can escape to a node whose files are intact."""
+    environ = Package("", site).environ | {"PACED_WHILE": str(site.with_name("slow"))}
+    environ["PYTHONPATH"] += f"{os.pathsep}{USER_CODE}"
+    return LocalCluster(site.parent, nodes=1, slots=slots, environ=environ, arguments=SLOW_NODES)
 
 
 async def _result(client: AsyncClient, job_id: str) -> str:
@@ -63,33 +70,28 @@ async def _result(client: AsyncClient, job_id: str) -> str:
     return weights
 
 
-async def _kill_a_worker(cluster: LocalCluster, client: AsyncClient, job_id: str) -> None:
-    """Kill one worker, and check that the job trains again after a single recovery."""
-    before = await client.job(job_id)
-    os.kill(before["workers"][1]["pid"], signal.SIGKILL)
-    after = await until_step(cluster, client, job_id, before["step"] + 10)
-    assert after["restarts"] == before["restarts"] + 1, await client.incidents(job_id)
+async def _failures(client: AsyncClient, job_id: str) -> list[str]:
+    """Return the kinds of a job's incidents that count against its restarts, or against a host."""
+    kinds = [one["cause"]["kind"] for one in (await client.incidents(job_id))["incidents"]]
+    return [kind for kind in kinds if FailureKind(kind) not in BLAMELESS]
 
 
-async def test_jobs_run_and_recover_between_installation_and_restart(tmp_path: Path) -> None:
-    site, slow, installed = tmp_path / "site", tmp_path / "slow", tmp_path / "installed"
-    _install(need_package(LAST.commit).path, site)
-    environ = Package(LAST.commit, site).environ | {"PACED_WHILE": str(slow)}
-    environ["PYTHONPATH"] += f"{os.pathsep}{USER_CODE}"
-    cluster = LocalCluster(tmp_path, slots=(4, 4, 0), environ=environ)
-    late = {"script": f"python -m late_imports {installed}", "max_restarts": 0}
-    late |= {"resources": {"workers": 1}}
+@pytest.mark.parametrize("how", ["stopped", "stopped with no module left", "killed"])
+async def test_jobs_of_the_last_release_survive_an_installation_and_the_restart(
+    how: str, tmp_path: Path
+) -> None:
+    """A node that is killed leaves its workers behind, and costs their jobs a restart, as the loss of a host does."""
+    _install(need_package(LAST.commit).path, site := tmp_path / "site")
+    cluster = _node_on(site, slots=4)
+    node = cluster.nodes["a"]
     async with cluster, cluster.client(timeout_s=PATIENCE_S) as client:
-        specs = (ADAPTER, SCRIPT)
-        undisturbed = [await _result(client, await complete(client, one)) for one in specs]
-        slow.touch()
-        *training, waiting = [(await client.submit(one))["job_id"] for one in (*specs, late)]
-        for job_id in training:
-            await until_step(cluster, client, job_id, 2)
-        await cluster.until(
-            lambda: asyncio.to_thread((tmp_path / "waiting").exists), bool, "the first imports"
-        )
-        _, script = training
+        ended = {name: await complete(client, spec) for name, spec in JOBS.items()}
+        undisturbed = [await _result(client, job_id) for job_id in ended.values()]
+        stored = await remembered(client, ended)
+        (tmp_path / "slow").touch()
+        adapter, script = [(await client.submit(spec))["job_id"] for spec in JOBS.values()]
+        await until_checkpoint(cluster, client, adapter)
+        await until_step(cluster, client, script, 2)
         await cluster.until(
             lambda: client.job(script),
             lambda job: all(one["standby"] and one["standby"]["ready"] for one in job["workers"]),
@@ -97,62 +99,64 @@ async def test_jobs_run_and_recover_between_installation_and_restart(tmp_path: P
             timeout_s=PATIENCE_S,
         )
 
-        _install(ROOT, site)
-        installed.touch()
-        job = await client.wait(waiting, PATIENCE_S)
-        assert job["status"] == "COMPLETED", job["reason"]
-        await complete(client, small_job("new", steps=8, every=4) | SHARDED)
-        (rows := tmp_path / "rows.jsonl").write_text('{"x": 1}\n')
-        task = await client.add_dataset("rows", rows, workers=1)
-        assert (await client.wait_for_dataset(task["job_id"], PATIENCE_S))["status"] == "done"
-        # The script's first replacement was started before the installation, and its second one after it.
-        for job_id in (*training, script):
-            await _kill_a_worker(cluster, client, job_id)
-
-        for name in ("c", "b", "a"):
-            node = cluster.nodes[name]
+        has_no_modules = how == "stopped with no module left"
+        _install(None if has_no_modules else ROOT, site)
+        for job_id in (adapter, script):
+            await until_step(cluster, client, job_id, (await client.job(job_id))["step"] + 5)
+        if how == "killed":
+            node.kill()
+        else:
             assert await node.stop() == 0, node.log_tail()
-            node.start(cluster.environ)
-            await cluster.wait_ready(name, timeout_s=PATIENCE_S)
-            if name == "c":
-                await client.transfer_leadership(name)
+        if has_no_modules:
+            _install(ROOT, site)
+        (tmp_path / "slow").unlink()
+        node.start(cluster.environ)
+        await cluster.wait_ready(timeout_s=PATIENCE_S)
+
+        assert [await _result(client, job_id) for job_id in (adapter, script)] == undisturbed
+        for job_id in (adapter, script):
+            assert await _failures(client, job_id) == ["node_restarted"] * (how == "killed")
         assert (await client.finish_upgrade())["level"] == levels.NEWEST
-        for job_id in training:
-            assert (await client.job(job_id))["finished_at"] is None, "it was to train throughout"
-        slow.unlink()
-        # On a busy machine the remaining steps of both jobs take longer than one wait.
+        assert forgotten(stored, await remembered(client, ended)) == []
+        assert [one["set_aside"] for one in (await client.nodes())["nodes"]] == [None]
+
+
+async def test_a_node_whose_files_were_replaced_says_so_and_keeps_its_jobs(tmp_path: Path) -> None:
+    _install(ROOT, site := tmp_path / "site")
+    cluster, installed = _node_on(site, slots=2), tmp_path / "installed"
+    node = cluster.nodes["a"]
+    spec = {"script": f"python -m late_imports {installed}", "max_restarts": 0}
+    spec |= {"resources": {"workers": 1}}
+    async with cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+        running = (await client.submit(spec))["job_id"]
         await cluster.until(
-            lambda: client.job(training[0]),
-            lambda job: job["step"] >= 600,
-            "half of the remaining steps",
+            lambda: asyncio.to_thread((tmp_path / "waiting").exists),
+            bool,
+            "the script's first imports",
             timeout_s=PATIENCE_S,
         )
-        assert [await _result(client, one) for one in training] == undisturbed
+        _install(None, site)
+        installed.touch()
+        await cluster.until(
+            lambda: client.job(running), lambda job: job["restarts"], "the failed import"
+        )
+        queued = (await client.submit(spec))["job_id"]
+        await cluster.until(
+            lambda: client.job(queued),
+            lambda job: INSTALLED_OVER in job["reason"],
+            "the reason why the new job waits",
+        )
+        assert [one["unfit"] for one in (await client.nodes())["nodes"]] == [INSTALLED_OVER]
+        assert "were replaced while it ran" in str(await client.doctor())
+        assert await node.stop() == 0, node.log_tail()
+        assert node.log_tail(1000).count("restart this node now") == 1
 
-
-@pytest.mark.frameworks
-async def test_a_fine_tune_has_the_same_result_after_the_installation(tmp_path: Path) -> None:
-    from tests.runtime.datasets.tasks.chat_models import write_lines
-    from tests.runtime.training.frameworks.huggingface import models
-
-    _install(need_package(LAST.commit).path, site := tmp_path / "site")
-    section = {"model": str(models.llama(tmp_path / "model")), "lora": {"r": 2}}
-    spec = {"framework": "huggingface", "dataset": "chats"}
-    spec |= {"dataset_options": {"evaluate_on": "chats"}}
-    spec |= {"huggingface": section | {"args": {"assistant_only_loss": True}}}
-    rows = write_lines(tmp_path / "chats.jsonl", models.chats(12))
-    environ = Package(LAST.commit, site).environ
-    cluster = LocalCluster(tmp_path, nodes=1, slots=1, environ=environ, arguments=SLOW_NODES)
-    async with cluster, cluster.client(timeout_s=PATIENCE_S) as client:
-        task = await client.add_dataset("chats", rows, workers=1)
-        await client.wait_for_dataset(task["job_id"], PATIENCE_S)
-        before = await _result(client, await complete(client, spec))
         _install(ROOT, site)
-        assert await _result(client, await complete(client, spec)) == before
-
-
-@pytest.mark.parametrize("role", ["script", pytest.param("worker", marks=pytest.mark.frameworks)])
-def test_late_imports_need_no_new_name_of_a_loaded_module(tmp_path: Path, role: str) -> None:
-    command = [sys.executable, USER_CODE / "late_modules.py", role, ROOT]
-    environ = os.environ | need_package(LAST.commit).environ
-    subprocess.run(command, cwd=tmp_path, env=environ, check=True)
+        init = site / "distroml/__init__.py"
+        init.write_text(init.read_text().replace(__version__, f"{__version__}.1"))
+        node.start(cluster.environ)
+        await cluster.wait_ready(timeout_s=PATIENCE_S)
+        for job_id in (running, queued):
+            job = await client.wait(job_id, PATIENCE_S)
+            assert (job["status"], await _failures(client, job_id)) == ("COMPLETED", [])
+        assert "were replaced" not in str(await client.doctor())

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.integration
 TIMEOUT_S = 120
 PICKLES = str(Path(__file__).parent / "user_code" / "pickles.py")
 PROGRAMS = {  # without arguments and input: the exit code, and what shows that it is the program
-    "distroml.host.sandbox": (1, "DecodeError"),
     "distroml.kubernetes": (0, "DistroML on Kubernetes"),
     PROGRAM.split()[-1]: (REFUSED_EXIT, "Nodes start this program"),
     "distroml.slurm.task": (1, "SLURMD_NODENAME"),

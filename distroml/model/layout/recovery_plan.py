@@ -8,7 +8,7 @@ report from outside the group can affect the choice. The sources, in order of pr
 3. the initial weights.
 
 Adapter jobs and ``distroml.elastic`` scripts both use this plan, with replicated or sharded state.
-Ranks of two releases can share a generation, so changing a decision changes ``RANK_PROTOCOL``.
+All ranks must make the same decision, so changing one changes ``WORKER_PROTOCOL``.
 """
 
 from __future__ import annotations

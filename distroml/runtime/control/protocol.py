@@ -19,16 +19,6 @@ agent. That is the case when control messages or messages between ranks change, 
 when a name that workers import is moved or removed. After an upgrade to a higher number, each node terminates its
 forkserver and workers when it restarts.
 """
-RANK_PROTOCOL: Final = 15
-"""The oldest worker protocol whose ranks can train with this release's ranks.
-
-Ranks find each other only if this number is equal. When a release is installed over a running node, new scripts run the
-new code before the node restarts, and they must find the surviving ranks. Set this to ``WORKER_PROTOCOL`` when older
-ranks would misread the new messages or compute bitwise different results. ``docs/upgrades.md`` must then tell operators
-to stop a node before they install.
-"""
-
-
 FILLED_IN: Final = "DISTROML_FILLED_IN"
 """The variable that lists the defaults which the agent added to its workers' environment.
 
@@ -38,7 +28,7 @@ Those defaults are removed before a script runs.
 
 def rendezvous_prefix(generation: int) -> str:
     """Return the prefix of the rendezvous keys through which a generation's ranks find each other."""
-    return f"g{generation}/v{RANK_PROTOCOL}/"
+    return f"g{generation}/v{WORKER_PROTOCOL}/"
 
 
 def address_key(generation: int, rank: int) -> str:

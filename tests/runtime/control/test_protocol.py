@@ -18,7 +18,6 @@ def test_the_version_of_workers_was_thought_of_when_what_they_say_changed() -> N
     )
     assert now == before, (
         f"what workers say has changed: {', '.join(changed(before, now)) or 'the version alone'}. {advice} "
-        "If ranks of the last release can no longer train with these, set RANK_PROTOCOL to the same number. "
         "Then run: python -m tests.runtime.control.protocol_record"
     )
 

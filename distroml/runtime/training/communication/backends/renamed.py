@@ -1,7 +1,4 @@
-"""Calls the functions that torch has renamed or moved since 2.8.
-
-They are not in ``torch_compat``: a script that runs while DistroML is upgraded may have loaded an earlier version of that.
-"""
+"""Calls the functions that torch has renamed or moved since 2.8."""
 
 from __future__ import annotations
 

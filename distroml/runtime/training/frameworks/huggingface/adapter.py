@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, Final
 
 import transformers
-from msgspec import convert, to_builtins
 from msgspec.structs import replace
 from torch import Tensor, nn
 
@@ -71,7 +70,6 @@ from distroml.spec.frameworks.huggingface_section import (
     CLASSIFICATION,
     MASKED,
     SEQ2SEQ,
-    HuggingFace,
 )
 from distroml.spec.health import given_skips
 
@@ -94,9 +92,9 @@ class HuggingFaceAdapter(FrameworkAdapter):
     _has_checked_base = False
 
     def init_distributed(self, plan: WorkerPlan) -> None:
-        # After an installation over a running node, its workers decode the section without the newer fields.
-        self._section = section = convert(to_builtins(self.spec.huggingface), HuggingFace)
-        spec = replace(self.spec, huggingface=section)
+        spec, section = self.spec, self.spec.huggingface
+        assert section is not None  # the specification's checks require it
+        self._section = section
         self.evaluation_batch = section.args.per_device_eval_batch_size
         self._source = pretrained = source.fetch(section)
         if pretrained.commit:

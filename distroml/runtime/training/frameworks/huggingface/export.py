@@ -36,7 +36,7 @@ from distroml.runtime.training.frameworks.huggingface.weights import (
 )
 from distroml.runtime.training.frameworks.huggingface.weights.companions import ADAPTER_CONFIG
 from distroml.runtime.training.frameworks.huggingface.weights.origin import Origin
-from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
+from distroml.runtime.training.state.initialization.pretrained.hugging_face import is_version_4
 from distroml.runtime.training.state.values.plain_values import from_plain
 from distroml.spec.frameworks.exports import Export
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_free

@@ -19,7 +19,7 @@ from torch import nn
 from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidSpec
 from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
-from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
+from distroml.runtime.training.state.initialization.pretrained.hugging_face import is_version_4
 from distroml.spec.frameworks.huggingface_section import (
     CAUSAL,
     CLASSIFICATION,

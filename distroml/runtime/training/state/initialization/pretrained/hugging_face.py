@@ -11,18 +11,20 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from distroml.runtime.training.state.initialization.pretrained.versions import (
-    CONVERSIONS,
-    is_version_4,
-)
-
 MODEL = "transformers.modeling_utils:PreTrainedModel"
+CONVERSIONS = "transformers.conversion_mapping"
 _ONCE_SAVED = ("rotary_emb.inv_freq", "position_ids")
 """Buffers that old files have, and that models now compute."""
+
+
+def is_version_4() -> bool:
+    """Return whether Transformers is from before version 5, which changed how models are loaded, initialized and tied."""
+    return find_spec(CONVERSIONS) is None
 
 
 class Computed(NamedTuple):

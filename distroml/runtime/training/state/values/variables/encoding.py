@@ -21,8 +21,6 @@ import torch
 from blake3 import blake3
 from torch import nn
 
-# Not by name: a script that began before an installation imports this beside the older torch_compat.
-from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.memory_layout import kept_strides
 from distroml.runtime.training.state.values.variables import members, native
 from distroml.runtime.training.state.values.variables.kinds import (
@@ -32,6 +30,7 @@ from distroml.runtime.training.state.values.variables.kinds import (
     name_of,
 )
 from distroml.runtime.training.state.values.variables.user_code import globals_of
+from distroml.runtime.training.torch_compat import MODULE_HOOKS, non_persistent_buffers
 
 MAX_DEPTH = 48
 DIGEST_BYTES = 16
@@ -147,14 +146,14 @@ class _Encoder:
             return self._opaque(value)
         if not info.is_layer:
             return "record", self._scope(type(value)), {}
-        if any(map(members.attributes_of(value).get, torch_compat.MODULE_HOOKS)):
+        if any(map(members.attributes_of(value).get, MODULE_HOOKS)):
             self._result.obstacle = f"{info.name} with hooks"
         names = [list(table.keys()) for table in members.tables_of(value)]
         return (
             "layer",
             self._scope(type(value)),
             names,
-            sorted(torch_compat.non_persistent_buffers(value)),
+            sorted(non_persistent_buffers(value)),
         )
 
     def container(

@@ -24,11 +24,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-# Not by name: a script that began before an installation imports this beside the older torch_compat.
-from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.members import attributes_of
+from distroml.runtime.training.torch_compat import (
+    BATCHES_YIELDED,
+    DisableTorchFunctionSubclass,
+    version_of,
+)
 
 LARGE_ARRAY_BYTES = 64 * 1024
 MAX_ARROW_BYTES = 32 * 2**20
@@ -129,7 +132,7 @@ def memory_of(tensor: Tensor) -> memoryview:
 
 def writes_to(tensor: Tensor) -> int:
     """Return how often a tensor was changed in place, other than through ``data`` or numpy."""
-    return 0 if tensor.is_inference() else torch_compat.version_of(tensor)
+    return 0 if tensor.is_inference() else version_of(tensor)
 
 
 def generator_state(generator: Any) -> bytes:
@@ -197,7 +200,7 @@ def outline(value: Any, depth: int = MAX_NESTED_ITERATORS) -> object:
     if cls in (io.StringIO, io.BytesIO):
         return value.closed or value.tell()
     if issubclass(cls, Tensor):
-        with torch_compat.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return writes_to(value)
     if cls in (np.ndarray, np.memmap):
         return value.shape
@@ -222,7 +225,7 @@ def _parts_of_iterator(value: Any) -> list[Any]:
     if "__next__" not in info.defines:
         return []
     if info.package == "torch":
-        return [attributes_of(value).get(torch_compat.BATCHES_YIELDED)]
+        return [attributes_of(value).get(BATCHES_YIELDED)]
     if info.package in ("builtins", "itertools", "collections", "_collections"):
         if "__length_hint__" in info.defines and info.name not in ("iterator", "reversed"):
             return [value.__length_hint__()]
