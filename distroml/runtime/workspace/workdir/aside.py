@@ -29,16 +29,18 @@ class DisplacedFiles:
         target.parent.mkdir(parents=True, exist_ok=True)
         (self._run.files / path).rename(target)
 
+    def mark_exports(self, paths: Collection[str], ledger: Ledger) -> None:
+        """Record that these displaced files of the current generation are finished results."""
+        ledger.exports |= {f"{ledger.generation}/{self._node}/{path}" for path in paths}
+
     def copy(self, paths: Collection[str], ledger: Ledger, exports: Collection[str] = ()) -> bool:
         """Record copies of files as displaced, leaving the originals in place; return whether all were recorded.
 
         ``exports`` names those of ``paths`` that are finished results rather than parts of an interrupted save.
         """
         prefix = f"{ledger.generation}/{self._node}"
-        earlier = ledger.exports.intersection(ledger.set_aside) - {
-            f"{prefix}/{path}" for path in paths
-        }
-        ledger.exports = earlier.union(f"{prefix}/{path}" for path in exports)
+        ledger.exports -= {f"{prefix}/{path}" for path in paths}
+        self.mark_exports(exports, ledger)
         for path in paths:
             self._add(f"{prefix}/{path}", self._run.files / path, ledger)
         return all(f"{prefix}/{path}" in ledger.set_aside for path in paths)
@@ -77,6 +79,7 @@ class DisplacedFiles:
                 (self._run.set_aside / path).unlink(missing_ok=True)
         if not Scanner(self._run.set_aside, ["*"]).scan().files:
             remove(self._run.set_aside)
+        ledger.exports -= entries.keys()
         ledger.set_aside = Entries()
 
     def _add(self, path: str, source: Path, ledger: Ledger) -> None:

@@ -13,6 +13,7 @@ from distroml.runtime.workspace.workdir import agreement
 from distroml.runtime.workspace.workdir.agreement import Choice
 from distroml.runtime.workspace.workdir.detection import shards
 from distroml.runtime.workspace.workdir.detection.names import checkpoint_of, is_log
+from distroml.runtime.workspace.workdir.detection.saves import shape_of
 
 Entries = dict[str, Entry]
 """Tree entries by path."""
@@ -89,10 +90,15 @@ def _exports(folder: KeptFolder, trees: Mapping[str, Tree], saved: Entries) -> E
     latest = {
         entry.path: entry for entry in sorted(candidates, key=lambda entry: entry.modified_ns)
     }
+    # A later save supersedes the files that differ from its own only in numbers: the script may have pruned them.
+    saved_ns = {
+        shape_of(entry.path): entry.modified_ns
+        for entry in sorted(saved.values(), key=lambda entry: entry.modified_ns)
+    }
     return {
         entry.path: entry
         for entry in missing_from(latest.values(), saved)
-        if entry.path not in saved or entry.modified_ns >= saved[entry.path].modified_ns
+        if entry.modified_ns >= saved_ns.get(shape_of(entry.path), 0)
     }
 
 

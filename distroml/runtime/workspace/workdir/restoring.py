@@ -64,6 +64,9 @@ class Restorer:
         self._copier: Snapshotter = site.copier(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
         self._left: ExitAssessment | None = None
+        self._exports: Collection[str] = ()
+        """The files that the previous scripts had finished since the last snapshot."""
+        self._snapshot = self._ledger.entries
         self._unfinished = ""
         """Why the files on a node with survivors are an incomplete save, which stays on disk but is not backed up yet.
         """
@@ -84,6 +87,7 @@ class Restorer:
             is_saving = self._left.changes.is_being_saved(self._site.boundaries.read())
             if self._restart.survivors and is_saving and not self._left.doubt:
                 self._left = self._left._replace(doubt="a rank was saving")
+            self._exports = set(self._copier.exports(self._left))
             if self._has_survivors:
                 self._unfinished = self._left.doubt if self._is_cut_short(self._left) else ""
                 self._left = self._without_torn(self._left)
@@ -245,6 +249,11 @@ class Restorer:
             for path, entry in displaced.items()
             if path.split("/")[1] not in others and not os.path.lexists(site.run.set_aside / path)
         }
+        ledger.exports |= {
+            path
+            for path in displaced.keys() & ledger.set_aside.keys()
+            if names.checkpoint_of(path.split("/", 2)[2]) is None
+        }
         set_aside += [path.split("/", 2)[2] for path in displaced if self._join.node_rank == 0]
         doubt = self._left.doubt if self._left else ""
         self._say(set_aside, _FAILED if falls_back else doubt)
@@ -367,9 +376,16 @@ class Restorer:
             raise
         finally:
             self._moved += arrangement.set_aside
+            site.aside.mark_exports(list(filter(self._is_export, arrangement.set_aside)), ledger)
         ledger.versions, ledger.settled = [Version(entries=entries)], arrangement.settled
         moved, self._moved = self._moved, []
         return moved
+
+    def _is_export(self, path: str) -> bool:
+        """Return whether a file would be listed at its own path if the job had failed instead of restarting."""
+        if self._left is not None and path in self._left.changes.files:
+            return path in self._exports
+        return path in self._snapshot and names.checkpoint_of(path) is None
 
     def _written_since(self, listing: Listing) -> set[str]:
         """Return the paths that survivors wrote since the files were assessed, possibly by an interrupted attempt."""

@@ -24,13 +24,7 @@ from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
 from distroml.runtime.workspace.workdir.backup.stored import StoredFile, stored_files
 from distroml.runtime.workspace.workdir.backup.watching import RETRY_S, Watch
 from distroml.runtime.workspace.workdir.code import shipped
-from distroml.runtime.workspace.workdir.detection.evidence import exports
-from distroml.runtime.workspace.workdir.detection.writers import (
-    OwnWriter,
-    ScriptsOutcome,
-    Status,
-    Writers,
-)
+from distroml.runtime.workspace.workdir.detection.writers import OwnWriter, Status, Writers
 from distroml.runtime.workspace.workdir.interface import CHECK_S, WorkingDirectory
 from distroml.runtime.workspace.workdir.layout import Check, locked
 from distroml.runtime.workspace.workdir.restoring import Restart, Restorer
@@ -316,8 +310,7 @@ class Folder(WorkingDirectory):
                 assessment, is_final=is_final
             )
             if assessment.doubt and sets_aside:
-                was_killed = site.writers(ledger).ending() is not ScriptsOutcome.FAILED
-                finished = exports(ledger, copier.finder, assessment, was_killed=was_killed)
+                finished = copier.exports(assessment)
                 has_all = site.aside.copy(assessment.changes.files, ledger, finished)
                 say(f"distroml: the script ended in the middle of a save: {assessment.doubt}")
                 log_set_aside(assessment.changes.files, site.plan.job_id)

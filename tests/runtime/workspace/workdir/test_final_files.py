@@ -167,6 +167,84 @@ def test_the_export_of_a_job_that_fails_for_good_is_at_its_own_path(
     assert world.set_aside["last-save/all/model.bin"] == "early"
 
 
+def with_a_save(world: World, nodes: str, saved: dict[str, str]) -> list[Rank]:
+    ranks = world.start(nodes)
+    ranks[0].write(saved)
+    ranks[0].do("saved()")
+    world.until_committed(saved)
+    return ranks
+
+
+@pytest.mark.parametrize("name", ["step-9/model.bin", "model.bin"])
+@pytest.mark.parametrize("begun", [{}, {"scores.json": ""}], ids=["no scores", "scores begun"])
+def test_weights_that_look_like_half_a_save_are_an_export_but_are_never_resumed_from(
+    world: World, name: str, begun: dict[str, str]
+) -> None:
+    saved = {"model.bin": "8", "step-8/model.bin": "8", "step-8/optimizer.bin": "8"}
+    (rank,) = with_a_save(world, "a", saved)
+    for is_last in (False, True):
+        rank.do("saved()")
+        until(lambda: rank.ledger.declared_ns, "the declaration")  # noqa: B023 (it is called at once)
+        rank.folder.pause()
+        rank.write({name: "final"} | begun)
+        fail(rank)
+        if not is_last:
+            (rank,) = world.restart("a")
+            assert rank.files == saved
+    world.end(JobStatus.FAILED)
+    assert world.committed == saved | {name: "final"}
+    world.job_id = "job-2"
+    assert world.start("b", continues="job-1")[0].files == saved
+
+
+def test_an_export_is_not_listed_once_a_later_save_has_superseded_it(world: World) -> None:
+    (rank,) = with_a_save(world, "a", {"step-1/model.bin": "1"})
+    rank.folder.pause()
+    rank.write({"step-2/model.bin": "half"})
+    fail(rank)
+    (rank,) = world.restart("a")
+    rank.write({"step-3/model.bin": "3"})
+    rank.do("saved()")
+    world.until_committed({"step-3/model.bin": "3"})
+    fail(rank)
+    world.end(JobStatus.FAILED)
+    assert world.committed == {"step-1/model.bin": "1", "step-3/model.bin": "3"}
+
+
+def test_an_export_is_at_its_own_path_if_another_node_failed_in_the_evaluation(
+    world: World,
+) -> None:
+    saved, export = {"state.json": "{}"}, {"export/model.json": "[1]"}
+    first, second = with_a_save(world, "ab", saved)
+    first.folder.pause()
+    first.write(export | {"export/cut.json": "[", "step-2/model.json": "[]"})
+    fail(second)
+    first, second = world.restart("ab")
+    assert first.files == saved
+    until(lambda: len(world.set_aside) == 3, "the displaced files")
+    fail(second)
+    world.end(JobStatus.FAILED)
+    assert world.committed == saved | export
+
+
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+def test_an_export_stays_at_its_own_path_after_a_restart_has_fallen_back(
+    world: World, nodes: str
+) -> None:
+    first, *_ = world.start(nodes)
+    for files in ({"state.bin": "1"}, FINAL):
+        first.write(files)
+        world.until_committed(files)
+    fail(first)
+    fail(world.restart(nodes)[0])
+    first, *_ = world.restart(nodes, failed_at_start=True)
+    assert first.files == {"state.bin": "1"}
+    until(lambda: world.set_aside and "model.bin" not in world.committed, "the displaced files")
+    fail(first)
+    world.end(JobStatus.FAILED)
+    assert world.committed == {"state.bin": "1"} | FINAL
+
+
 def test_an_export_needs_no_confirmation_by_the_other_nodes_of_a_failed_job(world: World) -> None:
     first, second = world.start("ab")
     second.folder.pause()

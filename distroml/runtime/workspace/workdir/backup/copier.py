@@ -111,6 +111,11 @@ class Snapshotter:
         """Determine whether the scripts, which have stopped, were in the middle of a save."""
         return evidence.assess(self._ledger, self.finder, self._boundaries.read(), self._writers)
 
+    def exports(self, left: ExitAssessment) -> list[str]:
+        """Return the changed files in ``left``, the result of ``assess``, that the scripts had finished."""
+        ranks = self._boundaries.read()
+        return evidence.exports(self._ledger, self.finder, left, ranks, self._writers)
+
     def snapshot_after_exit(self, left: ExitAssessment, *, is_final: bool = True) -> bool:
         """Snapshot the files that the stopped scripts left behind; return whether that succeeded.
 

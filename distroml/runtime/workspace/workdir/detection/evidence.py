@@ -10,7 +10,7 @@ from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.detection import saves
 from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
 from distroml.runtime.workspace.workdir.detection.changes import ChangeFinder, Changes
-from distroml.runtime.workspace.workdir.detection.names import checkpoint_of
+from distroml.runtime.workspace.workdir.detection.names import checkpoint_of, suggests_state
 from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
 from distroml.runtime.workspace.workdir.detection.writers import ScriptsOutcome, Writers
 
@@ -60,23 +60,30 @@ def assess(ledger: Ledger, finder: ChangeFinder, ranks: Ranks, writers: Writers)
 
 
 def exports(
-    ledger: Ledger, finder: ChangeFinder, left: ExitAssessment, *, was_killed: bool
+    ledger: Ledger, finder: ChangeFinder, left: ExitAssessment, ranks: Ranks, writers: Writers
 ) -> list[str]:
     """Return the files of a failed script that count as results, although no restart will resume from them.
 
-    These are the changed files outside numbered checkpoints that are not truncated. In a directory with a truncated
-    file, only new files count.
+    These are the changed files that are not truncated. Beside a truncated file of a save, only new files count. Numbered
+    checkpoints count only if the script failed by itself and no save was under way: one that has just the weights cannot
+    be told from an export.
     """
+    was_killed = writers.ending() is not ScriptsOutcome.FAILED
     cut = {
         path
         for path in left.torn
         if was_killed or path in ledger.opened or finder.is_complete(path) is False
     }
-    damaged = {path.rpartition("/")[0] for path in cut}
+    damaged = {
+        path.rpartition("/")[0] for path in cut if path in ledger.entries or suggests_state(path)
+    }
+    may_be_saving = (
+        was_killed or damaged or ranks.checkpointing or left.changes.is_being_saved(ranks)
+    )
     return [
         path
         for path in left.changes.files.keys() - cut
-        if checkpoint_of(path) is None
+        if not (may_be_saving and checkpoint_of(path))
         if path not in ledger.entries or path.rpartition("/")[0] not in damaged
     ]
 
