@@ -63,6 +63,11 @@ REWRITTEN: Final = "rewritten"
 """More keys of ``Lot.tally``, in order: documents with nothing to learn, documents longer than the context, tokens
 removed by truncation, documents with nothing to learn after truncation, and chats that became several documents.
 """
+RESPELLED: Final = "respelled"
+"""The key of ``Lot.tally`` for chats in which a known role has another name than usual, such as ``Assistant``."""
+ROLE_READ_AS: Final = "role_read_as:"
+UNKNOWN_ROLE: Final = "unknown_role:"
+"""Prefixes of the keys of ``Lot.tally`` that count the chats with one such role, or with one unknown role."""
 MAX_DEFAULT_WORKERS = 64
 MAX_RESTARTS = 10
 """The maximum number of consecutive restarts in which a dataset job finishes no unit of work."""

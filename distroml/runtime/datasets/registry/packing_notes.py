@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-from distroml.common.text.quantities import counted
+from distroml.common.text.quantities import counted, first_of
 from distroml.model.datasets import task_jobs as tasks
 
 BORDERS = "Call a model of transformers with use_cache=False and no attention_mask, or attention crosses document boundaries."
+MAX_NAMED_ROLES = 4
 
 
 def packing_notes(how: tasks.Preparation, tally: Counter[str]) -> list[str]:
@@ -33,4 +34,23 @@ def packing_notes(how: tasks.Preparation, tally: Counter[str]) -> list[str]:
         notes.append(f"{done}: {counted(count, noun)} of more than {context}{lost}.")
     if count := tally[tasks.CUT_EMPTY]:
         notes.append(f"Left out of these: {count:,} whose first answer was cut off altogether.")
+    return notes + _role_notes(tally)
+
+
+def _role_notes(tally: Counter[str]) -> list[str]:
+    def listed(prefix: str) -> str:
+        keys = sorted(
+            (key for key in tally if key.startswith(prefix)), key=lambda key: (-tally[key], key)
+        )
+        roles = [f"{key.removeprefix(prefix)} in {counted(tally[key], 'chat')}" for key in keys]
+        return first_of(roles, MAX_NAMED_ROLES)
+
+    notes = []
+    if respelled := listed(tasks.ROLE_READ_AS):
+        notes.append(f"Read the role {respelled}.")
+    if unknown := listed(tasks.UNKNOWN_ROLE):
+        notes.append(
+            f"Unknown roles: {unknown}. The template gets such messages unchanged, and they do not count as answers. "
+            "To learn them, give them the role assistant with a --transform."
+        )
     return notes

@@ -16,7 +16,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from distroml.errors import DatasetChanged, InvalidDataset
-from distroml.model.datasets.task_jobs import DROPPED, READ, Lot, Order, Preparation, key_of
+from distroml.model.datasets.task_jobs import (
+    DROPPED,
+    READ,
+    RESPELLED,
+    Lot,
+    Order,
+    Preparation,
+    key_of,
+)
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows, Sample
 from distroml.runtime.datasets.index import Index, Span
@@ -76,7 +84,9 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
         samples = _samples(source, supply, lots[number], reached, packer.read)
         plans, parts = [], []
         for count, data in enumerate(_files(samples, source, expand, packer, tally)):
-            name = f"part-{number:04}-{count:04}{packer.suffix}"
+            # Release 0.4.0 wrote other bytes for such chats, and a registered version may still need its files.
+            variant = "-roles" if tally[RESPELLED] else ""
+            name = f"part-{number:04}-{count:04}{variant}{packer.suffix}"
             in_memory = _InMemory({name: data, **packer.beside}, target.url)
             planned = packer.planned(in_memory)
             parts.append(encode_part(scan(in_memory, planned, planned.files, packer.parsing)))

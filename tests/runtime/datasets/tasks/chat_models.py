@@ -38,6 +38,10 @@ MARKED = turns(
 )
 FORGETFUL = turns("{{ m.content if loop.last else m.content.split('|')[-1] }}<end>")
 """Only the last message keeps its reasoning, which is what precedes a bar."""
+GEMMA = PLAIN.replace("<turn>assistant", "<turn>model").replace(
+    "m.role", "'model' if m.role == 'assistant' else m.role"
+)
+"""Writes the assistant's turns under the name ``model``."""
 
 
 def write_model(directory: Path, template: Any = PLAIN, **settings: Any) -> Path:
@@ -62,6 +66,11 @@ def said(*contents: str) -> list[dict[str, Any]]:
     """The user and the assistant in turn."""
     roles = ("user", "assistant")
     return [{"role": roles[at % 2], "content": one} for at, one in enumerate(contents)]
+
+
+def spoken(*roles: str) -> dict[str, Any]:
+    """A chat in which each of these roles says its index."""
+    return {"messages": [{"role": role, "content": str(at)} for at, role in enumerate(roles)]}
 
 
 def generated(count: int, seed: int = 0) -> list[dict[str, Any]]:

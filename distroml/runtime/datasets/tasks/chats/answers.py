@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat
+from distroml.runtime.datasets.tasks.chats.messages import Chat, is_answer
 from distroml.runtime.datasets.tasks.chats.templates import Span, Template
 from distroml.runtime.datasets.tasks.packing import Unfit
 
@@ -30,9 +30,7 @@ class Rendered(NamedTuple):
 def by_marks(template: Template, chat: Chat) -> Rendered:
     """Render a chat and locate its answers by the template's ``{% generation %}`` tags, or raise ``Unfit``."""
     text, spans = template.marked(chat.messages, chat.variables)
-    assistant_turns = [
-        at for at, message in enumerate(chat.messages) if message["role"] == ASSISTANT
-    ]
+    assistant_turns = [at for at, message in enumerate(chat.messages) if is_answer(message)]
     if not spans:
         raise Unfit(f"has answers, and the chat template marks none of them. {_MARK_THEM}")
     if assistant_turns == chat.answers:
@@ -113,7 +111,8 @@ def _closing(template: Template, chat: Chat, ends: tuple[str, ...]) -> str:
         return eos if is_closed else ""
     is_in_parts = isinstance(chat.messages[at].get("content"), list)
     content = [{"type": "text", "text": _PROBE}] if is_in_parts else _PROBE
-    text = template.text([*before, {"role": ASSISTANT, "content": content}], chat.variables)
+    probe = {"role": chat.messages[at]["role"], "content": content}
+    text = template.text([*before, probe], chat.variables)
     head, _, tail = text.removeprefix(prompt).partition(_PROBE)
     if head.strip() or (tail.strip() and tail.strip() not in ends):
         raise Unfit(

@@ -9,25 +9,14 @@ from typing import Any, Final
 
 from distroml.errors import UNDECODABLE
 from distroml.runtime.datasets.formats.interface import Sample
-from distroml.runtime.datasets.tasks.chats import alpaca
+from distroml.runtime.datasets.tasks.chats import alpaca, roles
+from distroml.runtime.datasets.tasks.chats.roles import ASSISTANT
 from distroml.runtime.datasets.tasks.packing import Unfit
 
 Message = dict[str, Any]
 
-ASSISTANT: Final = "assistant"
 USUAL_FIELDS: Final = ("messages", "conversations", "conversation")
-_SPEAKERS: Final = {
-    "system": "system",
-    "human": "user",
-    "user": "user",
-    "gpt": ASSISTANT,
-    "chatgpt": ASSISTANT,
-    "model": ASSISTANT,
-    "assistant": ASSISTANT,
-    "function_call": ASSISTANT,
-    "tool": "tool",
-    "observation": "tool",
-}
+_SPEAKERS: Final = roles.USUAL_NAMES | {"function_call": ASSISTANT, "observation": "tool"}
 """The role for each ShareGPT speaker name."""
 _REASONING: Final = ("reasoning_content", "thinking", "reasoning")
 
@@ -39,6 +28,10 @@ class Chat:
     """The indices of the messages to train on."""
     variables: dict[str, Any]
     """Additional template variables, such as ``tools``."""
+
+    @property
+    def roles(self) -> set[str]:
+        return {message["role"] for message in self.messages}
 
 
 def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
@@ -75,7 +68,7 @@ def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
     if (
         isinstance(system, str)
         and system
-        and all(message["role"] != "system" for message in messages)
+        and all(roles.usual_name(message["role"]) != "system" for message in messages)
     ):
         messages, first = [{"role": "system", "content": system}, *messages], first + 1
     answers = [at for at in range(first, len(messages)) if _is_learned(messages[at])]
@@ -92,8 +85,13 @@ def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
     return Chat(messages, answers, variables)
 
 
+def is_answer(message: Message) -> bool:
+    """Return whether a message is the assistant's, under any of that role's names."""
+    return roles.usual_name(message["role"]) == ASSISTANT
+
+
 def _is_learned(message: Message) -> bool:
-    if message["role"] != ASSISTANT:
+    if not is_answer(message):
         return False
     if (weight := message.get("weight", 1)) not in (0, 1):
         raise Unfit(f"has an answer with the weight {weight!r:.40}; it can be 0 or 1")

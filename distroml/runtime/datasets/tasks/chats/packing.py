@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -14,10 +15,10 @@ import numpy as np
 from msgspec import Struct
 
 from distroml.errors import UNDECODABLE, InvalidDataset
-from distroml.model.datasets.task_jobs import Preparation
+from distroml.model.datasets.task_jobs import RESPELLED, ROLE_READ_AS, UNKNOWN_ROLE, Preparation
 from distroml.runtime.datasets.formats.interface import Sample
 from distroml.runtime.datasets.index import PREPARED
-from distroml.runtime.datasets.tasks.chats import answers
+from distroml.runtime.datasets.tasks.chats import answers, roles
 from distroml.runtime.datasets.tasks.chats.messages import Chat, chat_of
 from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.documents import Document, DocumentPacker, Source
@@ -50,6 +51,8 @@ class _Config(Struct):
 class _ChatSource(Source):
     rendered: Sequence[answers.Rendered]
     is_marked: bool
+    roles: set[str]
+    """The roles as the sample spells them."""
 
 
 class ChatPacker(DocumentPacker):
@@ -93,10 +96,11 @@ class ChatPacker(DocumentPacker):
         super().__init__(tokenizer, how, padding or 0)
 
     def taken(self, sample: Sample, number: int) -> _ChatSource:
-        chat = chat_of(sample, self._how.field, has_structs=self._has_structs)
+        written = chat_of(sample, self._how.field, has_structs=self._has_structs)
         template = self._templates["default"]
-        if "tools" in chat.variables:
+        if "tools" in written.variables:
             template = self._templates.get("tool_use", template)
+        chat = template.with_its_roles(written)
         if not chat.answers:
             rendered = []
         elif template.has_marks:
@@ -105,7 +109,10 @@ class ChatPacker(DocumentPacker):
             rendered = self._by_prompts(template, chat)
         if texts := [rendering.text for rendering in rendered]:
             check_written(template, chat, "".join(texts))
-        return _ChatSource(number, texts, rendered, template.has_marks)
+        return _ChatSource(number, texts, rendered, template.has_marks, written.roles)
+
+    def files(self, taken: Iterable[Any], tally: Counter[str]) -> Iterator[bytes]:
+        return super().files(_counting_roles(taken, tally), tally)
 
     def _by_prompts(self, template: Template, chat: Chat) -> list[answers.Rendered]:
         try:
@@ -123,6 +130,28 @@ class ChatPacker(DocumentPacker):
             learned = answers.learned(rendered, encoding.offsets, is_marked=source.is_marked)
             documents.append(np.where(learned, ids, ~ids))
         return documents
+
+
+def _counting_roles(sources: Iterable[_ChatSource], tally: Counter[str]) -> Iterator[_ChatSource]:
+    """Pass on ``sources``, and count those with each role that is unknown or has another name than usual."""
+    for source in sources:
+        respelled = [
+            f"{roles.quoted(role)} as {usual}"
+            for role in sorted(source.roles)
+            if (usual := roles.usual_name(role)) != role
+        ]
+        tally[RESPELLED] += bool(respelled)
+        for prefix, names in (
+            (ROLE_READ_AS, respelled),
+            (UNKNOWN_ROLE, roles.unknown(source.roles)),
+        ):
+            for key in (prefix + name for name in names):
+                if (
+                    key in tally
+                    or sum(other.startswith(prefix) for other in tally) < roles.MAX_NAMED
+                ):
+                    tally[key] += 1
+        yield source
 
 
 def check_written(template: Template, chat: Chat, text: str) -> None:

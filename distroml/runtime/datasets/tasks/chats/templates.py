@@ -6,6 +6,7 @@ import datetime
 import json
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final, NoReturn
 
 import jinja2
@@ -15,7 +16,8 @@ from jinja2.runtime import Context
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.tasks.chats.messages import Message
+from distroml.runtime.datasets.tasks.chats import roles
+from distroml.runtime.datasets.tasks.chats.messages import Chat, Message
 from distroml.runtime.datasets.tasks.packing import Unfit
 
 Span = tuple[int, int]
@@ -72,6 +74,24 @@ class Template:
     def mentions(self, name: str) -> bool:
         return re.search(rf"\b{name}\b", self.source) is not None
 
+    def with_its_roles(self, chat: Chat) -> Chat:
+        """Return the chat with each role under the name that this template expects."""
+        names = {role: self._name_for(role) for role in chat.roles}
+        messages = [message | {"role": names[message["role"]]} for message in chat.messages]
+        return replace(chat, messages=messages)
+
+    def _name_for(self, role: str) -> str:
+        """Return a role's usual name, unless the template was written for other names."""
+        if (usual := roles.usual_name(role)) == role:
+            return role
+        if self._quotes(role) and not self._quotes(usual):
+            return role
+        # A template may print the roles that it gets, and spell out only the one in its generation prompt.
+        return usual if self.mentions(usual) or self.mentions(roles.ASSISTANT) else role
+
+    def _quotes(self, text: str) -> bool:
+        return f"'{text}'" in self.source or f'"{text}"' in self.source
+
     def text(
         self, messages: list[Message], variables: Mapping[str, Any], *, prompts: bool = False
     ) -> str:
@@ -86,9 +106,11 @@ class Template:
         except (Unfit, MemoryError):
             raise
         except Exception as error:  # a template is a program
+            unknown = roles.unknown(message["role"] for message in messages)
+            has = f"has the unknown role {unknown[0]}, and " if unknown else ""
             raise Unfit(
-                f"makes the chat template fail: {str(error).rstrip('.'):.200}. Have a --transform fix or drop it, or name "
-                "another --chat-template"
+                f"{has}makes the chat template fail: {str(error).rstrip('.'):.200}. Have a --transform fix or drop it, or "
+                "name another --chat-template"
             ) from None
 
     def marked(

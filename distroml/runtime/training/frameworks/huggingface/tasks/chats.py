@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.datasets.tasks.chats import answers
-from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat, chat_of
+from distroml.runtime.datasets.tasks.chats import answers, roles
+from distroml.runtime.datasets.tasks.chats.messages import Chat, chat_of, is_answer
 from distroml.runtime.datasets.tasks.chats.packing import check_written
 from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.packing import Unfit
@@ -35,7 +35,7 @@ DEFAULT_DATE: Final = "2026-01-01"
 """The date passed to chat templates. The real date would differ between workers and between runs."""
 _PROBE: Final = "DistroML0probe"
 _PROBE_CHAT: Final = Chat(
-    [{"role": "user", "content": "?"}, {"role": ASSISTANT, "content": _PROBE}], [1], {}
+    [{"role": "user", "content": "?"}, {"role": roles.ASSISTANT, "content": _PROBE}], [1], {}
 )
 _LIKE_A_TOKEN: Final = re.compile(r"<[^<>\s]{1,40}>")
 
@@ -58,6 +58,7 @@ class Chats:
         self.tokenizer, self.training_template = tokenizer, training_template
         self._args, self._has_structs = section.args, has_structs
         self._has_told_of_tools = False
+        self._named_roles: set[str] = set()
         sources = named_templates(tokenizer) | {"training": training_template or ""}
         today = datetime.date.fromisoformat(section.chat_date or DEFAULT_DATE)
         try:
@@ -137,7 +138,18 @@ class Chats:
                 f"version or a Jinja file in {ARGS}.chat_template_path, or a template such as chatml in chat_template"
             )
         chat = chat_of(dict(sample), field, has_structs=self._has_structs)
+        self._warn_of_unknown_roles(chat)
+        chat = self._templates["default"].with_its_roles(chat)
         return _in_parts(chat) if self._needs_parts else chat
+
+    def _warn_of_unknown_roles(self, chat: Chat) -> None:
+        for role in roles.unknown(chat.roles):
+            if role not in self._named_roles and len(self._named_roles) < roles.MAX_NAMED:
+                self._named_roles.add(role)
+                say(
+                    f"huggingface: a chat has the unknown role {role}. The template gets such messages unchanged, and they do "
+                    "not count as responses. If they are, give them the role assistant in dataset_options.transform"
+                )
 
     def _template_for(self, chat: Chat, *, only_responses: bool) -> Template:
         if "tools" in chat.variables and "tool_use" in self._templates:
@@ -239,9 +251,7 @@ class Chats:
 def _with_all_answers(chat: Chat) -> Chat:
     """Return the chat with every assistant message of nonzero weight marked as a response, even in the prompt."""
     numbered = enumerate(chat.messages)
-    responses = [
-        at for at, message in numbered if message["role"] == ASSISTANT and message.get("weight", 1)
-    ]
+    responses = [at for at, message in numbered if is_answer(message) and message.get("weight", 1)]
     return replace(chat, answers=responses)
 
 

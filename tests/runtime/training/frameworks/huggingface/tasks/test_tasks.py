@@ -23,7 +23,7 @@ from distroml.runtime.training.frameworks.huggingface.weights import progress, s
 from distroml.runtime.training.frameworks.huggingface.weights.companions import unpacked
 from distroml.spec import convert_spec
 from distroml.spec.frameworks.huggingface_section import HuggingFace
-from tests.runtime.datasets.tasks.chat_models import PLAIN, said
+from tests.runtime.datasets.tasks.chat_models import PLAIN, said, spoken
 from tests.runtime.training.frameworks.huggingface import models
 
 pytestmark = pytest.mark.frameworks
@@ -99,6 +99,17 @@ def test_of_a_chat_only_the_responses_and_their_ends_are_learned(start: Start, m
     adapter = start(samples, model, args={"assistant_only_loss": True})
     assert learned(adapter, samples) == ["ho<end>so<end>"]
     assert (adapter.collate(samples)["input_ids"] == BOS).sum() == 1
+
+
+@pytest.mark.parametrize("only_responses", [True, False])
+def test_other_names_of_roles_are_understood_and_an_unknown_one_is_named_once(
+    start: Start, capfd: pytest.CaptureFixture[str], only_responses: bool
+) -> None:
+    usual = spoken("user", "assistant", "bot", "assistant")
+    other = spoken("Human", "Assistant", "bot", "model")
+    adapter = start([other], args={"assistant_only_loss": only_responses})
+    assert learned(adapter, [other]) == learned(adapter, [usual])
+    assert capfd.readouterr().out.count("unknown role 'bot'") == 1
 
 
 @pytest.mark.parametrize(
