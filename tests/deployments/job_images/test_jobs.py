@@ -6,8 +6,12 @@ import os
 import signal
 from pathlib import Path
 
+import msgspec
 import pytest
 
+import distroml
+from distroml.runtime.workspace.environments.support.requirements import LENT_AT
+from distroml.runtime.workspace.environments.support.sitecustomize import BYTECODE_VARIABLE
 from tests.deployments.job_images.building import IMAGE, PACKAGES
 from tests.deployments.job_images.registry import serving
 from tests.stacks.jobs import TIMEOUT_S
@@ -145,6 +149,20 @@ async def test_a_script_has_its_images_variables_and_its_nodes_devices(jobs, pod
     assert os.statvfs(root / "data").f_flag & os.ST_RDONLY
     code = "import sys; print(sys.prefix, len(open('/dev/nvidia0').read(3)))"
     assert await run_in(jobs, job_id, "python", "-c", code) == "/opt/conda 3"
+
+
+async def test_a_job_cannot_write_to_the_nodes_packages(jobs):
+    ours, packages = Path(distroml.__path__[0]), Path(msgspec.__path__[0]).parent
+    job_id = await submit(jobs, mounts=[PACKAGES, f"{ours.parent}:/around"])
+    pid, _ = await waiting_ranks(jobs, job_id)
+    support = variables_of(pid)["PYTHONPATH"].split(os.pathsep)[-1]
+    code = "import os, sys; print(*(os.access(path, os.W_OK) for path in sys.argv[1:]))"
+    folders = ("/around", "/around/distroml", str(ours), f"{LENT_AT}{packages}", support)
+    assert await run_in(jobs, job_id, "python", "-c", code, *folders) == "True" + " False" * 4
+    # No process of the node has written bytecode for this level of optimization.
+    await run_in(jobs, job_id, "python", "-OO", "-c", "import distroml.errors")
+    cached = os.listdir(f"{variables_of(pid)[BYTECODE_VARIABLE]}{ours}/__pycache__")
+    assert "errors.cpython-311.opt-2.pyc" in cached
 
 
 async def test_saves_stacks_datasets_and_a_stop_work(jobs, tmp_path):

@@ -25,30 +25,38 @@ _CGROUPS = "/sys/fs/cgroup"
 def mounts_for(plan: WorkerPlan) -> list[Mount]:
     """Return the mounts that the job requests, plus those that the runtime needs.
 
+    The node's packages are read-only, whichever mount shows them.
+
     Raises:
         InvalidSpec: a requested source is missing on the node, or its target conflicts with a runtime mount.
         OSError: a runtime directory cannot be created.
     """
     written = _with_real_paths(_written(plan))
-    for path in written:
+    environments = _with_real_paths([plan.environments_dir])
+    for path in written | environments:
         os.makedirs(path, exist_ok=True)
     needed = [Mount(path, path) for path in written]
     needed += [Mount(path, path, read_only=True) for path in _with_real_paths(_read(plan))]
     needed.append(Mount(plan.run_dir, str(mount_point_of(os.geteuid()))))
-    # Mount packages writable, so that another Python version can cache their bytecode.
-    needed += [Mount(path, path) for path in _with_real_paths(distroml.__path__)]
-    needed += [Mount(path, LENT_AT + path) for path in _package_folders()]
+    own, lent = _with_real_paths(distroml.__path__) | environments, _package_folders()
+    needed += [Mount(path, path, read_only=True) for path in own]
+    needed += [Mount(path, LENT_AT + path, read_only=True) for path in lent]
     requested = [parse_mount(text) for text in plan.spec.mounts]
     for mount in requested:
         _check(mount, needed, plan.node)
     chosen = list(requested)
     # Nested mounts are avoided, since no file can be renamed or linked from one mount to another.
     for mount in sorted(needed, key=lambda other: (other.target, other.read_only)):
-        around = (other for other in chosen if Path(mount.target).is_relative_to(other.target))
-        nearest = max(around, key=lambda other: len(other.target), default=None)
+        nearest = _nearest(chosen, mount.target)
         if nearest is None or not _provides(nearest, mount):
             chosen.append(mount)
-    return chosen
+    # A folder in which the job has to write is the user's, even if it also has packages.
+    packages = [
+        folder
+        for folder in {Path(path).resolve() for path in own | lent}
+        if not any(Path(path).is_relative_to(folder) for path in written)
+    ]
+    return _protecting(sorted(packages), chosen)
 
 
 def unmounted_paths(spec: JobSpec, in_container: Callable[[Path], Path]) -> list[str]:
@@ -71,7 +79,7 @@ def unmounted_paths(spec: JobSpec, in_container: Callable[[Path], Path]) -> list
 
 def _written(plan: WorkerPlan) -> Iterator[str]:
     yield from ("/dev/shm", "/tmp", tempfile.gettempdir())
-    yield from (plan.run_dir, plan.script_dir, plan.store_dir, plan.blob_dir, plan.environments_dir)
+    yield from (plan.run_dir, plan.script_dir, plan.store_dir, plan.blob_dir)
     yield from map(os.path.dirname, (plan.control_path, plan.log_path))
     if plan.spec.script is None:
         yield _directory_of(plan.spec.checkpointing.store)
@@ -97,6 +105,29 @@ def _directory_of(store: str) -> str:
 
 def _with_real_paths(paths: Iterable[str]) -> set[str]:
     return {form(path) for path in paths if path for form in (os.path.abspath, os.path.realpath)}
+
+
+def _protecting(folders: list[Path], mounts: list[Mount]) -> list[Mount]:
+    """Return ``mounts`` with the node's ``folders`` read-only wherever a writable mount would show them."""
+    mounts = [
+        mount._replace(read_only=True)
+        if any(map(Path(mount.source).resolve().is_relative_to, folders))
+        else mount
+        for mount in mounts
+    ]
+    for mount in [mount for mount in mounts if not mount.read_only]:
+        source = Path(mount.source).resolve()
+        for folder in (folder for folder in folders if folder.is_relative_to(source)):
+            target = str(mount.target / folder.relative_to(source))
+            if _nearest(mounts, target) is mount:
+                mounts.append(Mount(str(folder), target, read_only=True))
+    return mounts
+
+
+def _nearest(mounts: list[Mount], target: str) -> Mount | None:
+    """Return the mount through which a container sees the path ``target``."""
+    around = (mount for mount in mounts if Path(target).is_relative_to(mount.target))
+    return max(around, key=lambda mount: len(mount.target), default=None)
 
 
 def _provides(outer: Mount, inner: Mount) -> bool:

@@ -17,6 +17,7 @@ from distroml.runtime.workspace.environments.building import Builder
 from distroml.runtime.workspace.environments.failures import UnmetRequirement
 from distroml.runtime.workspace.environments.interpreters import probe
 from distroml.runtime.workspace.environments.support.providing import provide
+from distroml.runtime.workspace.environments.support.sitecustomize import BYTECODE_VARIABLE
 from distroml.runtime.workspace.images import entering, pulling, variables
 from distroml.runtime.workspace.images.containers import Container, RunContainers
 from distroml.runtime.workspace.images.devices import devices_for
@@ -94,6 +95,8 @@ def _stack_in(
 ) -> Stack:
     changes = variables.changes(os.environ, container.variables, mounts)
     changes[locks.DIRECTORY_VARIABLE] = str(locks.lock_directory())
+    # The folder has the usual name, so that a standby process may write there.
+    changes[BYTECODE_VARIABLE] = str(Path(container.socket).with_name("__pycache__"))
     stack = Stack(
         variables=changes,
         prefix=(sys.executable, "-I", "-S", entering.__file__, container.socket),

@@ -18,6 +18,7 @@ from distroml.runtime.workspace.environments.failures import UnmetRequirement
 from distroml.runtime.workspace.environments.interpreters import named_by, probe
 from distroml.runtime.workspace.environments.support import requirements
 from distroml.runtime.workspace.environments.support.providing import provide
+from distroml.runtime.workspace.environments.support.sitecustomize import BYTECODE_VARIABLE
 from distroml.runtime.workspace.stack import Stack
 from tests.runtime.workspace.environments.nodes import Node, printed, program, with_each_installer
 from tests.runtime.workspace.environments.plans import plan_of
@@ -82,6 +83,25 @@ def test_without_an_index_a_script_goes_on_after_one_try_and_an_adapter_fails(
         assert told in capfd.readouterr().out
     with pytest.raises(InvalidSpec, match="Or add alpha to the job's packages"):
         node.stack(python=str(python), script=None)
+
+
+@pytest.mark.integration
+def test_a_container_caches_the_bytecode_of_lent_packages_in_its_own_folder(
+    node: Node, python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.write({"lent/alpha/__init__.py": "", "lent/alpha/part.py": ""})
+    monkeypatch.setattr(requirements, "OF_WORKERS", ("alpha",))
+    monkeypatch.setattr(requirements, "borrow", lambda *_: {"alpha": str(node.code / "lent")})
+    support = provide(probe(str(python), os.environ), Builder(plan_of(node.folder), int))
+    variables = {BYTECODE_VARIABLE: str(tmp_path / "cache"), "PYTHONDONTWRITEBYTECODE": None}
+    code = """if True:
+        import sys
+        sys.addaudithook(lambda event, _: event == "compile" and print("compiled"))
+        import alpha.part
+    """
+    stack = Stack(python_path=support, variables=variables)
+    assert [printed(stack, code, python).count("compiled") for _ in range(2)] == [2, 0]
+    assert not list(node.code.rglob("*.pyc"))
 
 
 def test_python_3_10_is_for_plain_scripts_only(node: Node, python: Path) -> None:

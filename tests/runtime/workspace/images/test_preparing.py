@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+import distroml
 from distroml.common.host.isolation.sandbox_plan import Sandbox, User
 from distroml.errors import InvalidSpec
 from distroml.runtime.workspace.images import variables
@@ -53,7 +54,57 @@ def test_the_runtimes_directories_stay_writable_below_a_read_only_mount(tmp_path
     plan = plan_of(tmp_path / "data", script=None, checkpointing=store, mounts=(f"{tmp_path}:ro",))
     mounts = mounts_for(replace(plan, control_path=f"{tmp_path}/data/agent.sock"))
     below = {one.target: one.read_only for one in mounts if one.target.startswith(str(tmp_path))}
-    assert below == {str(tmp_path): True, f"{tmp_path}/data": False, f"{tmp_path}/shared": False}
+    assert below == {
+        str(tmp_path): True,
+        f"{tmp_path}/data": False,
+        f"{tmp_path}/data/environments": True,
+        f"{tmp_path}/shared": False,
+    }
+
+
+def is_writable(mounts, file):
+    """Return whether a container with these mounts can write to the node's ``file``, under any path."""
+    for mount in mounts:
+        if file.is_relative_to(source := os.path.realpath(mount.source)):
+            shown = mount.target / file.relative_to(source)
+            around = [other for other in mounts if shown.is_relative_to(other.target)]
+            if max(around, key=lambda other: len(other.target)) is mount and not mount.read_only:
+                return True
+    return False
+
+
+@pytest.mark.parametrize(
+    "requested",
+    [
+        "{0}/other",
+        "{0}",
+        "{0}:/elsewhere",
+        "{0}/link:/elsewhere",
+        "{0}/venv/site",
+        "{0}/venv/site/alpha:/elsewhere",
+        "{0}/data/environments:/elsewhere",
+        distroml.__path__[0],
+        f"{Path(distroml.__path__[0]).parent}:/elsewhere",
+    ],
+    ids=["none", "around", "moved", "link", "equal", "inside", "cache", "ours", "around-ours"],
+)
+def test_no_mount_lets_a_job_write_to_the_nodes_packages(tmp_path, monkeypatch, requested):
+    write(tmp_path, "venv/site/alpha-1.dist-info/RECORD", "venv/site/alpha/a.py", "other/file")
+    (tmp_path / "link").symlink_to("venv")
+    monkeypatch.syspath_prepend(tmp_path / "link/site")
+    plan = plan_of(tmp_path / "data", mounts=(requested.format(tmp_path),))
+    mounts = mounts_for(replace(plan, script_dir=str(tmp_path)))
+    packages = ("venv/site/alpha/a.py", "data/environments/a/a.py", distroml.__file__)
+    assert not [name for name in packages if is_writable(mounts, (tmp_path / name).resolve())]
+    assert all(is_writable(mounts, tmp_path / name) for name in ("other/file", "data/run/file"))
+    assert len({mount.target for mount in mounts}) == len(mounts)
+
+
+def test_a_scripts_own_folder_stays_writable_if_it_has_packages(tmp_path, monkeypatch):
+    write(tmp_path, "project/alpha-1.dist-info/RECORD")
+    monkeypatch.syspath_prepend(project := tmp_path / "project")
+    plan = replace(plan_of(tmp_path, mounts=(str(project),)), script_dir=str(project))
+    assert is_writable(mounts_for(plan), project / "model.pt")
 
 
 @pytest.mark.parametrize(
