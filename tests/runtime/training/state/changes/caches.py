@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tests.runtime.training.state.changes.kinds import Base, points
+from tests.runtime.training.state.changes.kinds import Base, points, with_layer
 
 
 def angles(length: int, width: int = 8) -> Tensor:
@@ -609,12 +609,36 @@ class CountAndHook(nn.Module):
         return self.inner(inputs)
 
 
+class SideBySide(nn.ModuleDict):
+    """Models that share only their inputs. Their logits are concatenated."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        logits = []
+        for name, model in self.items():
+            try:
+                logits.append(model(inputs))
+            except Exception as error:
+                error.add_note(f"in the model with {name}")  # several layers inherit one forward
+                raise
+        return torch.cat(logits, -1)
+
+
+CLASSES = 3
 LENGTHS = [(2, 2), (4, 4), (4, 4), (2, 5), (5, 6), (4, 2), (3, 3)]
 """The sequence lengths of the two calls in each step."""
 
 
 class Lengthening(Base):
-    """An adapter that calls the model once for each of a step's ``LENGTHS``."""
+    """An adapter that calls the model once for each of a step's ``LENGTHS``.
+
+    The option ``layers`` gives each of several layers a model and a loss of its own, so that it trains as it does alone.
+    """
+
+    def build_model(self, spec: Any) -> nn.Module:
+        if "layers" not in self.spec.model_options:
+            return super().build_model(spec)
+        names = self.spec.model_options["layers"].split()
+        return SideBySide({name: with_layer(globals()[name])().build_model(spec) for name in names})
 
     def layer(self) -> nn.Module:
         return globals()[self.spec.model_options["layer"]]()
@@ -627,7 +651,8 @@ class Lengthening(Base):
         loss = 0
         for length in self.lengths(dist):
             outputs = state.module(batch[0][:, None].expand(-1, length, -1)).mean(1)
-            loss = loss + nn.functional.cross_entropy(outputs, batch[1])
+            for logits in outputs.split(CLASSES, -1):
+                loss = loss + nn.functional.cross_entropy(logits, batch[1])
         dist.backward(loss)
         state.optimizer.step()
 

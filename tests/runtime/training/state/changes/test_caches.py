@@ -1,5 +1,6 @@
 """The parts of a layer's cache or lazy setup stay consistent, as in plain PyTorch, after a rollback and on a new rank."""
 
+import re
 from copy import deepcopy
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ from distroml.spec.strategies import STRATEGIES
 from tests.runtime.training.state.changes import caches, kinds
 from tests.runtime.training.strategies.harness import Kill, RankFailed, job, play, undisturbed
 from tests.runtime.training.strategies.sharding.generations import Rank, train
-from tests.runtime.training.strategies.test_first_weights import of_another_job
+from tests.runtime.training.strategies.test_first_weights import of_another_job, tensors_in
 from tests.runtime.worker import loops
 from tests.runtime.worker.rank_threads import run_ranks
 
@@ -73,6 +74,34 @@ UNEVEN = [
 ]
 WARNED = ("LongRope", "HooksInLoop", "HiddenCache", "HugeToMaximum", *RESIZED_PERSISTENT)
 """The layers that get a warning, although their result is right in these tests. All others must pass in strict mode."""
+IN_ATTRIBUTES = ["LengthAndTable", "TwoTables", "TwoConstants", "TwoDicts", "ReturnedTables"]
+IN_BUFFERS = [
+    "LengthAndBuffer",
+    "PrivateLength",
+    "BufferAndMask",
+    "LengthInDict",
+    "ResizedInPlace",
+    "OnlyBuffer",
+    "LengthInBuffer",
+    "Preallocated",
+    "PreallocatedLarge",
+    "PreallocatedBuffers",
+    "ScaledFrequencies",
+    "ScaledInPlace",
+    "ScaledTable",
+]
+GROUPS = {
+    "attributes": IN_ATTRIBUTES,
+    "buffers": IN_BUFFERS,
+    "persistent": ["RefilledPersistent", "PreallocatedPersistent", "PersistentFrequencies"],
+    "hooks": ["HookAndMessage", "HookAndTable"],
+}
+"""The layers that may share a job, which saves starting workers for each.
+
+A layer stays alone if it changes what the runtime does for the whole job, because that could hide the fault of another.
+That is so if it fails a strict job, has variables that ranks compare or mirror, needs a second round, is too large to
+copy, or ties shards to their workers. Audits restore no attribute in a step that sets a flag, so hooks are a group apart.
+"""
 pytestmark = pytest.mark.usefixtures("strict_job")
 
 
@@ -204,41 +233,70 @@ def test_a_pipeline_matches_plain_pytorch(layer):
     assert_as_plain(kind, trained.state.tensors)
 
 
+def grouped(layers):
+    """Return a case for the ``layers`` of each of the ``GROUPS``, and one for each other layer."""
+    groups = {name: [one for one in layers if one in group] for name, group in GROUPS.items()}
+    shared = {name: group for name, group in groups.items() if len(group) > 1}
+    alone = [one for one in layers if not any(one in group for group in shared.values())]
+    return [*(pytest.param(group, id=name) for name, group in shared.items()), *alone]
+
+
+def assert_same_bits(agent, played, expected):
+    """Compare the digests of two runs, and name the layers whose models differ."""
+
+    def differing():
+        ours, theirs = (tensors_in(agent, one.checkpoint, "model.") for one in (played, expected))
+        same = {name for name in ours.keys() & theirs.keys() if ours[name].equal(theirs[name])}
+        return sorted({name.partition(".")[0] for name in {*ours, *theirs} - same})
+
+    assert played.digest == expected.digest, f"these differ: {', '.join(differing())}"
+
+
 def spec_of(layer, adapter="Lengthening", accumulate=1, workers=2, **fields):
+    """Return a job with one layer, or with a list of layers side by side."""
     return job(
         workers=workers,
         steps=STEPS,
         entrypoint=f"{caches.__name__}:{adapter}",
         hyperparameters={"batch_size": 8 * workers, "accumulate": accumulate},
-        model_options={"layer": layer},
+        model_options={"layers": " ".join(layer)} if isinstance(layer, list) else {"layer": layer},
         strict=layer not in WARNED,
         **fields,
     )
 
 
-@pytest.mark.integration("LengthAndBuffer")
-@pytest.mark.parametrize("layer", [*LAYERS, "LargeTable"])
+@pytest.mark.integration("buffers")
+@pytest.mark.parametrize("layer", grouped([*LAYERS, "LargeTable"]))
 def test_a_kill_while_a_cache_changes_keeps_the_result(agent, layer):
     played = play(agent, spec_of(layer), Kill(1, step=0), Kill(1, step=3))
-    assert played.digest == undisturbed(agent, spec_of(layer)).digest
+    assert_same_bits(agent, played, undisturbed(agent, spec_of(layer)))
     assert not any(played.steps_lost)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("adapter", "layer"), UNEVEN)
-def test_a_kill_among_workers_with_different_lengths_keeps_the_result(agent, adapter, layer):
-    spec = spec_of(layer, adapter, workers=3)  # so that the survivors' caches differ too
-    played = play(agent, spec, Kill(1, step=3), Kill(0, step=5), Kill(1, step=6))
-    assert played.digest == undisturbed(agent, spec).digest
+UNEVEN_BUFFERS = [layer for layer in IN_BUFFERS if ("Uneven", layer) in UNEVEN]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "layer", [*PREALLOCATED, *RESIZED_PERSISTENT, "LengthAndBuffer", "LengthInBuffer"]
+    ("adapter", "layer"),
+    [
+        pytest.param("Uneven", UNEVEN_BUFFERS, id="Uneven-buffers"),
+        *(case for case in UNEVEN if case not in [("Uneven", one) for one in UNEVEN_BUFFERS]),
+    ],
+)
+def test_a_kill_among_workers_with_different_lengths_keeps_the_result(agent, adapter, layer):
+    spec = spec_of(layer, adapter, workers=3)  # so that the survivors' caches differ too
+    played = play(agent, spec, Kill(1, step=3), Kill(0, step=5), Kill(1, step=6))
+    assert_same_bits(agent, played, undisturbed(agent, spec))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layer", grouped([*PREALLOCATED, *RESIZED_PERSISTENT, "LengthAndBuffer", "LengthInBuffer"])
 )
 def test_an_evaluation_on_longer_inputs_keeps_the_result(agent, layer):
     played = play(agent, spec_of(layer, "Evaluating", evaluate_every_n_steps=1))
-    assert played.digest == undisturbed(agent, spec_of(layer, "Uneven")).digest
+    assert_same_bits(agent, played, undisturbed(agent, spec_of(layer, "Uneven")))
 
 
 @pytest.mark.slow
@@ -248,12 +306,14 @@ def test_a_kill_in_a_pipeline_keeps_the_result(agent, layer):
     assert play(agent, spec, Kill(0, step=3)).digest == undisturbed(agent, spec).digest
 
 
-@pytest.mark.integration("LengthAndBuffer")
-@pytest.mark.parametrize("layer", [*LAYERS, "LargeTable"])
+@pytest.mark.integration("buffers")
+@pytest.mark.parametrize("layer", grouped([*LAYERS, "LargeTable"]))
 def test_audits_of_micro_batches_keep_the_result(agent, layer):
     played = play(agent, spec_of(layer, accumulate=2, health={"audit_every_n_steps": 1}))
-    assert played.digest == undisturbed(agent, spec_of(layer, accumulate=2)).digest
+    assert_same_bits(agent, played, undisturbed(agent, spec_of(layer, accumulate=2)))
     assert not played.ranks[0].anomalies
+    if isinstance(layer, list):  # no layer may spare the others a part of their audits
+        assert not re.search("compute no shard|audits end", agent.log(played.ranks[0]))
 
 
 @pytest.mark.slow
