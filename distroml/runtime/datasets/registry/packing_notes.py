@@ -51,6 +51,6 @@ def _role_notes(tally: Counter[str]) -> list[str]:
     if unknown := listed(tasks.UNKNOWN_ROLE):
         notes.append(
             f"Unknown roles: {unknown}. The template gets such messages unchanged, and they do not count as answers. "
-            "To learn them, give them the role assistant with a --transform."
+            "If they are, give them the role assistant with a --transform."
         )
     return notes

@@ -49,14 +49,19 @@ def test_other_names_of_roles_give_the_same_tokens_and_labels(
             "<s><turn>Human\n0<end>\n<turn>Assistant\n[1<end>]\n",
         ),
         (
+            PLAIN.replace("assistant", "Assistant").replace("m.role", "m.role | capitalize"),
+            spoken("human", "model"),
+            "<s><turn>User\n0<end>\n<turn>Assistant\n[1<end>]\n",
+        ),
+        (
             MARKED.replace("assistant", "model"),
             spoken("user", "model"),
             "<s><turn>user\n0<end>\n<turn>model\n[1<end>]\n",
         ),
     ],
-    ids=["compared", "assistant-in-prose", "printed", "marked"],
+    ids=["compared", "assistant-in-prose", "printed", "capitalized", "marked"],
 )
-def test_a_template_with_names_of_its_own_gets_them(
+def test_a_template_gets_the_names_that_it_was_written_for(
     prepared: Preparer, template: str, chat: dict[str, Any], shown: str
 ) -> None:
     write_model(prepared.model, template)

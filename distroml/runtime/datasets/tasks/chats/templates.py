@@ -75,19 +75,22 @@ class Template:
         return re.search(rf"\b{name}\b", self.source) is not None
 
     def with_its_roles(self, chat: Chat) -> Chat:
-        """Return the chat with each role under the name that this template expects."""
-        names = {role: self._name_for(role) for role in chat.roles}
-        messages = [message | {"role": names[message["role"]]} for message in chat.messages]
-        return replace(chat, messages=messages)
-
-    def _name_for(self, role: str) -> str:
-        """Return a role's usual name, unless the template was written for other names."""
-        if (usual := roles.usual_name(role)) == role:
-            return role
-        if self._quotes(role) and not self._quotes(usual):
-            return role
+        """Return the chat with each role under its usual name, unless this template was written for the chat's own."""
+        if all(roles.usual_name(role) == role for role in chat.roles):
+            return chat
         # A template may print the roles that it gets, and spell out only the one in its generation prompt.
-        return usual if self.mentions(usual) or self.mentions(roles.ASSISTANT) else role
+        prompts_alike = not self.mentions(roles.ASSISTANT) and any(
+            self.mentions(role) for role in chat.roles if roles.usual_name(role) == roles.ASSISTANT
+        )
+
+        def name_for(role: str) -> str:
+            usual = roles.usual_name(role)
+            is_compared = self._quotes(role) and not self._quotes(usual)
+            is_printed = prompts_alike and usual != role and not self.mentions(usual)
+            return role if is_compared or is_printed else usual
+
+        messages = [message | {"role": name_for(message["role"])} for message in chat.messages]
+        return replace(chat, messages=messages)
 
     def _quotes(self, text: str) -> bool:
         return f"'{text}'" in self.source or f'"{text}"' in self.source
