@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -56,6 +57,7 @@ class Job(Ranks):
 
 
 Start = Callable[..., Job]
+Calm = Callable[[str], str]
 
 
 @pytest.fixture(scope="module")
@@ -66,13 +68,26 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Forkserver]:
 
 @pytest.fixture
 def start(server: Forkserver, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
-    def start(features: str, size: int = 2, *, in_place: bool = True) -> Job:
+    def start(features: str, size: int = 2) -> Job:
         folder = tmp_path_factory.mktemp("job")
-        job = Job(server, folder, size, SCRIPT, *features.split(), in_place=in_place)
+        job = Job(server, folder, size, SCRIPT, *features.split())
         return jobs.enter_context(job)
 
     with ExitStack() as jobs:
         yield start
+
+
+@pytest.fixture(scope="module")
+def calm(server: Forkserver, tmp_path_factory: pytest.TempPathFactory) -> Calm:
+    """Return the digest of an undisturbed run with torch's own DDP. It runs once for the same features."""
+
+    @cache
+    def digest(features: str) -> str:
+        folder = tmp_path_factory.mktemp("calm")
+        with Job(server, folder, 2, SCRIPT, *features.split(), in_place=False) as job:
+            return job.digest()
+
+    return digest
 
 
 COPIES = {
@@ -95,46 +110,52 @@ COPIES = {
 
 @pytest.mark.integration("cpu")
 @pytest.mark.parametrize("features", COPIES)
-def test_kept_sums_give_a_new_process_the_bits_of_plain_ddp(start: Start, features: str) -> None:
+def test_kept_sums_give_a_new_process_the_bits_of_plain_ddp(
+    start: Start, calm: Calm, features: str
+) -> None:
     job = start(features)
     traps = (1, "top 1"), (0, "gradients 2"), (1, "after gradients 3"), (0, "end of 4")
-    assert job.digest(*traps) == start(features, in_place=False).digest()
+    assert job.digest(*traps) == calm(features)
     job.assert_replaced(len(traps))
     assert job.copies == COPIES[features]
     assert (SLOW_STEPS in job.log) == ("device" in features and job.copies == ["cpu"])
 
 
-def test_a_compiled_script_recovers_on_the_cpu_of_a_host_with_gpus(start: Start) -> None:
+def test_a_compiled_script_recovers_on_the_cpu_of_a_host_with_gpus(
+    start: Start, calm: Calm
+) -> None:
     job = start("compiled")
-    assert job.digest((1, "gradients 3")) == start("compiled", in_place=False).digest()
+    assert job.digest((1, "gradients 3")) == calm("compiled")
     job.assert_replaced(1)
 
 
-def test_the_first_gradient_shows_state_that_was_not_carried(start: Start) -> None:
+def test_the_first_gradient_shows_state_that_was_not_carried(start: Start, calm: Calm) -> None:
     job = start("hidden")
-    assert job.digest((1, "gradients 3")) == start("hidden", in_place=False).digest()
+    assert job.digest((1, "gradients 3")) == calm("hidden")
     assert "sends other values in the start of a backward pass" in job.log
 
 
 @pytest.mark.integration
-def test_garbage_of_an_aborted_sum_reaches_no_update(start: Start) -> None:
+def test_garbage_of_an_aborted_sum_reaches_no_update(start: Start, calm: Calm) -> None:
     job = start("device")
     traps = (1, "launch 1"), (0, "launched 3")
-    assert job.digest(*traps) == start("device", in_place=False).digest()
+    assert job.digest(*traps) == calm("device")
     job.assert_replaced(len(traps))
 
 
-def test_zeros_from_a_rank_whose_link_has_failed_reach_no_update(start: Start) -> None:
+def test_zeros_from_a_rank_whose_link_has_failed_reach_no_update(start: Start, calm: Calm) -> None:
     job = start("device link_fails")
-    assert job.digest() == start("device", in_place=False).digest()
+    assert job.digest() == calm("device")
     job.assert_replaced(0)
     assert job.generation == 2
 
 
 @pytest.mark.parametrize("fault", ["death-in-init", "death-at-first-message", "send-raises"])
-def test_survivors_outlast_a_failure_while_gpus_connect(start: Start, fault: Fault) -> None:
+def test_survivors_outlast_a_failure_while_gpus_connect(
+    start: Start, calm: Calm, fault: Fault
+) -> None:
     job = start(f"device fault-{fault}")
-    assert job.digest() == start("device", in_place=False).digest()
+    assert job.digest() == calm("device")
     job.assert_replaced(int("death" in fault))
     assert job.generation == 2
 
@@ -149,7 +170,9 @@ def test_gpus_on_two_hosts_add_as_cpus_do(start: Start, dtype: str) -> None:
 
 
 @pytest.mark.parametrize("features", ["falls_back", "falls_back device"])
-def test_one_rank_falls_back_while_sums_are_in_the_buckets(start: Start, features: str) -> None:
+def test_one_rank_falls_back_while_sums_are_in_the_buckets(
+    start: Start, calm: Calm, features: str
+) -> None:
     job = start(features)
-    assert job.digest() == start(features, in_place=False).digest()
+    assert job.digest() == calm(features)
     assert (job.generation, NOT_IN_PLACE in job.log) == (1, True)
