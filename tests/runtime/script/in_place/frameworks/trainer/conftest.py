@@ -34,9 +34,17 @@ class Run:
 class Runner:
     def __init__(self, server: Forkserver, folders: pytest.TempPathFactory) -> None:
         self.server, self._folders = server, folders
+        self._calm: dict[str, dict[str, Any]] = {}
 
     def folder(self) -> Path:
         return self._folders.mktemp("trainer")
+
+    def calm(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Return the files of an undisturbed run with torch's own DDP. It runs once for the same ``options``."""
+        key = json.dumps(options)
+        if key not in self._calm:
+            self._calm[key] = self(options, in_place=False).files
+        return self._calm[key]
 
     def __call__(
         self,

@@ -46,4 +46,4 @@ def test_a_later_release_changes_no_result(run: Runner, name: str) -> None:
     changes, restarts, told = RELEASES[name]
     killed = run(OPTIONS, (1, "substep 3"), changes=changes)
     assert (killed.restarts, told in killed.log) == (restarts, True), killed.log
-    assert killed.files["result-0.pt"] == run(OPTIONS, in_place=False).files["result-0.pt"]
+    assert killed.files["result-0.pt"] == run.calm(OPTIONS)["result-0.pt"]

@@ -56,11 +56,10 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_no_step_is_lost_and_all_files_are_those_of_a_calm_run(run: Runner, name: str) -> None:
     options, traps = CASES[name]
-    calm = run(options, in_place=False)
     disturbed = run(options, *traps)
     assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
     assert f"{AT_RISK} variables" not in disturbed.log, disturbed.log
-    assert disturbed.files == calm.files
+    assert disturbed.files == run.calm(options)
 
 
 @pytest.mark.slow
@@ -72,7 +71,7 @@ def test_live_snapshots_leave_the_files_of_a_calm_run(run: Runner, name: str) ->
     disturbed = run(options, *traps, is_live=True)
     assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
     assert (ADOPTS in disturbed.log, COPIES in disturbed.log) == (True, False), disturbed.log
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
 
 
 @pytest.mark.slow

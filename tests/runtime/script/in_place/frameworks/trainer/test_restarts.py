@@ -26,7 +26,7 @@ def test_what_is_not_covered_says_so_before_its_first_step(
     disturbed = run(options, (1, "substep 1"))
     assert disturbed.restarts == 1
     assert reason in disturbed.log
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
 
 
 def test_a_subclass_with_another_loop_is_named(run: Runner) -> None:
@@ -39,7 +39,7 @@ def test_a_second_training_restarts(run: Runner) -> None:
     disturbed = run(options, (0, "top 2"), (1, "before the last evaluation"))
     assert (disturbed.restarts, disturbed.started) == (1, 5)
     assert "first train()" in disturbed.log
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
 
 
 def test_a_reward_that_differs_when_it_is_asked_again_ends_in_a_restart(run: Runner) -> None:
@@ -52,7 +52,7 @@ def test_hidden_state_ends_in_a_restart(run: Runner) -> None:
     options = {"features": ["own loss", "state in a library"]}
     disturbed = run(options, (1, "top 4"))
     assert disturbed.restarts == 1
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
 
 
 @pytest.mark.parametrize("when", ["late before a save", "late at the end"])
@@ -64,7 +64,7 @@ def test_no_restart_resumes_from_weights_that_hidden_state_has_changed(
     options |= {"save_steps": 8} if "save" in when else {"save_strategy": "no"}
     disturbed = run(options, (0, "top 2"))
     assert (disturbed.restarts, "different weights" in disturbed.log) == (1, True), disturbed.log
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
 
 
 def test_a_best_checkpoint_that_the_script_has_deleted_ends_in_a_restart(run: Runner) -> None:
@@ -72,5 +72,5 @@ def test_a_best_checkpoint_that_the_script_has_deleted_ends_in_a_restart(run: Ru
     options |= {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
     options |= {"greater_is_better": True}
     disturbed = run(options, (0, "before the last evaluation"))
-    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.files == run.calm(options)
     assert disturbed.restarts == 1
