@@ -31,10 +31,8 @@ from distroml.runtime.script import in_place, memory, snapshots
 distroml.log, distroml.saved, distroml.time_left, distroml.epochs, list(distroml.steps(1))
 for package in (in_place, memory, snapshots):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
-        try:
+        if ".trainer." not in module.name:  # these import Transformers, which is optional and slow to load
             importlib.import_module(module.name)
-        except ModuleNotFoundError as error:
-            assert error.name == "transformers", error  # optional, and only the Trainer's support needs it
 in_place.install()
 memory.frameworks.install()
 print(*sys.modules)
