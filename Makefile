@@ -4,14 +4,16 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: always help venv demo docs dashboard dashboard-types check lint check-types check-dashboard sim soak chaos golden fuzz format bench clean
-.PHONY: test test-quick test-integration test-dashboard test-frameworks test-namespaces test-slow test-area known-area test-all test-deploy test-chaos
-.PHONY: test-packages deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
+.PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-slow test-area known-area test-all test-deploy test-chaos
+.PHONY: test-packages build-packages extras deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
 SYSTEM_PYTHON := /usr/bin/python3
 IS_COMPLETE := import ensurepip, os, sys, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
-PYTHON ?= $(shell version=$$(python3 -c 'import sys; print(sys.version_info[:2])' 2>/dev/null) \
+# Looking takes half a second, so it is done at the first use, and once.
+PYTHON ?= $(eval PYTHON := $(BEST_PYTHON))$(PYTHON)
+BEST_PYTHON = $(shell version=$$(python3 -c 'import sys; print(sys.version_info[:2])' 2>/dev/null) \
   && ! python3 -m sysconfig | grep -e --enable-optimizations >/dev/null \
   && $(SYSTEM_PYTHON) -c '$(IS_COMPLETE); assert str(sys.version_info[:2]) == sys.argv[1]' "$$version" 2>/dev/null \
   && echo $(SYSTEM_PYTHON) || echo python3)
@@ -21,8 +23,9 @@ ARGS ?=
 TORCH_BUILD ?=
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
-# A number: test-slow and test-deploy then run a share of their tests, and the next number another (tests/suite/rotation.py).
-TURN ?=
+# For ci: its limit, which counts from the start of make.
+CI_MINUTES ?= 45
+STARTED_AT := $(shell date +%s)
 # For test-area: a name of tests/suite/areas.py, or a folder of tests.
 AREA ?=
 SEEDS ?= 200
@@ -46,7 +49,7 @@ TOOLS_STAMP := $(VENV)/tools/.installed
 ECS_STAMP := $(VENV)/ecs/node_modules/.package-lock.json
 NPM_STAMP := dashboard/node_modules/.package-lock.json
 FOR_INTEGRATION := $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compiler stacks
-FOR_SLOW := $(FOR_INTEGRATION) $(EXTRAS_STAMP) $(SHARDING_STAMP) $(OPTIMIZERS_STAMP) etcd
+FOR_SLOW := $(FOR_INTEGRATION) $(SHARDING_STAMP) $(OPTIMIZERS_STAMP) etcd extras
 NPM := npm --silent --prefix dashboard
 BUILT_DASHBOARD := distroml/http/dashboard
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
@@ -55,8 +58,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
 SITE_PACKAGES := import sysconfig; print(sysconfig.get_path("purelib"))
-PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments
-SHARE := $(if $(TURN),--turn=$(TURN))
+PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments --ignore tests/chaos/test_runs.py
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
@@ -92,11 +94,11 @@ test-namespaces: $(FRAMEWORKS_STAMP) network-tools ## the tests with namespaces,
 	@$(PYTEST) --tier=integration -m namespaces $(ARGS)
 
 test-slow: $(FOR_SLOW) ## the other cases with real processes, mutants and benchmarks
-	@$(PYTEST) --tier=slow $(SHARE) $(ARGS)
+	@$(PYTEST) --tier=slow $(ARGS)
 
 test-area: known-area $(FOR_SLOW) ## all tiers of one AREA, such as consensus, scripts or runtime/agent
 	@$(if $(filter deployments%,$(AREA)),,$(PYTEST) --area='$(AREA)' $(ARGS))
-	@$(if $(filter deploy deployments%,$(AREA)),$(MAKE) --no-print-directory test-deploy SHARE=--area='$(AREA)')
+	@$(if $(filter deploy deployments%,$(AREA)),$(MAKE) --no-print-directory test-deploy ARGS="--area='$(AREA)' $(ARGS)")
 
 # A mistyped name is refused before minutes of installing.
 known-area: $(STAMP)
@@ -112,18 +114,27 @@ test-all: test ## everything, each test once
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
+# mypy reads the environment, so pip waits for it. tests/ci makes the large targets only if the tests that it chooses need them.
+ci: test ## what a build runs: test, check, sim, and then the tests that matter most, for CI_MINUTES in all
+	@$(MAKE) --no-print-directory --jobs=2 check-types check-dashboard
+	@$(MAKE) --no-print-directory --jobs=2 build-packages sim ARGS=
+	@$(BIN)/python -m tests.ci --started-at $(STARTED_AT) --minutes $(CI_MINUTES) --jobs $(JOBS) $(ARGS)
+
+record: $(FRAMEWORKS_STAMP) ## add this machine's durations and passes to the record by which builds choose their tests
+	@$(BIN)/python -m tests.ci --save-record
+
+build-packages:
+	@$(MAKE) --silent --jobs=1 $(filter-out stacks extras,$(FOR_SLOW))
+
 # One after the other, since neither apt nor pip can run twice at a time. The stacks use neither, and are built meanwhile.
 test-packages:
 	@$(MAKE) --silent --jobs=1 $(filter-out stacks,$(FOR_SLOW))
 
 test-deploy: $(FRAMEWORKS_STAMP) stacks deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
-	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(SHARE) $(ARGS)
+	@$(BIN)/python -m pytest tests/deployments $(ARGS)
 
 test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, silent faults, and pools
-	@$(BIN)/python -m chaos mutants --short
-	@$(BIN)/python -m chaos run --seed 1250,fresh --duration 60
-	@$(BIN)/python -m chaos run --seed 2635 --duration 25 --faults health,worker-kill --scripts none
-	@$(BIN)/python -m chaos run --seed 56 --duration 20 --faults pool,worker-kill
+	@$(BIN)/python -m pytest tests/chaos/test_runs.py --capture=no $(ARGS)
 
 check: lint check-types check-dashboard ## the next three targets
 
@@ -210,6 +221,8 @@ compiler:
 
 stacks: $(STAMP) ## build the environments with the oldest and the newest Python, torch and frameworks; needs micromamba
 	@$(BIN)/python -m tests.stacks.environments
+
+extras: $(EXTRAS_STAMP)
 
 # The peer of two benchmarks. As for nginx: where systemd runs, it would start as a service.
 etcd:

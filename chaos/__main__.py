@@ -117,7 +117,7 @@ def _parser() -> argparse.ArgumentParser:
     mutation = commands.add_parser("mutants", help="known faults brought back: each must be caught")
     mutation.add_argument("names", nargs="*", metavar="NAME", help="mutants (default: all)")
     mutation.add_argument("--list", action="store_true", help="only say what there is")
-    mutation.add_argument("--short", action="store_true", help="only the set for every build")
+    mutation.add_argument("--short", action="store_true", help="only the set of `make test-chaos`")
     _keep(mutation)
     mutation.set_defaults(do=_mutants)
     return parser

@@ -38,7 +38,7 @@ class Mutant(Struct, frozen=True, kw_only=True):
     jobs: int = 2
     scripts: tuple[str, ...] = ()
     short: bool = False
-    """Belongs to the set that is played with every build."""
+    """Belongs to the short set, which ``make test-chaos`` plays."""
 
     @property
     def schedule(self) -> Schedule:

@@ -19,7 +19,6 @@ pytest_plugins = [
     "tests.suite.failures",
     "tests.suite.logs",
     "tests.suite.record",
-    "tests.suite.rotation",
     "tests.suite.skips",
 ]
 

@@ -157,25 +157,29 @@ def test_the_build_machine_runs_the_users_command() -> None:
     assert os.access(script, os.X_OK)
     commands = script.read_text().splitlines()
     assert "set -euo pipefail" in commands
-    assert commands[-1] == 'make test test-all ARGS=--strict-skips TURN="$commits"'
-
-
-def test_the_build_runs_each_tier_once() -> None:
-    command = ["make", "--dry-run", "test", "test-all", "TURN=7"]
-    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    parts = (
-        "ruff check",
-        "bin/mypy",
-        "lint-imports",
-        "run typecheck",
-        "-m tests.sim",
-        "chaos mutants",
+    limits = re.fullmatch(
+        r"timeout --verbose --kill-after=(\d+)s (\d+)s make test ci ARGS=--strict-skips",
+        commands[-1],
     )
-    parts += ("--tier=quick", "--tier=integration", "--tier=slow", "pytest tests/deployments")
-    assert {part: shown.count(part) for part in parts} == dict.fromkeys(parts, 1)
-    rotated = [line for line in shown.splitlines() if "--turn=7" in line]
-    assert len(rotated) == 2
-    assert not any("--tier=quick" in line or "--tier=integration" in line for line in rotated)
+    assert sum(map(int, limits.groups())) <= 45 * 60
+
+
+CHECKS = ("ruff check", "--tier=quick", "bin/mypy", "lint-imports", "run typecheck", "-m tests.sim")
+TIERS = ("--tier=integration", "--tier=slow", "pytest tests/deployments", "pytest tests/chaos")
+
+
+@pytest.mark.parametrize(
+    ("target", "once", "never"),
+    [
+        ("test-all", TIERS, ()),
+        ("ci", ["-m tests.ci"], [*TIERS, "tests.stacks", "[jax,tensorflow]", "micromamba"]),
+    ],
+)
+def test_make_runs_each_part_once(target: str, once: list[str], never: list[str]) -> None:
+    command = ["make", "--dry-run", "test", target]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    expected = dict.fromkeys([*CHECKS, *once], 1) | dict.fromkeys(never, 0)
+    assert {part: shown.count(part) for part in expected} == expected
 
 
 @pytest.mark.integration
@@ -188,7 +192,19 @@ def test_the_quick_tests_install_only_the_base_environment() -> None:
 
 @pytest.mark.parametrize(
     "target",
-    ["venv", "demo", "test", "test-all", "check", "golden", "fuzz", "format", "bench", "clean"],
+    [
+        "venv",
+        "demo",
+        "test",
+        "test-all",
+        "ci",
+        "check",
+        "golden",
+        "fuzz",
+        "format",
+        "bench",
+        "clean",
+    ],
 )
 def test_make_explains_its_targets(target: str) -> None:
     shown = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -1,4 +1,4 @@
-"""A stand-in for NVIDIA's GPUs, on which every build runs the code written for accelerators.
+"""A stand-in for NVIDIA's GPUs, on which tests run the code written for accelerators.
 
 The stand-in is a torch device (``device.cpp``, ``site/standin_gpu``) that computes with the CPU's kernels, so its
 results equal the host's. It crashes host code that reads its memory, and refuses mixed devices, the host's generator,

@@ -12,10 +12,10 @@ import pytest
 
 AREAS = {
     "consensus": """
-        consensus/ model/ sim/ golden/ mutants/ fuzz/ operations/test_voters
+        consensus/ model/ sim/ golden/ mutants/ fuzz/ chaos/test_runs operations/test_voters
         integration/test_deaths integration/test_learners integration/test_addresses""",
     "coordinator": """
-        runtime/coordinator/ spec/ operations/test_spot operations/test_topology
+        runtime/coordinator/ spec/ chaos/test_runs operations/test_spot operations/test_topology
         integration/test_autoscaling integration/test_draining integration/test_failures
         integration/test_life_of_a_job integration/test_pausing""",
     "workers": """
@@ -56,7 +56,7 @@ AREAS = {
     "dashboard": "dashboard/ */test_dashboard",
     "deploy": "deploy/ deployments/",
     "docs": "docs/ test_docs operations/test_pages",
-    "tools": "bench/ chaos/ local_cluster/ suite/ test_layout test_local_cluster test_packaging",
+    "tools": "bench/ chaos/ ci/ local_cluster/ suite/ test_layout test_local_cluster test_packaging",
 }
 """The path prefixes of each area's files, as globs relative to ``tests``. Every file is in at least one area."""
 

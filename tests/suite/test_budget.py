@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from tests.suite import budget
+
 REPORTED_TIMES = """
     import pytest
 
@@ -30,3 +32,17 @@ def test_quick_tests_over_the_budget_are_listed_and_pass(pytester, run_suite):
     ]
     result.stdout.fnmatch_lines(["1 marked quick took 2 s*"])
     run_suite("--tier=quick", "--budget=3").stdout.no_fnmatch_line("*test_grown*")
+
+
+def test_a_tier_that_took_too_long_passes_with_a_warning_that_is_kept_until_the_next_run(
+    pytester, run_suite, monkeypatch
+):
+    pytester.makepyfile(test_it=TESTS)
+    monkeypatch.setattr(budget, "TIER_S", 0)
+    result = run_suite("--tier=quick")
+    result.assert_outcomes(passed=3)
+    assert budget.last_overrun(pytester.path).startswith("Warning: `make test` took")
+    assert budget.last_overrun(pytester.path) in result.outlines
+    monkeypatch.setattr(budget, "TIER_S", float("inf"))
+    run_suite("--tier=quick").stdout.no_fnmatch_line("Warning*")
+    assert not budget.last_overrun(pytester.path)

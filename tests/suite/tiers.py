@@ -19,8 +19,8 @@ import pytest
 QUICK, INTEGRATION, SLOW = "quick", "integration", "slow"
 TIERS = {
     QUICK: "`make test` runs it, however long it takes",
-    INTEGRATION: "every build runs it, but `make test` does not",
-    SLOW: "builds run it in turns",
+    INTEGRATION: "one case of a matrix, or a longer test in process; builds prefer it to slow ones",
+    SLOW: "the other cases with real processes; builds choose among them",
 }
 NEEDS = {
     "dashboard": "needs Chromium or Node.js",
@@ -56,6 +56,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         _require_visible_markers(items)
     config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != wanted])
     items[:] = [item for item in items if tier_of(item) == wanted]
+
+
+def check_markers(items: list[pytest.Item]) -> None:
+    """Refuse markers that would put a test into another tier than its author meant. ``items`` must be whole files."""
+    _require_named_cases(items)
+    _require_visible_markers(items)
 
 
 def tier_of(item: pytest.Item) -> str:

@@ -1,0 +1,41 @@
+"""Whole runs of the chaos harness. They judge times, so ``make test-chaos`` and builds run nothing beside them."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+
+RUNS = {
+    "new-seed": "--seed fresh --duration 60",
+    "fixed-seed": "--seed 1250 --duration 60",
+    "silent-faults": "--seed 2635 --duration 25 --faults health,worker-kill --scripts none",
+    "pools": "--seed 56 --duration 20 --faults pool,worker-kill",
+}
+
+
+@pytest.fixture
+def chaos(pytestconfig):
+    """Return a function that runs the harness, whose output names the seed, and returns its exit code."""
+
+    def run(arguments: str) -> int:
+        command = [sys.executable, "-m", "chaos", *arguments.split()]
+        with subprocess.Popen(command, cwd=pytestconfig.rootpath) as process:
+            try:
+                return process.wait()
+            finally:
+                process.send_signal(signal.SIGINT)  # the harness then removes what it has started
+                process.wait()
+
+    return run
+
+
+def test_known_faults_are_caught(chaos):
+    assert chaos("mutants --short") == 0
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_no_promise_is_broken(chaos, name):
+    assert chaos(f"run {RUNS[name]}") == 0

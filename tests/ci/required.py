@@ -1,0 +1,45 @@
+"""The tests that every build runs beyond ``make test``, whatever has changed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+from tests.compat.releases import LAST
+
+_LAST = rf"\[(\d+-)?{LAST.commit}]"
+_PROGRAMS = r"programs/test_programs.py::test_program_recovers_in_place\w+"
+REQUIRED = {
+    "a chaos run": r"chaos/test_runs.py::\w+\[new-seed]",
+    "the last release's archive": rf"compat/test_stored_data.py::test_(?!two_elastic|checkpoints_of_frameworks)\w+{_LAST}",
+    "the last release's log": rf"consensus/test_levels.py::\w+{_LAST}",
+    "the upgrade from the last release": rf"compat/test_rolling.py::test_a_job_trains\w+{_LAST}",
+    "a plain script's recovery": "launcher/test_run.py::test_a_standby_process_takes_over",
+    "a recovery on several hosts": "launcher/rendezvous/test_hosts.py::test_a_late_third_host",
+    "a recovery with distroml.steps": "launcher/test_recovery.py::test_a_sharded_script",
+    "Trainer's recovery in place": rf"{_PROGRAMS}\[trl-sft-lora]",
+    "Lightning's recovery in place": rf"{_PROGRAMS}\[lightning-boring]",
+    "Accelerate's recovery in place": "runtime/script/in_place/frameworks/accelerate/test_recovery.py::test_kills_at_random",
+    "the search for import cycles": "test_layout.py::test_no_import_runs_in_a_circle",
+    "the check of what scripts load": "runtime/script/test_imports.py",
+}
+"""What every build runs, with a regular expression for the beginning of its tests' ids below ``tests``.
+
+The recoveries of a submitted script, of `distroml.elastic` and of adapters are in the quick tier.
+"""
+
+
+def required_among(tests: Collection[str]) -> set[str]:
+    """Return the required tests.
+
+    Raises:
+        LookupError: no test matches one of the expressions, as after a test was renamed.
+    """
+    required: set[str] = set()
+    for subject, expression in REQUIRED.items():
+        if not (matching := {test for test in tests if re.match(f"tests/{expression}", test)}):
+            raise LookupError(
+                f"Every build must run {subject}, but no test matches {expression}. Correct tests/ci/required.py."
+            )
+        required |= matching
+    return required
