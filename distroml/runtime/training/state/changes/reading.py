@@ -19,13 +19,14 @@ from torch import Tensor, nn
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.runtime.training.state.changes import source, terms
+from distroml.runtime.training.state.changes import doubts, source, terms
 from distroml.runtime.training.state.changes.source import UNKNOWN
 from distroml.runtime.training.state.changes.terms import (
     ANY_OWNER,
     DATA,
     BatchDependence,
     BatchReduction,
+    Doubt,
     Key,
     Reach,
     Term,
@@ -128,6 +129,10 @@ class Findings:
 def updated(key: Key) -> Key:
     """Return the key that denotes an attribute after a batch-dependent update."""
     return key[0], f"{key[1]}'"
+
+
+def _name_of(operator: ast.operator) -> str:
+    return _OPERATORS.get(type(operator), doubts.OPERATOR)
 
 
 def _registers_hook(name: str) -> bool:
@@ -249,7 +254,7 @@ class _Reader:
             case ast.AnnAssign(target=target, value=ast.expr() as value):
                 self._assign(target, self._term(value))
             case ast.AugAssign(target, operator, value):
-                self._augment(target, _OPERATORS.get(type(operator), ""), self._term(value))
+                self._augment(target, _name_of(operator), self._term(value))
             case ast.Return(ast.expr() as value):
                 self._returned.append(self._under_conditions(self._term(value)))
             case ast.Return():
@@ -261,12 +266,27 @@ class _Reader:
                 self._names[name] = Term(thing=_Inner(node, self._stack[-1], self._names))
             case ast.If(test, body, orelse):
                 self._branch(test, body, orelse)
-            case ast.For(target, over, body):
+            case ast.For(target, over, body, orelse):
                 self._loop(target, over, lambda: self._block(body))
-            case ast.With(body=body) | ast.While(body=body):
+                self._skip(*orelse)
+            case ast.With(items, body):
+                self._skip(*items)
                 self._block(body)
-            case ast.Try(body=body, orelse=orelse, finalbody=last):
+            case ast.While(test, body, orelse):
+                self._skip(test)
+                self._block(body)
+                self._skip(*orelse)
+            case ast.Try(body, handlers, orelse, last):
                 self._block([*body, *orelse, *last])
+                self._skip(*handlers)
+            case _:
+                self._skip(node)
+
+    def _skip(self, *nodes: ast.AST) -> None:
+        """Doubt the variables that are assigned in code which is not read."""
+        for node in chain.from_iterable(map(ast.walk, nodes)):
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                self._names[node.id] = doubts.add(self._names.get(node.id, Term()), Doubt.VALUE)
 
     def _augment(self, target: ast.expr, operation: str, operand: Term) -> None:
         old = self._term(target)
@@ -276,13 +296,13 @@ class _Reader:
             if index.needs is BatchDependence.VALUES and (
                 operand.needs or self._is_for_each_sample
             ):
-                new = terms.call("index_add", [whole, index, operand], {})
+                new = doubts.call("index_add", [whole, index, operand], {})
                 self._change(target.value, whole, new)
                 return
         if old.place and operation == "add" and self._is_for_each_sample and not operand.needs:
             # The loop may be over samples, or over anything else.
             operand = Term(BatchDependence.SHAPE, BatchReduction.OTHER)
-        new = terms.call(operation, [old, operand], {})
+        new = doubts.call(operation, [old, operand], {})
         new = replace(new, reach=self._reach, memory=old.memory)
         if isinstance(target, ast.Name) and (old.place and not isinstance(old.thing, (int, float))):
             self._change(target, old, new)
@@ -346,6 +366,8 @@ class _Reader:
                 self._change(inner, old, term if is_all else terms.indexed(old, at, term))
                 if isinstance(at.thing, str) and at.thing == "lr":
                     self.found.used |= self._under_conditions(term).uses.keys()
+            case _:
+                self._skip(target)
 
     def _change(self, node: ast.expr, old: Term, new: Term) -> Term:
         """Record an in-place change of ``node`` from ``old`` to ``new``, and return the updated term."""
@@ -437,11 +459,12 @@ class _Reader:
             case ast.UnaryOp(ast.USub(), ast.Constant(int() as value)):
                 return Term(thing=-value)
             case ast.Name(name):
-                return self._names.get(name) or Term(thing=source.outer_name(self._stack[-1], name))
+                return self._names.get(name) or self._outer(name)
             case ast.Attribute(inner, name):
                 return self._attribute(self._term(inner), name)
             case ast.Subscript(inner, index):
-                return _element(self._term(inner), self._term(index))
+                whole, at = self._term(inner), self._term(index)
+                return doubts.add(_element(whole, at), doubts.of_subscript(whole, at, index))
             case ast.BinOp(left, operator, right):
                 both = [self._term(left), self._term(right)]
                 if both[0].is_per_sample and self._exchanged.isdisjoint(both[0].memory):
@@ -449,7 +472,7 @@ class _Reader:
                 if isinstance(operator, ast.Mult):
                     self._note_factor(left, both[1])
                     self._note_factor(right, both[0])
-                return self._operate(_OPERATORS.get(type(operator), ""), both, {})
+                return self._operate(_name_of(operator), both, {})
             case ast.IfExp(test, body, orelse):
                 uses = dict.fromkeys(map(_asked, self._term(test).uses), Use.OTHER)
                 term = terms.either(self._term(body), self._term(orelse))
@@ -469,6 +492,8 @@ class _Reader:
                 return self._term(node.value if isinstance(node, ast.DictComp) else node.elt)
             case ast.Lambda():
                 return Term(thing=_Inner(node, self._stack[-1], self._names))
+            case ast.NamedExpr(target):
+                self._skip(target)
         inner_nodes = (child for child in ast.iter_child_nodes(node) if isinstance(child, ast.expr))
         parts = [self._term(child) for child in inner_nodes]
         if (
@@ -484,6 +509,11 @@ class _Reader:
         contents = parts if isinstance(node, ast.Dict) else []
         memory = frozenset(token for part in contents for token in part.memory)
         return replace(terms.opaque(parts), memory=memory)
+
+    def _outer(self, name: str) -> Term:
+        """Return the term for a name that the analyzed code has not assigned."""
+        thing = source.outer_name(self._stack[-1], name)
+        return Term(thing=thing, doubts=Doubt.VALUE if thing is UNKNOWN else Doubt.NONE)
 
     def _note_factor(self, factor: ast.expr, other: Term) -> None:
         """Record a multiplication by the number of workers, which estimates a sum over all of them."""
@@ -510,7 +540,7 @@ class _Reader:
             "device",
             "ndim",
         ):
-            return terms.call(name, [owner], {})
+            return doubts.call(name, [owner], {})
         if isinstance(thing, property) and thing.fget and not source.is_library(type(owner.thing)):
             return self.follow(thing.fget, [owner], {}, Term()) or Term()
         key = self._key(owner, name)
@@ -526,7 +556,7 @@ class _Reader:
     def _operate(self, name: str, arguments: list[Term], named: dict[str, Term]) -> Term:
         if name.startswith(_RANDOM) and not self.is_late and "generator" not in named:
             return replace(DATA, over=BatchReduction.OTHER)  # each shard draws its own
-        return terms.call(name, arguments, named)
+        return doubts.call(name, arguments, named)
 
     def _call(self, node: ast.Call) -> Term:
         if "grad" in getattr(node.func, "attr", getattr(node.func, "id", "")).split("_"):
@@ -541,7 +571,8 @@ class _Reader:
         if not isinstance(node, ast.Starred):
             return [self._term(node)]
         term = self._term(node.value)
-        return term.items if any(item is DIST for item in term.items) else [terms.opaque([term])]
+        is_forwarded = any(item is DIST for item in term.items)
+        return term.items if is_forwarded else [doubts.rearranged(terms.opaque([term]))]
 
     def _any_call(self, node: ast.Call) -> Term:
         arguments = [term for argument in node.args for term in self._arguments(argument)]
@@ -571,7 +602,10 @@ class _Reader:
             self._note_effect(None)
         if isinstance(called, nn.Module):
             self.found.late_objects += [called] * self.is_late
-            return terms.call(type(called).__name__.lower(), [terms.opaque(everything)], {})
+            # A layer returns the samples first, just as it is taken to get them.
+            inputs = terms.opaque(everything)
+            outputs = terms.call(type(called).__name__.lower(), [inputs], {})
+            return doubts.add(outputs, inputs.doubts)
         if getattr(called, "__module__", None) in _UNREPEATABLE:
             return replace(DATA, over=BatchReduction.OTHER)
         nodes = list(node.args)
@@ -580,6 +614,8 @@ class _Reader:
             arguments, nodes = [owner, *arguments], [node.func.value, *nodes]
         if (called is max or called is min) and len(arguments) > 1:
             name += "imum"
+        if called is sum:  # of samples, or of tensors that each hold all of them
+            arguments = [*map(doubts.rearranged, arguments)]
         return self._builtin(name, nodes, arguments, named)
 
     def _note_unread_call(
@@ -668,7 +704,8 @@ class _Reader:
                 self._change(nodes[0], old, new)
                 return Term()  # so a lambda that does this as a hook leaves the outputs alone
             if plain in ("copy", "fill", "zero"):
-                return self._change(nodes[0], old, arguments[1] if arguments[1:] else Term())
+                _, new, *_ = *arguments, *named.values(), Term()
+                return self._change(nodes[0], old, new)
             if name != "add" and (name.endswith("_") or old.thing is not UNKNOWN):
                 return self._change(nodes[0], old, self._operate(plain, arguments, named))
         return self._operate(plain, arguments, named)
@@ -769,7 +806,9 @@ def _element(whole: Term, index: Term | None) -> Term:
     if isinstance(whole.thing, _COLLECTIONS) and not isinstance(whole.thing, dict):
         is_there = isinstance(at, int) and -len(whole.thing) <= at < len(whole.thing)
         thing = whole.thing[at] if isinstance(at, int) and is_there else UNKNOWN
-    if index is None or not index.needs:
+    if index is None:  # a sample, or a tensor that holds all of them
+        return doubts.rearranged(replace(whole, thing=thing, items=()))
+    if not index.needs:
         return replace(whole, thing=thing, items=())
     uses = {**terms.opaque([index]).uses, **whole.uses}
     return Term(max(whole.needs, index.needs), BatchReduction.EACH, uses, whole.place)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, Flag, IntEnum, auto
+from functools import reduce
+from operator import or_
 from typing import Any
 
 from distroml.runtime.training.state.changes.source import UNKNOWN
@@ -59,6 +61,20 @@ class Reach(Flag):
     """The value was multiplied by the number of workers."""
 
 
+class Doubt(Flag):
+    """What the analysis had to guess about an expression."""
+
+    NONE = 0
+    DIMENSIONS = auto()
+    """The samples may not be the first dimension. Of a size: it may or may not be their number."""
+    MAYBE_SUMMED = auto()
+    """It contains a sum that may or may not be over the samples."""
+    MAYBE_AVERAGED = auto()
+    """It contains a mean that may or may not be over the samples."""
+    VALUE = auto()
+    """It may be a mean over the samples, whatever it was read as."""
+
+
 @dataclass(frozen=True)
 class Term:
     """The abstract value of an expression: how it depends on the batch, on attributes and on other ranks."""
@@ -76,6 +92,7 @@ class Term:
     reach: Reach = Reach.OWN
     memory: frozenset[object] = frozenset()
     """Tokens for the tensors that it may be, view or contain. A collective that works in place changes all aliases."""
+    doubts: Doubt = Doubt.NONE
 
     @property
     def is_per_sample(self) -> bool:
@@ -85,7 +102,9 @@ class Term:
     @property
     def copy(self) -> Term:
         """The term for a copy of this value, which aliases nothing."""
-        return Term(self.needs, self.over, self.uses, is_transposed=self.is_transposed)
+        return Term(
+            self.needs, self.over, self.uses, is_transposed=self.is_transposed, doubts=self.doubts
+        )
 
 
 DATA = Term(BatchDependence.VALUES)
@@ -94,31 +113,37 @@ WIDTH = Term(BatchDependence.SHAPE, BatchReduction.MEAN)
 LINEAR = (Use.SAME, Use.ADDED, Use.SCALED)
 
 
-def _names(text: str) -> frozenset[str]:
+def names(text: str) -> frozenset[str]:
+    """Return the words of ``text``."""
     return frozenset(text.split())
 
 
-VIEWS = _names(
+VIEWS = names(
     "data detach view view_as reshape flatten squeeze unsqueeze contiguous expand expand_as narrow values items get to cpu "
     "list tuple iter reversed setdefault requires_grad"
 )
-_COPIES = _names(
+COPIES = names(
     "clone copy deepcopy float double half bfloat16 long int bool type type_as cuda item tolist numpy tensor as_tensor"
 )
-_SHAPED = _names(
+_SHAPED = names(
     "arange zeros ones empty full eye linspace zeros_like ones_like empty_like full_like new_zeros new_ones new_full new_empty"
 )
 _REDUCTIONS = {
-    BatchReduction.MEAN: _names("mean nanmean var std var_mean std_mean cov"),
-    BatchReduction.SUM: _names("sum nansum count_nonzero bincount histc"),
-    BatchReduction.MAX: _names("max amax any"),
-    BatchReduction.MIN: _names("min amin all"),
-    BatchReduction.OTHER: _names("norm median quantile prod logsumexp unique"),
+    BatchReduction.MEAN: names("mean nanmean var std var_mean std_mean cov"),
+    BatchReduction.SUM: names("sum nansum count_nonzero bincount histc"),
+    BatchReduction.MAX: names("max amax any"),
+    BatchReduction.MIN: names("min amin all"),
+    BatchReduction.OTHER: names("norm median quantile prod logsumexp unique"),
 }
-_MAXIMA = _names("max maximum fmax clamp_min logical_or bitwise_or")
-_MINIMA = _names("min minimum fmin clamp_max logical_and bitwise_and")
-_SCATTERED_SUMS = _names("index_add scatter_add")
-_SCATTERS = _names("index_put index_copy index_fill scatter masked_fill masked_scatter put")
+_OF_LOSSES = {
+    "mean": BatchReduction.MEAN,
+    "batchmean": BatchReduction.MEAN,
+    "sum": BatchReduction.SUM,
+}
+_MAXIMA = names("max maximum fmax clamp_min logical_or bitwise_or")
+_MINIMA = names("min minimum fmin clamp_max logical_and bitwise_and")
+_SCATTERED_SUMS = names("index_add scatter_add")
+_SCATTERS = names("index_put index_copy index_fill scatter masked_fill masked_scatter put")
 _SCATTERED = {"sum": "index_add", "add": "index_add", "amax": "maximum", "amin": "minimum"}
 
 
@@ -130,7 +155,15 @@ def opaque(terms: Iterable[Term]) -> Term:
         max((term.needs for term in terms), default=BatchDependence.NOTHING),
         over if over in (BatchReduction.EACH, BatchReduction.MEAN) else BatchReduction.OTHER,
         {key: Use.OTHER for term in terms for key in term.uses},
+        doubts=doubts_of(terms),
     )
+
+
+def doubts_of(operands: Sequence[Term]) -> Doubt:
+    """Return the doubts about an element-wise result. An operand that certainly has the samples first settles its shape."""
+    doubts = reduce(or_, (operand.doubts for operand in operands), Doubt.NONE)
+    is_settled = any(operand.is_per_sample and not operand.doubts for operand in operands)
+    return doubts & Doubt.VALUE if is_settled else doubts
 
 
 def added(left: Term, right: Term) -> Term:
@@ -189,10 +222,12 @@ def indexed(old: Term, index: Term, new: Term) -> Term:
     if not index.needs:  # what is known of the new elements holds, and the others stay
         over = _common([old, new])
         rest = dict.fromkeys(old.uses, Use.OTHER) if over is BatchReduction.SUM else {}
-        return Term(max(old.needs, new.needs), over, {**rest, **new.uses})
+        return Term(
+            max(old.needs, new.needs), over, {**rest, **new.uses}, doubts=old.doubts | new.doubts
+        )
     kept = {key: Use.INDEXED for key, use in old.uses.items() if use in (Use.SAME, Use.INDEXED)}
     mixed = opaque([old, index, new])
-    return Term(mixed.needs, BatchReduction.EACH, {**mixed.uses, **kept})
+    return Term(mixed.needs, BatchReduction.EACH, {**mixed.uses, **kept}, doubts=mixed.doubts)
 
 
 def either(term: Term, other: Term) -> Term:
@@ -207,8 +242,9 @@ def either(term: Term, other: Term) -> Term:
     if Reach.ALL_RANKS in term.reach ^ other.reach:
         reach |= Reach.MAYBE_ALL_RANKS
     needs, over = max(term.needs, other.needs), _common([term, other])
-    memory = term.memory | other.memory
-    return Term(needs, over, uses, term.place or other.place, reach=reach, memory=memory)
+    place, memory = term.place or other.place, term.memory | other.memory
+    doubts = term.doubts | other.doubts
+    return Term(needs, over, uses, place, reach=reach, memory=memory, doubts=doubts)
 
 
 def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term:
@@ -221,7 +257,7 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
         return first
     if name in VIEWS:
         return replace(first, thing=UNKNOWN)
-    if name in _COPIES:
+    if name in COPIES:
         return first.copy
     if name in ("t", "T", "mT", "transpose"):
         return replace(first, thing=UNKNOWN, is_transposed=True)
@@ -243,10 +279,9 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
     if name in ("shape", "size", "dim", "ndim", "dtype", "device", "isinstance"):
         return Term()
     if name.endswith(("loss", "entropy")):
-        is_sum = named.get("reduction", DATA).thing == "sum"
-        return replace(
-            opaque(everything), over=BatchReduction.SUM if is_sum else BatchReduction.MEAN
-        )
+        reduction = _text(named["reduction"]) if "reduction" in named else "mean"
+        result = opaque(everything)
+        return replace(result, over=_OF_LOSSES.get(reduction, result.over))
     return (
         _arithmetic(name, first, rest, named)
         or _reduction(name, arguments, named)
@@ -284,12 +319,22 @@ def _arithmetic(
     return None
 
 
+def reduction_of(name: str) -> BatchReduction | None:
+    """Return the reduction that the function ``name`` computes, or None if it is no known reduction."""
+    return next((over for over, functions in _REDUCTIONS.items() if name in functions), None)
+
+
+def dimension_of(arguments: Sequence[Term], named: Mapping[str, Term]) -> Term | None:
+    """Return the argument that names the dimensions of a reduction, or None if there is no known one."""
+    return named.get("dim") or named.get("axis") or next(iter(arguments[1:]), None)
+
+
 def _reduction(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term | None:
-    over = next((over for over, names in _REDUCTIONS.items() if name in names), None)
+    over = reduction_of(name)
     if over is None or not arguments:
         return None
     first, result = arguments[0], opaque([*arguments, *named.values()])
-    dimension = named.get("dim", arguments[1] if len(arguments) > 1 else DATA).thing
+    dimension = (dimension_of(arguments, named) or DATA).thing
     if first.over is not BatchReduction.EACH:  # the samples are gone already
         is_linear = {first.over, over} <= {BatchReduction.MEAN, BatchReduction.SUM}
         return replace(

@@ -11,10 +11,18 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from distroml.runtime.training.state.changes.doubts import is_doubtful
 from distroml.runtime.training.state.changes.place import MAX_CACHE_BYTES, READ_TOO_EARLY, Place
 from distroml.runtime.training.state.changes.reading import Findings, attributes, updated
 from distroml.runtime.training.state.changes.rules import Rule
-from distroml.runtime.training.state.changes.terms import ANY_OWNER, Key, Reach, Term, Use
+from distroml.runtime.training.state.changes.terms import (
+    ANY_OWNER,
+    BatchReduction,
+    Key,
+    Reach,
+    Term,
+    Use,
+)
 from distroml.spec import JobSpec
 
 _MERGING_AFTER_ROUNDS = ("local_sgd", "diloco")
@@ -70,6 +78,12 @@ class _Evidence:
         for finding in findings:
             for key, term in (*finding.early.items(), *finding.late.items()):
                 self._stored[key].append(term)
+        self._overwritten_sums = [
+            (key, finding)
+            for finding in findings
+            for key, term in finding.early.items()
+            if term.needs and term.over is BatchReduction.SUM and key not in term.uses
+        ]
         self._reduced = {key for finding in findings for key in finding.reduced}
         self._positions = {key for finding in findings for key in finding.positions}
         self._handed_on = {key for finding in findings for key in finding.handed_on}
@@ -117,6 +131,8 @@ class _Evidence:
             return "is passed to a function whose source cannot be read"
         if rule in (Rule.SUM, Rule.ELEMENTS) and _is_among(key, self._positions):
             return "is part of a queue or cursor that advances with each worker's samples"
+        if self._rests_on_guess(key, rule):
+            return "is computed by code that does not show how it covers the samples"
         has_parts = spec.hyperparameters.accumulate > 1
         if (
             rule is Rule.ONCE
@@ -166,6 +182,18 @@ class _Evidence:
                 if inputs and (place.rule is Rule.ONCE or self._inputs(key) & self._positions):
                     doubts[key] = f"is computed from '{inputs[0]}', which differs between workers"
         return doubts
+
+    def _rests_on_guess(self, key: Key, rule: Rule) -> bool:
+        """Return whether a sum or an extreme was read from code that is not wholly understood.
+
+        A mean stands, because it is also what a buffer without a rule gets.
+        """
+        if not (rule.adds or rule in (Rule.MAX, Rule.MIN)):
+            return False
+        # Each function is read by itself, so a sum that another one has stored looks like a constant.
+        elsewhere = {other for other, by in self._overwritten_sums if not _is_among(key, by.early)}
+        has_count = any(_is_among(other, elsewhere) for other in self._inputs(key))
+        return has_count or any(map(is_doubtful, self._terms(key)))
 
     def _may_be_per_sample(self, key: Key, place: Place) -> bool:
         """Return whether an attribute may hold per-sample state, like a leaky RNN's, that resembles a running mean."""
