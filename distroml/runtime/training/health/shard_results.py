@@ -24,6 +24,7 @@ from distroml.runtime.training.health.stage_results import (
     norm_of,
 )
 from distroml.runtime.training.recovery.transfer import gather_short, gather_values
+from distroml.runtime.training.state.values.seeding import draws_checksum
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.observer import AttemptObserver
@@ -49,6 +50,8 @@ class ShardResult(Struct, frozen=True, array_like=True):
     """The result of each stage and slice, if a team of ranks computed the shard."""
     is_finite: bool = True
     """Whether the loss is finite, and so are the gradients that the strategy's probe has checked."""
+    draws: int | None = None
+    """The checksum of the random generators at ``dist.backward``, or None if the pass was not recorded."""
 
     @property
     def work(self) -> list[tuple[int, float]]:
@@ -75,6 +78,7 @@ class Recorder(AttemptObserver):
         """
         self._watched: set[Tensor] = set()
         self._seen: dict[int, list[tuple[str, int | Tensor, Tensor]]] = defaultdict(list)
+        self._draws: dict[int, int] = defaultdict(int)
         self._began: dict[int, Mark] = {}
         self._ended: dict[int, Mark] = {}
         self._hooks = ExitStack()
@@ -119,6 +123,7 @@ class Recorder(AttemptObserver):
         if self._stages is not None:
             return
         self.has_seen_backward = True
+        self._draws[self._dist.shard] = draws_checksum(self._draws[self._dist.shard])
         for parameter, name in self._trained.names.items():
             if parameter not in self._watched:
                 self._watched.add(parameter)
@@ -147,7 +152,8 @@ class Recorder(AttemptObserver):
         began = self._began[shard]
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))
         is_finite &= math.isfinite(loss)
-        return ShardResult(shard, self._group.rank, loss, gradients, norm, seconds, (), is_finite)
+        rank, draws = self._group.rank, self._draws.pop(shard, None)
+        return ShardResult(shard, rank, loss, gradients, norm, seconds, (), is_finite, draws)
 
 
 class RecordingCheck(Check):
@@ -190,5 +196,9 @@ def _of_teams(dist: Dist, by_shard: dict[int, Staged], totals: StepTotals) -> li
         rank, seconds = dist.shards.owner_of(place), sum(stage.seconds for stage in stages)
         loss = totals.losses[place]
         is_finite = math.isfinite(loss) and math.isfinite(norm)
-        results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite))
+        is_recorded = all(stage.is_exact for stage in stages)
+        draws = hash(tuple(stage.draws for stage in stages)) if is_recorded else None
+        results.append(
+            ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite, draws)
+        )
     return results

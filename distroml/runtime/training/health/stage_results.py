@@ -23,6 +23,7 @@ from distroml.runtime.training.communication.staging import on_host
 from distroml.runtime.training.communication.stopwatch import Mark, Stopwatch
 from distroml.runtime.training.health.fingerprint import fingerprint
 from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.state.values.seeding import draws_checksum
 
 PRIME: Final = 2**61 - 1
 """The modulus that shortens a fingerprint, such that any flipped bit still changes it."""
@@ -47,6 +48,8 @@ class StageResult(Struct, frozen=True, array_like=True):
     """The compute time, excluding waits."""
     is_exact: bool = True
     """Whether the fingerprints and ``norm`` are real values. If not, they only show what was finite."""
+    draws: int = 0
+    """The checksum of the random generators after the forward passes."""
 
 
 class Staged(NamedTuple):
@@ -96,6 +99,7 @@ class _Trace:
     spans: list[tuple[Mark, Mark]] = field(default_factory=list)
     share: float = 1.0
     """This slice's share of the measured time, if a rank computes several slices together."""
+    draws: int = 0
 
 
 class StageRecorder:
@@ -135,6 +139,7 @@ class StageRecorder:
         for trace in self._present.values():
             trace.spans.append(span)
             trace.share = 1 / len(slices)
+            trace.draws = draws_checksum(trace.draws) if is_forward else trace.draws
 
     def note_slices(self, parts: Mapping[int, Tensor]) -> None:
         """Record the tensor that each slice contributes to an exchange with the others."""
@@ -202,6 +207,7 @@ class StageRecorder:
             math.hypot(*values),
             seconds,
             self.is_exact,
+            trace.draws,
         )
 
     def _noted(self, trace: _Trace) -> list[_Note]:

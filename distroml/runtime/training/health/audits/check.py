@@ -56,6 +56,14 @@ from distroml.spec.health import audit_interval
 MAX_CALLS = 8
 """The most calls of ``dist.backward`` per step that are audited. Each costs an extra pass up to that call."""
 FINITE = "finite"
+_ENDING = {
+    Outcome.IRREPRODUCIBLE: findings.IRREPRODUCIBLE,
+    Outcome.DISPUTED: findings.DISPUTED,
+    Outcome.SELECTIVE: findings.DEPENDS_ON_PROCESS,
+    Outcome.OTHER_DRAWS: findings.OTHER_DRAWS,
+    Outcome.REPEATABLE: findings.REPEATABLE,
+}
+"""The outcomes that end audits and blame no host, with the reason that is logged."""
 
 
 class TrialObstacles(NamedTuple):
@@ -341,12 +349,8 @@ class Audits(RecordingCheck):
                 self._say(
                     f"the passes over step {self._step} differ, and it cannot be undone any more"
                 )
-        elif verdict.outcome is Outcome.IRREPRODUCIBLE:
-            self._end(findings.IRREPRODUCIBLE)
-        elif verdict.outcome is Outcome.DISPUTED:
-            self._end(findings.DISPUTED)
-        elif verdict.outcome is Outcome.SELECTIVE:
-            self._end(findings.DEPENDS_ON_PROCESS)
+        elif verdict.outcome in _ENDING:
+            self._end(_ENDING[verdict.outcome])
         elif verdict.errors and not audit.has_reported:
             audit.has_reported = True
             self._report(audit, self._counted(audit, call), verdict)
@@ -369,7 +373,9 @@ class Audits(RecordingCheck):
                 and (shard_result.shard, shard_result.loss) in losses
             )
             value = None if is_unknown and self._compares_bits else self._value_of(shard_result)
-            return Result(shard_result.rank, self._units_of(shard_result), value)
+            return Result(
+                shard_result.rank, self._units_of(shard_result), value, shard_result.draws
+            )
 
         results_by_pass = [
             [result(r, is_recorded=step_pass.is_recorded) for r in step_pass.results]
@@ -380,6 +386,8 @@ class Audits(RecordingCheck):
             results_by_pass,
             audit.repeats[call],
             has_user_code=has_user_code and self._compares_bits,
+            # Only a job that asks for audits vouches for code that is the same on all ranks.
+            may_depend_on_rank=bool(self._spec.entrypoint) and not self._is_asked_for,
         )
 
     def _counted(self, audit: Audit, call: int) -> list[Pass]:

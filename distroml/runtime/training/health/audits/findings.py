@@ -22,6 +22,11 @@ IRREPRODUCIBLE: Final = "the same rank gets other bits each time, so the code is
 DEPENDS_ON_RANK: Final = (
     "the result depends on the rank that computes it, as with dist.rank in place of dist.shard"
 )
+OTHER_DRAWS: Final = "the result depends on the rank that computes it, because some ranks draw more random numbers than others"
+REPEATABLE: Final = (
+    "a rank gets the same other bits in every pass, so the result may depend on the rank that computes it. If the code "
+    "does the same on all ranks, set health.audit_every_n_steps to have such a host set aside"
+)
 DISPUTED: Final = "ranks repeat results that differ, and no third node decides; the code may depend on its rank or process"
 DEPENDS_ON_PROCESS: Final = "ranks repeat other bits for some shards only, so the result may depend on what a process has kept, such as a cache"
 NOW_AND_THEN: Final = "too many hosts have had other bits, so the code is not always reproducible"
@@ -89,7 +94,7 @@ def acquittal(
     has_blamed = (
         marked or health.audits_all or any(rollback.kind in kinds for rollback in health.rollbacks)
     )
-    if not has_blamed or why in (STAYS, DISPUTED):
+    if not has_blamed or why in (STAYS, DISPUTED, REPEATABLE):
         return None
     return Anomaly(
         kind=FailureKind.MISCALCULATION,

@@ -26,6 +26,8 @@ class Result(NamedTuple):
     """The fault domain that computed the result: the nodes or GPUs of the ranks involved."""
     value: Hashable | None
     """A value that is equal for identical results, or None if too little was recorded."""
+    draws: int | None = None
+    """A value that is equal for passes that drew the same random numbers, or None if it was not recorded."""
 
 
 Pass = Sequence[Result]
@@ -57,6 +59,10 @@ class Outcome(Enum):
     """Some shard never produced the same result twice."""
     SELECTIVE = auto()
     """Ranks are consistently wrong for some shards only, as a cache in the user's code would cause."""
+    OTHER_DRAWS = auto()
+    """Some rank keeps getting another result for its own shard, and draws other random numbers for it."""
+    REPEATABLE = auto()
+    """Some rank gets the same other result for its own shard each time, as code that only it runs would cause."""
 
 
 @dataclass(frozen=True)
@@ -67,13 +73,20 @@ class Verdict:
     errors: tuple[Error, ...]
 
 
-def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) -> Verdict:
+def judge(
+    passes: Sequence[Pass],
+    repeats: int,
+    *,
+    has_user_code: bool = False,
+    may_depend_on_rank: bool = False,
+) -> Verdict:
     """Return the verdict on the last of ``passes``, in which each rank computed its own shards.
 
     Args:
         repeats: the number of times that the step has been withdrawn for these passes.
         has_user_code: whether a process may hold hidden state. Mismatches are then repeated until that cause is ruled
             out.
+        may_depend_on_rank: whether a result that a rank always repeats may be its code's, and so is no error.
     """
     by_shard = list(zip(*passes, strict=True))
     sound = tuple(map(correct_value, by_shard))
@@ -84,6 +97,12 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
     )
     undecided = [results for results, value in zip(by_shard, sound, strict=True) if value is None]
     is_sound = not undecided and all(error.number < len(passes) - 1 for error in errors)
+    # Such a pass has computed something else, so it says nothing about its host.
+    drawn = {
+        error
+        for error in errors
+        if _drew_otherwise(error, by_shard[error.shard], sound[error.shard])
+    }
     may_be_kept = has_user_code and all(
         error.is_finite and not error.is_transient for error in errors
     )
@@ -94,12 +113,20 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
     elif repeats < MAX_REPEATS:
         outcome = Outcome.OPEN
     elif not undecided:
-        outcome = Outcome.PERSISTENT
+        latest = [error for error in errors if error.number == len(passes) - 1]
+        if not drawn.isdisjoint(latest):
+            outcome = Outcome.OTHER_DRAWS
+        elif may_depend_on_rank and any(
+            _is_repeatable(error, by_shard[error.shard]) for error in latest
+        ):
+            outcome = Outcome.REPEATABLE
+        else:
+            outcome = Outcome.PERSISTENT
     elif all(map(_repeated, undecided)):
         outcome = Outcome.DISPUTED
     else:
         outcome = Outcome.IRREPRODUCIBLE
-    return Verdict(outcome, sound, errors)
+    return Verdict(outcome, sound, tuple(error for error in errors if error not in drawn))
 
 
 def correct_value(results: Sequence[Result]) -> Hashable | None:
@@ -154,6 +181,19 @@ def _are_selective(errors: Sequence[Error], passes: Sequence[Pass]) -> bool:
         if result.value is not None and (result.rank, number) not in spoiled
     }
     return sound_once.issuperset(error.rank for error in errors)
+
+
+def _drew_otherwise(error: Error, results: Sequence[Result], sound: Hashable | None) -> bool:
+    """Return whether the erring pass drew other random numbers than each pass with the shard's correct value."""
+    draws = results[error.number].draws
+    of_sound = {result.draws for result in results if result.value == sound} - {None}
+    return draws is not None and bool(of_sound) and draws not in of_sound
+
+
+def _is_repeatable(error: Error, results: Sequence[Result]) -> bool:
+    """Return whether the erring rank has given the shard the same finite value in all its passes."""
+    values = {result.value for result in results if result.rank == error.rank} - {None}
+    return error.is_finite and len(values) == 1
 
 
 def _repeated(results: Sequence[Result]) -> dict[Hashable, int]:

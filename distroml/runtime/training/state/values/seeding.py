@@ -10,7 +10,9 @@ This covers the global generators of PyTorch, NumPy and ``random``, generators h
 from __future__ import annotations
 
 import hashlib
+import pickle
 import random
+import zlib
 from types import ModuleType
 
 import numpy as np
@@ -40,6 +42,14 @@ def seed_all(*words: int | str) -> None:
     np.random.seed(int.from_bytes(digest[8:12], "big"))
     random.seed(digest[12:20])
     _kept.seed(digest)
+
+
+def draws_checksum(earlier: int = 0) -> int:
+    """Extend the checksum ``earlier`` with the states of the seeded generators, which any draw changes."""
+    states = _kept.states()
+    if accelerator := accelerator_in_use():
+        states.append(accelerator.get_rng_state().numpy())
+    return zlib.crc32(pickle.dumps(states), earlier)
 
 
 def seed_build(*words: int | str) -> None:

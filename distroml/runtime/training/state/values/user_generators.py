@@ -86,6 +86,10 @@ class OwnGenerators:
         for controls in self._kept.values():
             controls.rewind()
 
+    def states(self) -> list[object]:
+        """Return the present state of each generator, including the global ones."""
+        return [_state_of(generator) for generator in self._known.values()]
+
 
 def generators_in(owners: dict[str, object]) -> dict[str, object]:
     """Return the generators reachable from ``owners``, keyed by path."""
@@ -124,6 +128,15 @@ def controls_of(generator: Any) -> Controls:
         )
     random_state = generator.getstate()
     return Controls(generator.seed, lambda: generator.setstate(random_state))
+
+
+def _state_of(generator: Any) -> object:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy()
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    is_legacy = isinstance(generator, np.random.RandomState)
+    return generator.get_state(legacy=False) if is_legacy else generator.getstate()
 
 
 def _attributes_and_items(variable: Variable) -> list[tuple[object, object]]:

@@ -5,8 +5,10 @@ A fault belongs to the process of a rank, whatever ``dist.rank`` says and whiche
 
 import functools
 import os
+import random
 from collections import Counter
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -102,9 +104,7 @@ class ByRank(Plain):
     """Only one rank differs, as a faulty host would."""
 
     def forward(self, module, batch):
-        if _here["dist"].rank == 1:
-            torch.rand(1)
-        return module(batch[0])
+        return module(batch[0] * (1.5 if _here["dist"].rank == 1 else 1))
 
 
 class NanByRank(Plain):
@@ -320,3 +320,37 @@ class Rebuilds(Adversarial):
 
     def deserialize_state(self, blob):
         return super().deserialize_state(blob)
+
+
+class PrintsExamples(Plain):
+    """Rank 0, which knows its number from ``set_up``, draws from the generator ``params["draws"]`` to print a sample.
+
+    With ``params["once"]`` it does so in one pass of that step, by a count that the checks cannot see.
+    """
+
+    def build_model(self, spec):
+        self.generator = random.Random()
+        return super().build_model(spec)
+
+    def set_up(self, dist):
+        super().set_up(dist)
+        self.is_main = dist.rank == 0
+
+    def forward(self, module, batch):
+        draws = {
+            "torch": lambda: torch.rand(()).item(),
+            "python": random.random,
+            "numpy": np.random.rand,
+            "own": self.generator.random,
+        }
+        step, once = _here["dist"].step + 1, self.spec.params.get("once")
+        if self.is_main and (once is None or (step == once and not _passes()[step])):
+            print(batch[0][int(draws[self.spec.params["draws"]]() * len(batch[0]))])
+        return module(batch[0] + sum(draw() for draw in draws.values()))
+
+
+class ScalesOnOneRank(Plain):
+    """Like ``ByRank``, but it has stored its rank, so that no other worker can pose as it."""
+
+    def forward(self, module, batch):
+        return module(batch[0] * (1.5 if _here["rank"] == 1 else 1))
