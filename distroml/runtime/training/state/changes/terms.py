@@ -68,11 +68,11 @@ class Doubt(Flag):
     DIMENSIONS = auto()
     """The samples may not be the first dimension. Of a size: it may or may not be their number."""
     MAYBE_SUMMED = auto()
-    """It contains a sum that may or may not be over the samples."""
+    """A sum within the expression may or may not be over the samples."""
     MAYBE_AVERAGED = auto()
-    """It contains a mean that may or may not be over the samples."""
+    """A mean within the expression may or may not be over the samples."""
     VALUE = auto()
-    """It may be a mean over the samples, whatever it was read as."""
+    """The value may be a mean over the samples, whatever it was read as."""
 
 
 @dataclass(frozen=True)
