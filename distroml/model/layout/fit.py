@@ -169,7 +169,13 @@ class Estimate:
         if section is None or section.lora is not None:
             return
         trained_bytes = int(LORA_SHARE * self.model.weight_bytes)
-        model = dataclasses.replace(self.model, trained_bytes=trained_bytes)
+        frozen_bytes = self.model.weight_bytes if section.dtype == "float32" else 0
+        model = dataclasses.replace(
+            self.model,
+            trained_bytes=trained_bytes,
+            frozen_float32_bytes=frozen_bytes,
+            untracked_bytes=trained_bytes,
+        )
         tuned = Estimate(model, self.spec, self.memory)
         if self.spec.distributed.kind not in ("tensor", "hybrid"):  # these cannot slice a LoRA
             yield "huggingface.lora: {r: 8}", tuned

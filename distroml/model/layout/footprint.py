@@ -32,6 +32,10 @@ class ModelSize:
     """The size of the largest layer."""
     optimizer_slots: int
     """Tensors that the optimizer keeps for each trained weight, such as 2 for Adam."""
+    frozen_float32_bytes: int = 0
+    """The size of the frozen weights of which autocast makes half-precision copies."""
+    untracked_bytes: int = 0
+    """The size of the trained weights whose half-precision copies ``fsdp`` cannot free with their unit."""
 
     @property
     def optimizer_bytes(self) -> int:
@@ -57,7 +61,7 @@ def on_device(model: ModelSize, spec: JobSpec, load: Load) -> Terms:
         yield BUFFERS, _computing_bytes(model, spec, load)
         return
     yield WEIGHTS, model.weight_bytes
-    yield BUFFERS, _cast_bytes(trained, spec)
+    yield BUFFERS, _cast_bytes(trained + model.frozen_float32_bytes, spec)
     if kind == "zero":
         yield from _pieces(model, spec, load, 0, trained)
         has_whole = spec.distributed.zero_stage == 1 or _accumulates(spec, load)
@@ -139,12 +143,17 @@ def _computing_bytes(model: ModelSize, spec: JobSpec, load: Load) -> float:
         # The pieces get their gradients only as the accumulated ones are freed.
         accumulated = trained * (load.shards - load.pieces / mesh.pieces)
         accumulated /= 2 if spec.param_dtype else 1
-        return layers * model.layer_bytes + accumulated * _accumulates(spec, load)
+        # Autograd keeps these copies whole until the backward pass. With param_dtype, autocast makes none.
+        kept = 0 if spec.param_dtype else model.frozen_float32_bytes + model.untracked_bytes
+        casts = _cast_bytes(kept, spec)
+        return layers * model.layer_bytes + casts + accumulated * _accumulates(spec, load)
     computed = min(1.0, load.shards / (mesh.pipeline * mesh.tensor))
     gathered = model.weight_bytes * computed * (mesh.shard > 1)
     # The passes have a sum and a new gradient, for which they use the memory of the pieces' gradients.
     gradients = trained * max(computed, 2 * computed - load.pieces / mesh.pieces)
-    return gathered + gradients + _cast_bytes(trained * computed, spec)
+    return (
+        gathered + gradients + _cast_bytes((trained + model.frozen_float32_bytes) * computed, spec)
+    )
 
 
 def _cast_bytes(size_bytes: float, spec: JobSpec) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import replace
 from typing import Any
 
@@ -65,6 +66,29 @@ def test_estimate_matches_the_peaks_in_the_fsdp_guide(
     fields = {"precision": "bf16", "hyperparameters": {"batch_size": 128, "accumulate": accumulate}}
     found = estimate(model, workers, {"strategy": "fsdp", "copies": 1}, **fields)
     assert found.terms.total() / 1e9 == pytest.approx(counted_gb, rel=0.05)
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "hsdp"])
+@pytest.mark.parametrize(
+    ("fields", "added"),
+    [
+        ({"precision": "bf16"}, 0.5),
+        ({"precision": "fp16"}, 0.5),
+        ({"precision": "bf16", "param_dtype": "bf16"}, 0),
+        ({"precision": "fp32"}, 0),
+    ],
+)
+def test_half_precision_copies_that_fsdp_keeps_are_estimated_but_refuse_no_job(
+    strategy: str, fields: dict[str, Any], added: float
+) -> None:
+    size = LLAMA_70B.weight_bytes
+    kept = dataclasses.replace(LLAMA_70B, untracked_bytes=size)
+    fields = {**fields, "hyperparameters": {"batch_size": 1024}}
+    freed, found = (
+        estimate(model, 128, {"strategy": strategy}, **fields) for model in (LLAMA_70B, kept)
+    )
+    assert found.terms.total() - freed.terms.total() == pytest.approx(added * size)
+    assert not found.cannot_fit(kept)
 
 
 def test_a_refusal_has_the_sum_and_settings_that_would_fit() -> None:

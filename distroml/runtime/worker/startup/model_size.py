@@ -12,7 +12,9 @@ from torch import Tensor, nn
 from distroml.model.layout.footprint import ModelSize
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
 from distroml.runtime.training.state.initialization.initial_weights import MODEL_SHARDING_STRATEGIES
+from distroml.runtime.training.strategies.fsdp.casts import MIN_ELEMENTS
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units
+from distroml.runtime.training.torch_compat import COMPILED
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 
 ADAM_SLOTS = 2
@@ -22,11 +24,24 @@ def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
     """Estimate the model's size, assuming that all trainable weights get gradients and a custom optimizer is like Adam."""
     weights = list(model.parameters())
     layers = [_bytes_of(unit.parameters()) for unit in default_units(model)]
+    cast = {
+        name: weight
+        for name, weight in model.named_parameters()
+        if weight.dtype == torch.float32 and weight.dim() > 1
+    }
     return ModelSize(
         weight_bytes=_bytes_of(weights),
         trained_bytes=_bytes_of(weight for weight in weights if weight.requires_grad),
         layer_bytes=max([0, *layers, *(weight.nbytes for weight in weights)]),
         optimizer_slots=_optimizer_slots(adapter),
+        frozen_float32_bytes=_bytes_of(
+            weight for weight in cast.values() if not weight.requires_grad
+        ),
+        untracked_bytes=_bytes_of(
+            weight
+            for name, weight in cast.items()
+            if weight.requires_grad and (weight.numel() < MIN_ELEMENTS or f".{COMPILED}" in name)
+        ),
     )
 
 

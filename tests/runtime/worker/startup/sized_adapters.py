@@ -41,6 +41,13 @@ class Stack(distroml.FrameworkAdapter):
         return {str(at): "rowwise" if at % 2 else "colwise" for at in range(len(model))}
 
 
+class MostlyFrozen(Stack):
+    def build_model(self, spec: distroml.JobSpec) -> nn.Module:
+        model: Any = super().build_model(spec)
+        model[1:].requires_grad_(False)
+        return model  # type: ignore[no-any-return]
+
+
 class MostlyUnused(Stack):
     def forward(self, module: Any, batch: Any) -> Any:
         return module[0](batch[0])

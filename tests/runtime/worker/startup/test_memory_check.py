@@ -73,6 +73,21 @@ def test_an_estimate_that_is_too_high_only_warns_even_a_strict_job(
     assert "warning: GPU memory may run out" in gpu_agent.log(rank)
 
 
+def test_the_estimate_grows_with_the_peak_where_fsdp_keeps_half_precision_copies(
+    gpu_agent: AgentStub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_gpus(gpu_agent, monkeypatch, 64 * MIB)
+    peaks_mib, estimates_mib = [], []
+    for precision in ("fp32", "bf16"):
+        spec = stack("fsdp", 2, "MostlyFrozen", precision=precision)
+        log = gpu_agent.log(play(gpu_agent, spec).ranks[0])
+        peaks_mib.append(max(map(int, re.findall(r"peak (\d+)", log))) / MIB)
+        estimates_mib.append(float(re.findall(r"needs about ([\d.]+) MiB", log)[0]))
+    added_mib = peaks_mib[1] - peaks_mib[0]
+    assert added_mib > 3
+    assert estimates_mib[1] - estimates_mib[0] == pytest.approx(added_mib, rel=0.1)
+
+
 ACCUMULATING = {"hyperparameters": {"batch_size": 8, "optimizer": "adamw", "accumulate": 2}}
 
 

@@ -41,6 +41,22 @@ def test_all_of_a_llama_is_certain(shape: dict[str, int], size: ModelSize) -> No
     assert all(weight.is_meta and weight.grad is None for weight in model.parameters())
 
 
+def test_the_weights_whose_half_precision_copies_stay_are_measured() -> None:
+    large, small, frozen, compiled, rounded = (
+        nn.Linear(width, width, device="meta") for width in (256, 128, 300, 400, 500)
+    )
+    layers = (
+        large,
+        small,
+        frozen.requires_grad_(False),
+        torch.compile(compiled),
+        rounded.bfloat16().requires_grad_(False),
+    )
+    size = likely_size(adapter_of({}), nn.Sequential(*layers))  # type: ignore[arg-type]
+    assert size.frozen_float32_bytes == frozen.weight.nbytes
+    assert size.untracked_bytes == small.weight.nbytes + compiled.weight.nbytes
+
+
 def test_weights_that_no_text_reaches_are_not_certain_to_be_trained() -> None:
     adapter, model = adapter_of(FINE_TUNE), on_meta(transformers.LlamaConfig(num_hidden_layers=1))
     text_bytes = likely_size(adapter, model).trained_bytes
