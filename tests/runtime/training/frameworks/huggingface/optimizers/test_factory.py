@@ -6,7 +6,9 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -39,6 +41,7 @@ CASES = {
     "schedule_free_adamw": ("data_parallel", {"warmup_steps": 2}),
     "adamw_torch_4bit": ("zero", {}),
 }
+ByTrainer = Callable[[dict[str, Any]], tuple[dict[str, torch.Tensor], float]]
 
 
 @pytest.fixture(scope="module")
@@ -53,13 +56,30 @@ def dataset(node: Node) -> str:
     return node.dataset([{"input_ids": TOKENS}] * 2)
 
 
+@pytest.fixture(scope="module")
+def by_trainer(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ByTrainer]:
+    """Return the weights and the loss that Trainer gets with some arguments."""
+
+    def train(args: dict[str, Any]) -> tuple[dict[str, torch.Tensor], float]:
+        saved = tmp_path_factory.mktemp("trainer") / "trained.pt"
+        print(json.dumps([str(folder), TOKENS, args, str(saved)]), file=server.stdin, flush=True)
+        assert server.stdout.readline() == "0\n"
+        return torch.load(saved)
+
+    command, pipe = [sys.executable, Path(__file__).with_name("by_trainer.py")], subprocess.PIPE
+    environ = os.environ | LIBRARIES
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environ, text=True) as server:
+        yield train
+        server.kill()
+
+
 def flat(weights: dict[str, torch.Tensor]) -> torch.Tensor:
     return torch.cat([weights[name].float().flatten() for name in sorted(weights)])
 
 
 @pytest.mark.parametrize("optim", CASES)
 def test_an_optimizer_trains_as_in_trainer_and_resumes_with_the_same_bits(
-    node: Node, folder: Path, dataset: str, tmp_path: Path, optim: str
+    node: Node, folder: Path, dataset: str, by_trainer: ByTrainer, optim: str
 ) -> None:
     strategy, options = CASES[optim]
     args = ARGS | options | {"optim": optim, "max_steps": 6}
@@ -73,10 +93,7 @@ def test_an_optimizer_trains_as_in_trainer_and_resumes_with_the_same_bits(
     resumed = node.train(dataset, section, init_from={"job": job["job_id"], "step": 3}, **fields)
     assert resumed["result"]["state_digest"] == job["result"]["state_digest"]
 
-    program, saved = Path(__file__).with_name("by_trainer.py"), tmp_path / "trained.pt"
-    command = [sys.executable, program, folder, json.dumps(TOKENS), json.dumps(args), saved]
-    subprocess.run(command, env=os.environ | LIBRARIES, cwd=tmp_path, check=True)
-    weights, loss = torch.load(saved)
+    weights, loss = by_trainer(args)
     assert job["result"]["metrics"]["eval_loss"] == pytest.approx(loss, rel=1e-4)
     start, ours = (
         flat(AutoModelForCausalLM.from_pretrained(path).state_dict())
