@@ -160,7 +160,8 @@ async def test_a_job_cannot_write_to_the_nodes_packages(jobs):
     folders = ("/around", "/around/distroml", str(ours), f"{LENT_AT}{packages}", support)
     assert await run_in(jobs, job_id, "python", "-c", code, *folders) == "True" + " False" * 4
     # No process of the node has written bytecode for this level of optimization.
-    await run_in(jobs, job_id, "python", "-OO", "-c", "import distroml.errors")
+    code = "import sys; sys.dont_write_bytecode = False; import distroml.errors"
+    await run_in(jobs, job_id, "python", "-OO", "-c", code)
     cached = os.listdir(f"{variables_of(pid)[BYTECODE_VARIABLE]}{ours}/__pycache__")
     assert "errors.cpython-311.opt-2.pyc" in cached
 
