@@ -50,6 +50,9 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
         return add(result, doubts & Doubt.VALUE | _of_reduction(name, arguments, named))
     if name in ("mul", "div"):
         doubts |= _when(_may_cancel_sum(operands, divides=name == "div"), Doubt.VALUE)
+        is_count = result.needs is BatchDependence.SHAPE and result.over is BatchReduction.SUM
+        if is_count and any(_grows_with_batch(term) and not term.doubts for term in operands):
+            doubts &= Doubt.VALUE  # one factor is the number of samples, so the other is not
     elif name in _PRODUCTS and result.over is BatchReduction.SUM:
         doubts |= Doubt.MAYBE_SUMMED  # or it is a product for each sample
     elif name not in _KEEPING_SAMPLES_FIRST and not name.endswith(("loss", "entropy")):
@@ -127,7 +130,8 @@ def _of_unknown_call(operands: Sequence[Term], result: Term) -> Doubt:
 def _may_cancel_sum(operands: Sequence[Term], *, divides: bool) -> bool:
     """Return whether a product may turn a sum over the samples into a mean, or the reverse, without showing it."""
     left, right = operands[0], operands[-1]
-    if any(_is_unknown_size(term) and _grows_with_batch(term) for term in operands):
+    has_values = any(term.needs is BatchDependence.VALUES for term in operands)
+    if has_values and any(_is_unknown_size(term) and _grows_with_batch(term) for term in operands):
         return True
     if divides and (_is_unknown_size(right) or (_grows_with_batch(right) and not left.needs)):
         return True

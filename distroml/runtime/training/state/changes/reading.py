@@ -285,8 +285,9 @@ class _Reader:
     def _skip(self, *nodes: ast.AST) -> None:
         """Doubt the variables that are assigned in code which is not read."""
         for node in chain.from_iterable(map(ast.walk, nodes)):
-            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-                self._names[node.id] = doubts.add(self._names.get(node.id, Term()), Doubt.VALUE)
+            match node:
+                case ast.Name(name, ast.Store()) | ast.MatchAs(name=str() as name):
+                    self._names[name] = doubts.add(self._names.get(name, Term()), Doubt.VALUE)
 
     def _augment(self, target: ast.expr, operation: str, operand: Term) -> None:
         old = self._term(target)
@@ -459,7 +460,7 @@ class _Reader:
             case ast.UnaryOp(ast.USub(), ast.Constant(int() as value)):
                 return Term(thing=-value)
             case ast.Name(name):
-                return self._names.get(name) or self._outer(name)
+                return self._names.get(name) or Term(thing=source.outer_name(self._stack[-1], name))
             case ast.Attribute(inner, name):
                 return self._attribute(self._term(inner), name)
             case ast.Subscript(inner, index):
@@ -509,11 +510,6 @@ class _Reader:
         contents = parts if isinstance(node, ast.Dict) else []
         memory = frozenset(token for part in contents for token in part.memory)
         return replace(terms.opaque(parts), memory=memory)
-
-    def _outer(self, name: str) -> Term:
-        """Return the term for a name that the analyzed code has not assigned."""
-        thing = source.outer_name(self._stack[-1], name)
-        return Term(thing=thing, doubts=Doubt.VALUE if thing is UNKNOWN else Doubt.NONE)
 
     def _note_factor(self, factor: ast.expr, other: Term) -> None:
         """Record a multiplication by the number of workers, which estimates a sum over all of them."""

@@ -94,6 +94,7 @@ NOT_UNDERSTOOD = [
     "assert (rows := len(x))\nx.abs().sum() / rows",
     "rows = 1\nif (rows := len(x)) > 0:\n    pass\nx.abs().sum() / rows",
     "rows = 1\nmatch x.ndim:\n    case 2:\n        rows = len(x)\nx.abs().sum() / rows",
+    "match x.shape:\n    case (rows, _):\n        pass\nx.abs().sum() / rows",
     "try:\n    rows = self.options['rows']\nexcept KeyError:\n    rows = len(x)\nx.abs().sum() / rows",
     # sizes that are not the number of samples
     "x.abs().mean() * x.size(x.ndim - 1)",
@@ -126,7 +127,9 @@ UNDERSTOOD = [
     "F.mse_loss(x, x * 0, reduction='none').mean(1).sum()",
     "self.whole += x.new_tensor(len(x)).long()\nNone",
     "self.whole += torch.ones_like(x).sum().long()\nNone",
-    "self.whole += (F.interpolate(x[:, None], x.shape[1:]) > 0).sum()\nNone",
+    "self.whole += (F.interpolate(x[:, None], 2 * x.shape[1:][0]) > 0).sum()\nNone",
+    "self.whole += len(x) * x[..., None].shape[-2]\nNone",
+    "import torch.nn.functional as local\nlocal.relu(x).sum()",
     "self.whole.fill_(value=len(x))\nNone",
     # Whatever the dimensions are, these can only be sums, or only be means, over the samples.
     "x.abs().sum(**self.first).sum()",
