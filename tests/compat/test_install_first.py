@@ -23,7 +23,7 @@ from tests.compat.releases import LAST
 from tests.compat.rolling import PATIENCE_S
 from tests.compat.versions import ROOT, Package, need_package
 from tests.compat.workload import complete
-from tests.integration.jobs import SLOW_NODES, until_checkpoint, until_step
+from tests.integration.jobs import SLOW_NODES, until_checkpoint, until_status, until_step
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -32,9 +32,9 @@ JOBS: dict[str, dict[str, Any]] = {
     "adapter": {
         "entrypoint": "paced:Paced",
         "resources": {"workers": 2},
-        "hyperparameters": {"epochs": 100},
-        "checkpointing": {"every_n_steps": 5},
-        "steps": 300,
+        "hyperparameters": {"epochs": 100, "batch_size": 128},
+        "checkpointing": {"every_n_steps": 20},
+        "steps": 160,
         "seed": 3,
     },
     "script": {"script": "python -m paced_elastic", "resources": {"workers": 2}},
@@ -102,7 +102,7 @@ async def test_jobs_of_the_last_release_survive_an_installation_and_the_restart(
         has_no_modules = how == "stopped with no module left"
         _install(None if has_no_modules else ROOT, site)
         for job_id in (adapter, script):
-            await until_step(cluster, client, job_id, (await client.job(job_id))["step"] + 5)
+            await until_step(cluster, client, job_id, (await client.job(job_id))["step"] + 2)
         if how == "killed":
             node.kill()
         else:
@@ -115,10 +115,39 @@ async def test_jobs_of_the_last_release_survive_an_installation_and_the_restart(
 
         assert [await _result(client, job_id) for job_id in (adapter, script)] == undisturbed
         for job_id in (adapter, script):
+            assert (await client.incidents(job_id))["incidents"], "it ended before the restart"
             assert await _failures(client, job_id) == ["node_restarted"] * (how == "killed")
         assert (await client.finish_upgrade())["level"] == levels.NEWEST
         assert forgotten(stored, await remembered(client, ended)) == []
         assert [one["set_aside"] for one in (await client.nodes())["nodes"]] == [None]
+
+
+@pytest.mark.frameworks
+async def test_a_fine_tune_that_starts_on_0_4_0_after_an_installation_waits(tmp_path: Path) -> None:
+    from tests.runtime.datasets.tasks.chat_models import write_lines
+    from tests.runtime.training.frameworks.huggingface import models
+
+    _install(need_package("4dba1ca9").path, site := tmp_path / "site")
+    spec = {"framework": "huggingface", "dataset": "chats", "steps": 1, "max_restarts": 0}
+    spec |= {"huggingface": {"model": str(models.llama(tmp_path / "model"))}}
+    rows = write_lines(tmp_path / "chats.jsonl", models.chats(12))
+    cluster = _node_on(site, slots=1)
+    node = cluster.nodes["a"]
+    async with cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+        task = await client.add_dataset("chats", rows, workers=1)
+        await client.wait_for_dataset(task["job_id"], PATIENCE_S)
+        _install(ROOT, site)
+        job_id = (await client.submit(spec))["job_id"]
+        await cluster.until(
+            lambda: client.logs(job_id, tail=100),
+            lambda logs: "waits for the node's restart" in str(logs),
+            "the worker to find the new files",
+        )
+        assert await node.stop() == 0, node.log_tail()
+        node.start(cluster.environ)
+        await cluster.wait_ready(timeout_s=PATIENCE_S)
+        assert await _result(client, job_id)
+        assert await _failures(client, job_id) == []
 
 
 async def test_a_node_whose_files_were_replaced_says_so_and_keeps_its_jobs(tmp_path: Path) -> None:
@@ -135,10 +164,11 @@ async def test_a_node_whose_files_were_replaced_says_so_and_keeps_its_jobs(tmp_p
             "the script's first imports",
             timeout_s=PATIENCE_S,
         )
+        await until_status(cluster, client, running, "RUNNING")
         _install(None, site)
         installed.touch()
         await cluster.until(
-            lambda: client.job(running), lambda job: job["restarts"], "the failed import"
+            lambda: client.job(running), lambda job: job["status"] != "RUNNING", "the failed import"
         )
         queued = (await client.submit(spec))["job_id"]
         await cluster.until(
