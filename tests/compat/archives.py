@@ -26,6 +26,8 @@ ARCHIVES = Path(__file__).parent / "stored"
 KNOWN = "known.json"
 LOCAL = "local"
 """The folder of ``in_release.local_files``."""
+SHARED_STORE = "shared"
+"""The store of one script. Opened nodes do not find it, since the job names its former path."""
 BACKUP = "backup.tar"
 DATABASE = "database.sql"
 WITH_ALL_FORMATS = [one.commit for one in RELEASES[1:]]
@@ -68,6 +70,10 @@ class Known(Struct, frozen=True):
     """The requests that the nodes recognized when they were repeated."""
     local: dict[str, Any] = {}
     """What the release itself read from the folder ``LOCAL``."""
+    loose: list[Any] = []
+    """As of ``memory.of_loose_files``. Archives from before 0.4.0 lack this and all that follows."""
+    queued: dict[str, dict[str, str]] = {}
+    """By the id of a script whose last commit was queued: its files, once the nodes had been started again."""
 
 
 def archive_of(commit: str) -> Path:

@@ -81,6 +81,16 @@ async def of_housekeeping(client: AsyncClient) -> dict[str, Any]:
     }
 
 
+async def of_loose_files(client: AsyncClient) -> list[Any]:
+    """Return the files of each set of loose files that has been replicated."""
+    items = (await client.storage())["items"]
+    return [
+        (await client.loose_files(loose["loose_id"]))["files"]
+        for item in items
+        if (loose := item["loose"]) and loose["status"] == "replicated"
+    ]
+
+
 async def of_database(client: AsyncClient, runs: Iterable[str]) -> dict[str, Any]:
     """Return what PostgreSQL has of runs, by their ids."""
     return {
@@ -130,18 +140,20 @@ async def _of_job(client: AsyncClient, job_id: str) -> dict[str, Any]:
         "incidents": (await client.incidents(job_id))["incidents"],
         "metrics": (await client.metrics(job_id, max_points=MAX_POINTS))["series"],
         "logs": (await client.logs(job_id, tail=MAX_LINES))["lines"],
-        "files": await _files(client, job_id) if job["spec"].get("script") else {},
+        "files": await files_of(client, job_id) if job["spec"].get("script") else {},
     }
 
 
-async def _files(client: AsyncClient, job_id: str) -> dict[str, str]:
+async def files_of(client: AsyncClient, job_id: str) -> dict[str, str]:
     """The text of each file that a script wrote."""
     found = {}
     with tempfile.TemporaryDirectory() as folder:
         for number, file in enumerate((await client.files(job_id))["files"]):
             target = Path(folder, str(number))
             await client.download_file(job_id, file["path"], target)
-            found[file["path"]] = await asyncio.to_thread(target.read_text)
+            found[file["path"]] = await asyncio.to_thread(
+                target.read_text, errors="backslashreplace"
+            )
     return found
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import io
 import os
 import sys
@@ -32,6 +33,7 @@ from tests.compat.archives import (
     DATABASE,
     KNOWN,
     LOCAL,
+    SHARED_STORE,
     SNAPSHOT_ENTRIES,
     WAIT_S,
     Known,
@@ -43,12 +45,14 @@ from tests.compat.archives import (
 from tests.compat.keyed_requests import recognized, recording
 from tests.compat.memory import (
     DATA,
+    files_of,
     of_database,
     of_datasets,
     of_derived,
     of_housekeeping,
     of_level_13,
     of_level_14,
+    of_loose_files,
     of_team,
     remembered,
 )
@@ -105,9 +109,11 @@ async def _fill(cluster: LocalCluster, client: AsyncClient, database: Server, le
         database.run_client("pg_dump", "--no-owner", f"--file={folder / DATABASE}")
         database.stop()  # what follows stays in the outboxes
         ended |= await workload.register(cluster, client, level)
+        if level >= Feature.LOOSE_FILES:
+            ended |= await workload.run_scripts(cluster, client)
         await workload.leave_waiting(client, level, ended)
         if level >= workload.FRAMEWORKS_LEVEL:
-            ended |= await workload.train_frameworks(folder, client)
+            ended |= await workload.train_frameworks(folder, client, level)
     long = workload.small_job("outlined", steps=1500, every=1500) | {"resources": {"workers": 1}}
     outlined = await workload.complete(client, long)
     before = await _agreed(cluster, ended)
@@ -125,9 +131,23 @@ async def _fill(cluster: LocalCluster, client: AsyncClient, database: Server, le
         housekeeping=await of_housekeeping(client) if has_backups else {},
         outlined={outlined: []},
         requests=requests,
-        unfinished=await workload.begin(cluster, client, ended),
+        loose=await of_loose_files(client) if level >= Feature.LOOSE_FILES else [],
+        unfinished={},
         results={},
     )
+
+
+async def _interrupt(cluster: LocalCluster, client: AsyncClient, known: Known, level: int) -> Known:
+    """Begin what is to be unfinished, and kill all nodes amid it."""
+    async with contextlib.AsyncExitStack() as stack:
+        if level >= Feature.STORED_RESULTS:
+            queued = workload.queued_commit(cluster, client, known.ended)
+            job_id, successor = await stack.enter_async_context(queued)
+            known = replace(known, queued={job_id: {}}, unfinished={"from-variables": successor})
+        unfinished = known.unfinished | await workload.begin(cluster, client, known.ended)
+        for node in cluster.nodes.values():
+            node.power_off()
+    return replace(known, unfinished=unfinished)
 
 
 async def _resume(cluster: LocalCluster, client: AsyncClient, known: Known) -> Known:
@@ -136,6 +156,8 @@ async def _resume(cluster: LocalCluster, client: AsyncClient, known: Known) -> K
         node.start()
     await cluster.wait_ready()
     results = await results_of(client, known.unfinished)
+    for job_id in known.queued:
+        await client.wait(job_id, WAIT_S)
     async with cluster.client("b") as of_b:
         outlined = {one: (await of_b.metrics(one))["series"] for one in known.outlined}
     await written(cluster)
@@ -144,6 +166,7 @@ async def _resume(cluster: LocalCluster, client: AsyncClient, known: Known) -> K
     return replace(
         known,
         results=results,
+        queued={job_id: await files_of(client, job_id) for job_id in known.queued},
         outlined=outlined,
         database=await of_database(client, runs),
         requests=await recognized(cluster, known.requests),
@@ -165,9 +188,8 @@ async def _pack(package: Package, folder: Path, database: Server, tar: tarfile.T
     cluster = LocalCluster(folder, slots=workload.SLOTS, arguments=arguments, auth=True, **options)
     async with cluster, cluster.client(timeout_s=WAIT_S) as client:
         known = await _fill(cluster, client, database, package.level)
-        for node in cluster.nodes.values():
-            node.power_off()
-        for name in (*cluster.nodes, "admin-token", DATA, DATABASE, BACKUP):
+        known = await _interrupt(cluster, client, known, package.level)
+        for name in (*cluster.nodes, "admin-token", DATA, DATABASE, BACKUP, SHARED_STORE):
             if (folder / name).exists():
                 tar.add(folder / name, name, filter=_stored)
         database.start()

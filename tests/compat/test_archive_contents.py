@@ -16,6 +16,8 @@ from distroml.consensus.raft.snapshot import decode_file
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.model import Job, Node, levels
 from distroml.model.commands import decode_entry
+from distroml.runtime.training.loop.run_state import VARIABLES_TENSOR
+from distroml.runtime.worker.startup.settings.record import SETTINGS_VALUE
 from distroml.spec.strategies import CASTS, METHODS, STRATEGIES
 from tests.compat.archives import (
     BACKUP,
@@ -27,6 +29,7 @@ from tests.compat.archives import (
 )
 from tests.compat.level_contents import fields_at
 from tests.compat.releases import RELEASED
+from tests.compat.workload import QUANTIZED
 
 pytestmark = pytest.mark.integration
 
@@ -39,6 +42,10 @@ EMPTY_ON_NODES = {
     "needs a collector of traces": "Job.traceparent",
     "needs an agent that was restarted while its workers ran": "Node.workers_since",
     "is set only in a cluster that was restored or revived": "ClusterState.refoundings Job.restored",
+    "is set only in a cluster that was restored and not confirmed": "ClusterState.unconfirmed_restore",
+    "needs a container runtime": "Job.image_pin",
+    "needs more removed jobs than the state lists": "ClusterState.dropped_leftovers",
+    "is set by the log behind the snapshot, for the commit that is queued": "Job.ending Job.unstored",
     "would expire before the archive is opened": "Node.drain_deadline",
 }
 """Why no snapshot of the real nodes sets a field. The generated states set these too."""
@@ -78,6 +85,16 @@ FILES = {
     "*/queued-commits/*": 17,
 }
 """The files of each format, with the level of the first release that writes them."""
+IN_CHECKPOINTS = {
+    "variables": {SETTINGS_VALUE: 17, VARIABLES_TENSOR: 17, "best": 17},
+    "huggingface": {"original/vocab.txt": 17},
+    QUANTIZED: {
+        "training_template": 17,
+        "quantization_config": 17,
+        "exp_avg_sq_row": 17,
+    },
+}
+"""Names in the checkpoints of some jobs, with the level of the first release that writes them."""
 
 
 def _structs(value: Any) -> Iterator[Struct]:
@@ -142,6 +159,15 @@ def test_archive_has_files_of_each_format(commit: str, tmp_path: Path) -> None:
     open_archive(archive_of(commit), tmp_path)
     wanted = [pattern for pattern, level in FILES.items() if level <= RELEASED[commit].level]
     assert [one for one in wanted if not any(map(Path.is_file, tmp_path.glob(one)))] == []
+
+
+@pytest.mark.parametrize("commit", WITH_ALL_FORMATS)
+def test_checkpoints_have_each_addition(commit: str, tmp_path: Path) -> None:
+    known = open_archive(archive_of(commit), tmp_path)
+    for job, additions in IN_CHECKPOINTS.items():
+        for name in (one for one, level in additions.items() if level <= RELEASED[commit].level):
+            files = filter(Path.is_file, tmp_path.glob(f"*/store/{known.ended[job]}/**/*"))
+            assert any(name.encode() in file.read_bytes() for file in files), (job, name)
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from distroml.client import AsyncClient
@@ -20,13 +21,17 @@ from distroml.local_cluster import LocalCluster
 from distroml.model import levels
 from distroml.model.commands.backups import RecordBackup
 from distroml.model.datasets.dataset import Parsing
+from distroml.node.disaster_recovery.save_records import OwnerRecord, SaveRecord
 from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.registry import paths
 from distroml.runtime.datasets.stores.local import LocalStore
 from distroml.runtime.integrations.postgres.outbox import Losses, Outbox
+from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from tests.compat import dying_node
 from tests.compat.archives import (
     BACKUP,
     LOCAL,
+    SHARED_STORE,
     SLOTS,
     WITH_ALL_FORMATS,
     Known,
@@ -40,19 +45,21 @@ from tests.compat.archives import (
 from tests.compat.keyed_requests import recognized
 from tests.compat.memory import (
     DATA,
+    files_of,
     forgotten,
     of_datasets,
     of_derived,
     of_housekeeping,
     of_level_13,
     of_level_14,
+    of_loose_files,
     of_team,
     remembered,
 )
 from tests.compat.references import state_digests
 from tests.compat.releases import RELEASED, RELEASES
 from tests.compat.versions import ROOT, need_package
-from tests.compat.workload import FRAMEWORKS, FRAMEWORKS_LEVEL
+from tests.compat.workload import FRAMEWORKS, FRAMEWORKS_LEVEL, QUANTIZED
 from tests.consensus.live import until
 from tests.runtime.training.frameworks.extras import TIMEOUT_S, with_extras
 from tests.warm.client import warm
@@ -114,6 +121,11 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
                 assert forgotten(series, (await of_b.metrics(job_id))["series"]) == []
         if known.housekeeping:
             assert forgotten(known.housekeeping, await of_housekeeping(client)) == []
+        if known.loose:
+            assert forgotten(known.loose, await of_loose_files(client)) == []
+        for job_id, files in known.queued.items():
+            assert (await client.wait(job_id, WAIT_S))["status"] == "COMPLETED"
+            assert await files_of(client, job_id) == files == {"model.bin": "3.5"}
         for name, job_id in known.unfinished.items():
             job = await client.wait(job_id, WAIT_S)
             result, before = job["result"], known.results[name]
@@ -199,6 +211,8 @@ async def test_checkpoints_of_frameworks_are_exported(commit: str, tmp_path: Pat
     """The folder of the pretrained model is gone, so the export has only what the checkpoint carries."""
     known = open_archive(archive_of(commit), tmp_path)
     outputs = dict(zip(FRAMEWORKS, ("llama", "flax", "model.keras"), strict=True))
+    if QUANTIZED in known.ended:
+        outputs[QUANTIZED] = "lora"
     program = [sys.executable, "-c", "from distroml.cli.main import main; raise SystemExit(main())"]
     async with LocalCluster(tmp_path, auth=True, **warm(slots=0)) as cluster:
         environ = os.environ | cluster.client_environ | with_extras()
@@ -209,6 +223,32 @@ async def test_checkpoints_of_frameworks_are_exported(commit: str, tmp_path: Pat
             )
     for name in ("llama/tokenizer.json", "llama/config.json", *outputs.values()):
         assert (tmp_path / name).exists()
+    has_base_files = RELEASED[commit].level >= levels.Feature.FOURTH_ARITHMETIC
+    assert (tmp_path / "llama/vocab.txt").exists() == has_base_files
+
+
+@pytest.mark.parametrize(
+    "commit", [one.commit for one in RELEASES if one.level >= levels.Feature.STORED_RESULTS]
+)
+def test_records_of_a_shared_store_and_lists_of_pinned_files_read_whole(
+    commit: str, tmp_path: Path
+) -> None:
+    """Nodes would read these only at the paths where the archive was made."""
+    known = open_archive(archive_of(commit), tmp_path)
+    for pattern, kind in (("*/*/files/SAVED.*", SaveRecord), (".clusters/*/job-*", OwnerRecord)):
+        (stored,) = (one.read_bytes() for one in (tmp_path / SHARED_STORE).glob(pattern))
+        again = msgspec.json.encode(msgspec.json.decode(stored, type=kind))
+        assert forgotten(json.loads(stored), json.loads(again)) == []
+    (snapshot,) = tmp_path.glob("a/raft/*.snap")
+    state = decode_state(decode_file(snapshot.read_bytes(), snapshot.name).blob)
+    (pin,) = state.jobs[known.ended["pinning"]].path_pins.values()
+    blobs = next(
+        one for one in map(BlobDirectory, tmp_path.glob("*/store/blobs")) if one.has(pin.tree)
+    )
+    (entry,) = blobs.read_tree(pin.tree).entries
+    listing = paths.unpack(blobs.path(entry.blob).read_bytes(), paths._Listing)
+    files = (tmp_path / DATA / "jsonl").iterdir()
+    assert listing.sizes == {file.name: file.stat().st_size for file in files}
 
 
 def test_the_same_files_have_the_same_digest_and_so_the_same_order(

@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +18,13 @@ from distroml.model.commands.pools import SetPool
 from distroml.model.commands.saved_views import SaveView
 from distroml.model.levels import Feature
 from distroml.spec import JobSpec
-from tests.compat.archives import WAIT_S
+from distroml.spec.frameworks.chat_templates import template_named
+from tests.compat.archives import SHARED_STORE, WAIT_S
 from tests.compat.memory import (
     DATA,
     DERIVED,
     TEAM,
+    of_loose_files,
 )
 from tests.integration.jobs import until_checkpoint, until_status, until_step
 from tests.runtime.datasets.samples import FORMATS, write_dataset
@@ -51,11 +53,21 @@ MESHES = {"hsdp": {"replica": 2, "shard": 2}, "hybrid": {"pipeline": 2, "tensor"
 SLOTS = (1, 1, 2)
 """The slots while an archive is made. Node c is drained before any unfinished job begins."""
 FRAMEWORKS = ("huggingface", "jax", "tensorflow")
+QUANTIZED = "quantized"
+"""A fine-tune whose checkpoint has quantized weights, a training template and an optimizer of Transformers."""
 FRAMEWORKS_LEVEL = levels.VALUES["framework"]["huggingface"]
 _MIX = {
     "dataset": {"mix": {"some-jsonl": 0.7, "some-parquet@1": 0.3}},
     "dataset_options": {"inputs": "x", "targets": "label", "classes": 2},
     "hyperparameters": {"batch_size": 8},
+}
+_WITH_VARIABLES = {
+    "entrypoint": "stored_variables:Adapter",
+    "resources": {"workers": 1},
+    "hyperparameters": {"epochs": 100},
+    "evaluate_every_n_steps": 2,
+    "checkpointing": {"every_n_steps": 4, "keep_best": 1, "best_metric": "eval_loss"},
+    "steps": 8,
 }
 _USER_CODE = Path(__file__).parent / "user_code"
 
@@ -123,6 +135,11 @@ async def train(cluster: LocalCluster, client: AsyncClient, level: int) -> dict[
         jobs["placed"] = await complete(client, placed)
     if level >= Feature.HEALTH_CHECKS:
         jobs["diverged"] = await _diverge(client)
+    if level >= Feature.FOURTH_ARITHMETIC:
+        (code := cluster.directory / "variables").mkdir()
+        shutil.copy(_USER_CODE / "stored_variables.py", code)
+        uploaded = {"code": await client.upload_code(code)}
+        jobs["variables"] = await complete(client, _WITH_VARIABLES | uploaded)
 
     for name, end in (("cancelled", client.cancel), ("stopped", client.stop)):
         job_id = await submit(name, steps=1_000_000, every=100_000)
@@ -163,16 +180,17 @@ async def _diverge(client: AsyncClient) -> str:
     return job["job_id"]
 
 
-async def train_frameworks(folder: Path, client: AsyncClient) -> dict[str, str]:
+async def train_frameworks(folder: Path, client: AsyncClient, level: int) -> dict[str, str]:
     """Run a job of each framework whose checkpoints carry what an export needs, and return their ids."""
     # It imports Transformers.
-    from tests.runtime.training.frameworks.huggingface.models import llama
+    from tests.runtime.training.frameworks.huggingface.models import chats, llama
 
     (code := folder / "adapters").mkdir()
+    (llama(folder / "llama") / "vocab.txt").write_text("only an export needs this file")
     specs = {
         "huggingface": {
             "dataset": "some-text",
-            "huggingface": {"model": str(llama(folder / "llama"))},
+            "huggingface": {"model": str(folder / "llama")},
         }
     }
     for name in ("jax", "tensorflow"):
@@ -181,11 +199,74 @@ async def train_frameworks(folder: Path, client: AsyncClient) -> dict[str, str]:
             "entrypoint": f"stored_{name}:Adapter",
             "code": await client.upload_code(code),
         }
+    specs = {name: spec | {"framework": name} for name, spec in specs.items()}
+    if level >= Feature.FINE_TUNE_OPTIMIZERS:
+        rows = write_lines(folder / "answers.jsonl", chats(12))
+        await _done(client, await client.add_dataset("answers", rows, workers=1))
+        model = llama(folder / "chatting", template=template_named("llama3"))
+        args = {"optim": "adafactor", "assistant_only_loss": True, "val_set_size": 2}
+        section = {"lora": {"r": 2}, "quantization_config": {"load_in_4bit": True}, "args": args}
+        specs[QUANTIZED] = {
+            "framework": "huggingface",
+            "dataset": "answers",
+            "hyperparameters": {"batch_size": 2},
+            "huggingface": {"model": str(model), **section},
+        }
     common = {"steps": 1, "resources": {"workers": 1}}
-    return {
-        name: await complete(client, specs[name] | common | {"framework": name})
-        for name in FRAMEWORKS
-    }
+    return {name: await complete(client, spec | common) for name, spec in specs.items()}
+
+
+async def run_scripts(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
+    """Run a script that pins a path and leaves loose files, and one with a shared store. Return the first one's id."""
+    folder, common = cluster.directory, {"resources": {"workers": 1}}
+    (folder / SHARED_STORE).mkdir()
+    store = {"checkpointing": {"store": (folder / SHARED_STORE).as_uri()}}
+    await complete(client, {"script": "sh -c 'echo 1.5 > model.bin'"} | common | store)
+    source = f'import distroml; distroml.dataset("{folder / DATA / "jsonl"}"); open("../out", "w").write("2.5")'
+    job_id = await complete(client, {"script": f"python -c '{source}'"} | common)
+    await cluster.until(
+        lambda: of_loose_files(client),
+        bool,
+        "a copy of the loose files",
+        timeout_s=WAIT_S,
+    )
+    return {"pinning": job_id}
+
+
+@contextlib.asynccontextmanager
+async def queued_commit(
+    cluster: LocalCluster, client: AsyncClient, ended: Mapping[str, str]
+) -> AsyncIterator[tuple[str, str]]:
+    """Run a script whose files no other node can take until the context ends.
+
+    Yield its id, and that of a job that waits for it and then continues the adapter with variables.
+    """
+    go = cluster.directory / "go"
+    script = f"sh -c 'until [ -e {go} ]; do sleep 0.1; done; printf 3.5 > model.bin'"
+    job_id = (await client.submit({"script": script, "resources": {"workers": 1}}))["job_id"]
+    (worker,) = (await until_status(cluster, client, job_id, "RUNNING"))["workers"]
+    first = await client.job(ended["variables"])
+    continued = {"code": first["spec"]["code"], "init_from": {"job": first["job_id"], "step": 4}}
+    successor = (await client.submit(_WITH_VARIABLES | continued | {"after": job_id}))["job_id"]
+    others = [
+        node.data_dir / "store/blobs"
+        for name, node in cluster.nodes.items()
+        if name != worker["node"]
+    ]
+    for blobs in others:
+        blobs.rename(blobs.with_name("aside"))
+        blobs.touch()
+    go.touch()
+    await cluster.until(
+        lambda: client.job(job_id),
+        lambda job: job.get("unstored") and not job["workers"],
+        "the commit to be queued",
+        timeout_s=WAIT_S,
+    )
+    yield job_id, successor
+    for blobs in others:
+        blobs.unlink()
+        blobs.with_name("aside").rename(blobs)
 
 
 async def leave_waiting(client: AsyncClient, level: int, ended: Mapping[str, str]) -> None:
