@@ -79,7 +79,7 @@ docs: $(DOCS_STAMP) ## build the manual as a searchable site in build/docs; fail
 test: lint test-quick ## ruff, the tests in process and a few real recoveries; needs only Python
 
 test-quick: $(STAMP) ## the same without ruff
-	@$(PYTEST) --tier=quick $(ARGS)
+	@$(PYTEST) --tier=quick --dist each --split --max-worker-restart 0 $(ARGS)
 
 test-integration: $(FOR_INTEGRATION) ## one real case of each matrix, the longer tests in process, and the next three targets' tests
 	@$(PYTEST) --tier=integration $(ARGS)

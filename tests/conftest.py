@@ -20,6 +20,7 @@ pytest_plugins = [
     "tests.suite.logs",
     "tests.suite.record",
     "tests.suite.skips",
+    "tests.suite.split",
 ]
 
 # Machines are shared and noisy, so no example has a deadline; on the build machine each run sees the same examples.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -31,6 +30,7 @@ from chaos.schedule import (
     draw,
     minority,
 )
+from tests.chaos.test_runs import RUNS
 
 SEEDS = st.integers(0, 2**32)
 DURATIONS_S = st.floats(5, 900)
@@ -126,8 +126,7 @@ def test_what_the_machine_cannot_do_is_left_out() -> None:
 
 
 def test_the_fixed_seed_of_the_build_meets_what_operators_meet() -> None:
-    makefile = (Path(__file__).parents[2] / "Makefile").read_text()
-    ((seed, duration_s),) = re.findall(r"--seed (\d+),fresh --duration (\d+)", makefile)
+    ((seed, duration_s),) = re.findall(r"--seed (\d+) --duration (\d+)", RUNS["fixed-seed"])
 
     drawn = {one.kind for one in draw(int(seed), float(duration_s), 3, KINDS).planned}
     assert drawn >= {"disks-eaten", "host-fails", "directory-restored", "voter-removed"}

@@ -52,4 +52,14 @@ def test_the_oldest_stack_has_the_floors():
 def test_the_quick_tests_pass_at_the_floors(folders):
     paths = [f"tests/{one}" for one in folders.split()]
     left_out = [f"--deselect={one}" for one in NEED_NEWER]
-    run("-m", "pytest", "-q", "--tier=quick", "-p", "no:cacheprovider", *paths, *left_out)
+    run(
+        "-m",
+        "pytest",
+        "-q",
+        "--tier=quick",
+        "-p",
+        "no:cacheprovider",
+        f"--record={os.devnull}",
+        *paths,
+        *left_out,
+    )
