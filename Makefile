@@ -284,7 +284,7 @@ $(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	@rm -f $@
 	@$(if $(TORCH_BUILD),$(BIN)/python -I distroml/deploy/torch_build.py '$(TORCH_BUILD)' constraints.txt,$(INSTALL) torch==2.13.0)
 	@$(INSTALL) -e '.[data,digits,dev]'
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib distroml || true
 	@touch $@
 
 $(NPM_STAMP): dashboard/package-lock.json

@@ -168,6 +168,7 @@ CHECKS = ("ruff check", "--tier=quick", "bin/mypy", "lint-imports", "run typeche
 TIERS = ("--tier=integration", "--tier=slow", "pytest tests/deployments", "pytest tests/chaos")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("target", "once", "never"),
     [

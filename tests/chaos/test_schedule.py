@@ -66,6 +66,7 @@ def test_everything_strikes_and_ends_within_the_run(
             assert value in BY_NAME[one.kind].choices[name]
 
 
+@pytest.mark.integration
 @given(SEEDS, DURATIONS_S, NODES)
 @example(13172358, 219.0, 3)  # one fault ends in the tick in which another begins
 def test_few_faults_are_open_at_once_and_a_minority_loses_its_directory(

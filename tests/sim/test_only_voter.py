@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import errno
 
+import pytest
+
 from tests.sim.cluster import CHANGE_TIMEOUT_S, Cluster, Config
 from tests.sim.faults import Fault
 from tests.sim.process import Process
@@ -83,6 +85,7 @@ POWER_LOSS_IN_REMOVAL = [
 """A shrunk random schedule. It ends with a power loss while the leader writes the removal of the only other voter."""
 
 
+@pytest.mark.integration
 def test_a_power_loss_during_a_removal_loses_no_committed_entry() -> None:
     config = Config(
         lossy=True,

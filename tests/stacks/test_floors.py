@@ -1,4 +1,4 @@
-"""The quick tests pass with the lowest version of each package that pyproject.toml accepts."""
+"""The tests in process pass with the lowest version of each package that pyproject.toml accepts."""
 
 import json
 import os
@@ -46,20 +46,17 @@ def test_the_oldest_stack_has_the_floors():
 
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.parametrize(
-    "folders",
-    ["http security", "cli client sdk", "common compat model node spec", "runtime/datasets"],
+    ("tier", "folders"),
+    [
+        ("quick", "http security"),
+        ("quick", "cli client sdk"),
+        ("quick", "common compat model node spec"),
+        ("quick", "runtime/datasets"),
+        ("integration", "runtime/datasets"),
+    ],
 )
-def test_the_quick_tests_pass_at_the_floors(folders):
+def test_the_tests_in_process_pass_at_the_floors(tier, folders):
     paths = [f"tests/{one}" for one in folders.split()]
-    left_out = [f"--deselect={one}" for one in NEED_NEWER]
-    run(
-        "-m",
-        "pytest",
-        "-q",
-        "--tier=quick",
-        "-p",
-        "no:cacheprovider",
-        f"--record={os.devnull}",
-        *paths,
-        *left_out,
-    )
+    left_out = ["-m", "not frameworks", *(f"--deselect={one}" for one in NEED_NEWER)]
+    unrecorded = ["-p", "no:cacheprovider", f"--record={os.devnull}"]
+    run("-m", "pytest", "-q", f"--tier={tier}", *unrecorded, *paths, *left_out)

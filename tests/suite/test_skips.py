@@ -17,6 +17,7 @@ WAYS = {
 PASSED = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", WAYS)
 def test_the_build_fails_on_a_skip_unless_it_is_listed_with_its_reason(
     way, pytester, run_suite, monkeypatch

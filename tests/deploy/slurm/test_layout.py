@@ -8,6 +8,7 @@ from distroml.node.config.checked import load
 from distroml.security.bootstrap import bootstrap
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_any_number_of_hosts_makes_a_secured_cluster_with_the_same_voters(count, tmp_path):
     addresses = {f"h{number}": f"127.0.0.{number + 1}" for number in range(count)}

@@ -92,6 +92,7 @@ def test_samples_are_the_same_from_a_mapped_index(
     np.testing.assert_equal(read(mapped), expected)
 
 
+@pytest.mark.integration
 def test_neither_the_table_nor_its_pages_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spooling, "IN_MEMORY_BYTES", 2**20)
     monkeypatch.setattr(paging, "BLOCK_ROWS", 2**12)

@@ -58,6 +58,7 @@ async def read_all(nodes: list[LogPages], **asked: Any) -> list[Line]:
     raise AssertionError("the pages do not end")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("backward", [False, True])
 async def test_pages_give_each_wanted_line_once(tmp_path: Path, seed: int, backward: bool) -> None:

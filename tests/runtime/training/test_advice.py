@@ -32,6 +32,7 @@ def test_other_errors_stay_as_they_are() -> None:
         int("x")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("metric", "steps"), [("acuracy", [5, 20]), ("loss", [])])
 def test_a_best_metric_that_is_not_reported_is_named_early_and_at_the_end(
     monkeypatch: pytest.MonkeyPatch, metric: str, steps: list[int]

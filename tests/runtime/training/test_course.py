@@ -27,6 +27,7 @@ class Evaluates(Plain):
         return {"steps": float(state.step)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("every", "expected"), [(None, [5, 10, 12]), (4, [4, 8, 12]), (5, [5, 10, 12]), (99, [12])]
 )
@@ -38,6 +39,7 @@ def test_a_run_evaluates_every_n_steps_and_after_the_last(
     assert ranks[0].link.series("steps") == {step: step for step in expected}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", [4, 12])
 def test_an_evaluation_that_was_cut_short_is_made_up_for_once(step: int) -> None:
     ranks = ranks_of(Evaluates, 2, evaluate_every_n_steps=4)

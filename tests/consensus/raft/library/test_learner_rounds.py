@@ -139,6 +139,7 @@ def test_a_burst_of_entries_costs_no_learner_a_snapshot():
     assert all(isinstance(message, Append) for _, message in crowd.sent)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_each_of_many_learners_gets_everything_whatever_is_lost(seed):
     crowd = Crowd(10, loss=0.3, seed=seed, compaction_entries=30, trailing_entries=2)

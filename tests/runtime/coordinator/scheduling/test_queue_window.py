@@ -116,6 +116,7 @@ _SUBMITS = st.builds(submit, _JOB_IDS, workers=st.sampled_from([1, 3]), priority
 _OTHERS = st.builds(CancelJob, job_id=_JOB_IDS, reason=st.just("r")) | st.just(node("b", slots=2))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("most_jobs", [100, 6], ids=["with room", "with evictions"])
 @given(
     steps=st.lists(

@@ -273,6 +273,7 @@ def test_nothing_overtakes_a_job_that_could_fit(requests: list[Request], hosts: 
         blocked = blocked or (waits and one.least <= total)
 
 
+@pytest.mark.integration
 @given(st.integers(1, 24), _hosts)
 def test_counts_differ_by_one_unless_a_node_is_full(workers: int, hosts: list[Host]) -> None:
     placed = place(request("job", workers), hosts)

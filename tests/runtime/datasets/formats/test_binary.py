@@ -34,6 +34,7 @@ def numbers_in(directory: Path, **parsing: object) -> list[int]:
     return [number_of(sample) for sample in samples_of(directory, **parsing)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", BINARY)
 def test_each_sample_once_however_the_files_are_cut(format: str, tmp_path: Path) -> None:
     write_dataset(format, tmp_path, samples=100, files=2)
@@ -102,6 +103,7 @@ def test_splits_are_mixed_only_when_each_is_named(format: str, tmp_path: Path) -
     assert numbers_in(tmp_path, include=("train/", "test/")) == list(range(16))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", BINARY)
 def test_damage_is_refused_at_registration_or_does_no_harm_later(
     format: str, tmp_path: Path

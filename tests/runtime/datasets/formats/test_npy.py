@@ -18,6 +18,7 @@ from tests.runtime.datasets.written import Files, read, refusal
 FLOATS, INTEGERS = npy_bytes(np.ones((4, 3), np.float32)), npy_bytes(np.arange(12).reshape(4, 3))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", ["<f2", ">f4", "<f8", ">c8", "?", ">i2", "u1", ">u8"])
 def test_rows_are_those_that_numpy_loads(dtype: str) -> None:
     for shape in ((70,), (70, 1), (70, 5), (9, 2, 3, 4)):

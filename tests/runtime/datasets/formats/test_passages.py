@@ -22,6 +22,7 @@ def generated(seed: int) -> str:
     return "first" + "".join(random.Random(seed).choices(pieces, k=200))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32-be"])
 def test_documents_and_paragraphs_match_pythons_read_and_split(
     encoding: str, tmp_path: Path

@@ -34,6 +34,7 @@ def _write(path: Path, column: str, rows: int = 30_000) -> None:
         feather.write_feather(pa.table({column: values}), path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suffix", ["csv", "npy", "parquet", "arrow"])
 def test_headers_and_footers_are_compared_before_any_scan(suffix: str, tmp_path: Path) -> None:
     for number in range(6):

@@ -138,6 +138,7 @@ class TestStores:
 # --- merging --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_the_index_is_the_same_however_the_files_are_shared_out(tmp_path: Path) -> None:
     encodings = ["utf-8", "utf-16", "latin-1", "latin-1", "latin-1"]
     for number in range(45):

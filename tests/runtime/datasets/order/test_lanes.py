@@ -50,6 +50,7 @@ def test_a_window_is_permuted(size):
     assert sorted(found) == list(range(size))
 
 
+@pytest.mark.integration
 @given(FILES, LANES, st.integers(0, 3))
 def test_an_epoch_has_each_sample_once_and_names_its_chunk(files, lanes, epoch):
     ids, chunks, _ = epoch_of(order := order_of(files, lanes), epoch)
@@ -67,6 +68,7 @@ def test_any_position_is_found_without_those_before_it(files, lanes, epoch, data
     assert [fresh.locate(epoch, np.array([one])).ids[0] for one in positions] == [*whole[positions]]
 
 
+@pytest.mark.integration
 @settings(max_examples=50)
 @given(FILES, LANES, st.integers(1, 70), st.integers(1, 9))
 def test_batches_are_the_same_for_any_number_of_shards(files, lanes, batch_size, count):
@@ -77,6 +79,7 @@ def test_batches_are_the_same_for_any_number_of_shards(files, lanes, batch_size,
     assert cut.ids[counts].tolist() == whole.ids.tolist()
 
 
+@pytest.mark.integration
 @settings(max_examples=40, deadline=None)
 @given(FILES, LANES, st.integers(0, 1), st.integers(1, 20))
 def test_the_order_is_the_same_where_little_of_it_is_kept(files, lanes, epoch, kept):
@@ -115,6 +118,7 @@ def test_the_order_never_changes():
     assert hashlib.sha256(drawn.tobytes()).hexdigest()[:16] == "25c9f93f92c93317"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("batch_size", "count"), [(256, 8), (16, 4), (640, 5), (1024, 128)])
 def test_a_shard_reads_its_own_chunks_in_every_epoch(batch_size, count):
     mixed, steps = alone(order := usual(), batch_size)
@@ -179,6 +183,7 @@ def test_a_billion_samples_are_sought():
 # --- mixes ---
 
 
+@pytest.mark.integration
 @given(st.lists(st.floats(1e-6, 1e3), min_size=1, max_size=6), st.integers(0, 10**15))
 def test_each_position_of_a_mix_goes_to_one_dataset_and_the_shares_hold(weights, position):
     shares = shares_of(weights)

@@ -50,6 +50,7 @@ def test_without_a_host_there_is_no_placement() -> None:
         place_files(5, 2, (1, 0))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("files", [5, 100, 997])
 def test_after_any_history_only_the_files_of_the_host_that_comes_or_goes_move(files: int) -> None:
     chance, log, starts = random.Random(files), Log(), Counter[str]()

@@ -35,6 +35,7 @@ def ids_of(found: Preview) -> list[int]:
     return [sample.id for sample in found.samples]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", FORMATS)
 def test_preview_values_match_their_sample_ids(format: str, tmp_path: Path) -> None:
     index = index_of(write_dataset(format, tmp_path))
@@ -74,6 +75,7 @@ def test_little_is_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         picking.pick(index, Wanted())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fields", [30, 400])
 def test_the_answer_is_bounded(fields: int, tmp_path: Path) -> None:
     line = json.dumps({f"{field}{'n' * 200}": "\x01" * 1400 for field in range(fields)})

@@ -72,6 +72,7 @@ def plain(samples: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{name: np.asarray(one).tolist() for name, one in sample.items()} for sample in samples]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_packed", [False, True], ids=["plain", "gzip"])
 @pytest.mark.parametrize("format", FORMATS)
 def test_every_format(format: str, is_packed: bool, tmp_path: Path) -> None:

@@ -41,6 +41,7 @@ def assert_same(found: object, expected: object) -> None:
         assert repr(found) == repr(expected)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("others", [[], ["id", "text"]], ids=["alone", "mixed with fewer fields"])
 def test_a_batch_is_that_of_its_samples(others: list[str], tmp_path: Path) -> None:
     tables = [TABLE.drop_columns(["mask", "tokens"]), *([TABLE.select(others)] if others else [])]

@@ -35,6 +35,7 @@ def noisy(sample, seed, epoch, id):
     return {"number": sample["number"], "seen": [seed, epoch, id], "drawn": drawn}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", FORMATS)
 def test_any_number_of_ranks_and_any_resume_give_each_sample_once(member, kind):
     dataset = Dataset([member(samples=200, kind=kind)])
@@ -93,6 +94,7 @@ def test_samples_are_read_by_index(member):
         dataset["text"]
 
 
+@pytest.mark.integration
 def test_a_dataloader_takes_it_also_after_it_was_read_and_in_other_processes(member):
     dataset = Dataset([member(samples=100, supply=DirectSupply)])
     assert dataset[0]["number"] == pickle.loads(pickle.dumps(dataset))[0]["number"] == 0
@@ -110,6 +112,7 @@ def test_wasteful_reading_by_index_is_pointed_out(member, monkeypatch):
     assert len(caught) == 1
 
 
+@pytest.mark.integration
 def test_a_mix_has_its_shares_in_each_batch_and_a_digest_of_them(member):
     def mix(weight):
         return Dataset([member(weight=weight), member("b", samples=24, first=1000)])
@@ -123,6 +126,7 @@ def test_a_mix_has_its_shares_in_each_batch_and_a_digest_of_them(member):
 # --- transforms ---
 
 
+@pytest.mark.integration
 def test_a_transform_gives_the_same_on_any_rank_in_any_process_and_by_index(member):
     dataset = Dataset([member(samples=64, supply=DirectSupply)], transform=noisy, seed=5)
 

@@ -34,6 +34,7 @@ def forgetful(monkeypatch):
     monkeypatch.setattr(decoded, "IDLE_BYTES", 0)
 
 
+@pytest.mark.integration
 def test_an_epoch_fetches_each_chunk_once_and_holds_few(member, forgetful, monkeypatch):
     monkeypatch.setattr(feed, "AHEAD_STEPS", 2)
     one = member(samples=4000, lanes=NARROW)
@@ -138,6 +139,7 @@ def test_a_call_is_repeated_while_its_store_is_away():
     assert waits.with_retries(call) == "here"
 
 
+@pytest.mark.integration
 def test_a_replaced_file_is_refused_by_the_step_that_needs_it(member, tmp_path):
     one = member(lanes=Lanes(count=1, window_chunks=1))
     ids = [feed_of(member("b", lanes=one.lanes)).take(n, [0], 1)[0].ids for n in (0, 20)]

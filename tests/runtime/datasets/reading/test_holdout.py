@@ -19,6 +19,7 @@ def read(dataset, **options):
     return [n for batch in dataset.batches(64, collate=numbers, **options) for n in batch]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("size", "count"), [(0.07, 21), (0.0001, 1), (1, 1), (290, 290), (299, 299)]
 )
@@ -37,6 +38,7 @@ def test_sorted_and_alternating_classes_are_both_represented(member):
     assert 35 < sum(n % 2 for n in held) < 65
 
 
+@pytest.mark.integration
 def test_neither_seed_nor_ranks_change_the_split(member):
     members = [member(samples=100)]
     for seed, ranks in ((0, 1), (7, 3)):
@@ -46,6 +48,7 @@ def test_neither_seed_nor_ranks_change_the_split(member):
         assert sorted(seen + numbers(held[:])) == list(range(100))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("size", "of_first"), [(40, 10), (1, 0)])
 def test_a_mix_never_repeats_a_held_out_sample(member, size, of_first):
     mix = Dataset([member("a", 100, weight=3.0), member("b", 300, first=100)])

@@ -43,6 +43,7 @@ def write_dense(place: Path, format: str, files: int) -> Path:
     return place
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", [one for one in FORMATS if one not in ("images", "audio")])
 def test_samples_are_the_same_from_temporary_files(
     format: str, tmp_path: Path, monkeypatch: Any
@@ -60,6 +61,7 @@ def test_samples_are_the_same_from_temporary_files(
     assert data._access._chunks._budget._segment.used_bytes
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", ["jsonl", "parquet"])
 def test_a_reader_stays_within_its_budget(format: str, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv(UNPACKED_VARIABLE, str(4 * MIB))

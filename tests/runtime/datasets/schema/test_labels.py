@@ -50,6 +50,7 @@ def numbers(data: Dataset) -> list[int]:
     return [one["label"] for one in data]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("parts", "classes"), [(("ba", "cb"), "abc"), (("ca", "cba"), "cba"), (("ba", "ab"), "ab")]
 )

@@ -44,6 +44,7 @@ def prepared(tmp_path: Path) -> Preparer:
     return Preparer(tmp_path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("template", [PLAIN, MARKED], ids=["plain", "marked"])
 @pytest.mark.parametrize(
     ("sample", "shown"),

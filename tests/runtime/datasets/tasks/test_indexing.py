@@ -42,6 +42,7 @@ def verified(data: Path, nodes: list[Path], change: Callable[[], object] = lambd
     return run(order, nodes, lambda rank: verify(rank, store, registered))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", FORMATS)
 def test_three_ranks_make_the_index_of_one_and_verify_it(format: str, tmp_path: Path) -> None:
     data = write_dataset(format, tmp_path / "data", samples=80, files=40)

@@ -166,6 +166,7 @@ def test_a_transform_drops_samples_and_makes_several(work: Work) -> None:
     assert outcome.notes == ("The transform dropped 40 of 120 samples.",)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", FORMATS)
 def test_every_format_is_a_source(format: str, work: Work) -> None:
     work.source = write_dataset(format, work.directory / format)
@@ -267,6 +268,7 @@ def source_of(work: Work) -> Dataset:
     return Dataset([Member("old", build_index(store, work.parsing), DirectSupply(store))])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", FORMATS)
 def test_without_a_transform_nothing_changes(format: str, work: Work) -> None:
     work.source = write_dataset(format, work.directory / format)

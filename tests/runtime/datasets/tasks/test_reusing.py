@@ -169,6 +169,7 @@ def test_after_any_changes_it_equals_a_full_read(
     assert reused >= 20
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format", FORMATS)
 def test_a_file_a_day_is_all_that_is_read(format: str, versions: Versions, tmp_path: Path) -> None:
     data = write_dataset(format, tmp_path / "data", samples=24, files=6)
@@ -212,6 +213,7 @@ def test_a_changed_description_of_tokens_reads_them_again(
     assert_as_if_all_were_read(versions.add(store), store.directory)
 
 
+@pytest.mark.integration
 def test_other_options_other_code_and_lost_scans_read_all_and_say_so(
     versions: Versions, store: Tagged, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -304,6 +306,7 @@ def test_a_killed_job_goes_on_reusing_and_keeps_all_scans(
     assert note.endswith("same size, times and inode is taken to be unchanged; --reread reads all.")
 
 
+@pytest.mark.integration
 def test_new_files_are_compared_early_with_one_old_file(versions: Versions, tmp_path: Path) -> None:
     def write(names: str, header: str) -> None:
         for name in names:

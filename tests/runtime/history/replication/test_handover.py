@@ -252,6 +252,7 @@ def strike(cluster: Cluster, chance: random.Random, generations: dict[str, int])
         generations[name] += 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_under_any_faults_the_voters_get_all_that_is_left_on_any_disk(tmp_path, seed):
     chance, cluster = random.Random(seed), large(tmp_path, seed=seed)

@@ -37,6 +37,7 @@ def away():
     return web.Response(status=503)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(8))
 async def test_each_step_arrives_once_under_random_faults(rig, server, seed, monkeypatch):
     monkeypatch.setattr(rows, "BATCH_BYTES", 1000)

@@ -47,6 +47,7 @@ def take(batches: Batches, count: int) -> list[Any]:
     return [batch.tolist() for batch in islice(batches, count)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize(
     "make",

@@ -147,6 +147,7 @@ KINDS: dict[str, Callable[[], Writer]] = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("lost", ["process", "node"])
 def test_each_line_is_there_once(tmp_path: Path, kind: str, lost: str) -> None:

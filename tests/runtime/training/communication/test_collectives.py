@@ -63,6 +63,7 @@ def test_a_duplex_exchange_is_ready_to_receive_before_it_sends() -> None:
     assert run_ranks(2, work) == [(["recv", "send"], [0, 1])] * 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [0, 7, 50_003])
 def test_a_subgroup_has_all_collectives_in_its_own_order(transport: Transport, size: int) -> None:
     def work(world: RankGroup) -> None:

@@ -25,6 +25,7 @@ def alone() -> Dist:
     return Dist(RankGroup(1, 0, 1, "", lambda key, value: None))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("world_size", [2, 3])
 def test_each_call_gives_the_bits_of_one_process(world_size: int) -> None:
     run_ranks(world_size, lambda group: check_all(Dist(group)))

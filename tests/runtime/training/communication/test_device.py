@@ -145,6 +145,7 @@ def in_host_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nccl, "connect", gloo)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("in_host_memory")
 @pytest.mark.parametrize("reduction", ["deterministic", "fast"])
 @pytest.mark.parametrize("world_size", [3, 2])

@@ -48,6 +48,7 @@ def sent_abroad(group: RankGroup, hosts: str) -> int:
     return sum(size for rank, size in enumerate(group.sent_to) if hosts[rank] != hosts[group.rank])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(
     ("hosts", "count"), [("aabb", 4), ("aaabcc", 6), ("abab", 4), ("abca", 7), ("ab", 5)]
@@ -72,6 +73,7 @@ def test_the_bits_are_those_of_shard_order_and_the_bytes_as_told(
     assert sum(run_ranks(len(hosts), work)) == told
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("owners", [(2, 0, 3, 1), (3, 1, 0, 2, 1, 3)])
 def test_each_way_to_add_up_follows_the_table_of_owners(

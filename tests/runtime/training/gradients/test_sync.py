@@ -274,6 +274,7 @@ def test_flags_of_any_rank_reach_all() -> None:
     assert run_ranks(3, work) == [2, 2, 2]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shards", [3, 5])
 @pytest.mark.parametrize(
     ("ready", "agreed"),

@@ -64,6 +64,7 @@ RATES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", RATES)
 def test_each_step_has_the_rate_that_the_script_means(adapter: type[Plain]) -> None:
     ranks = ranks_of(adapter, 2)
@@ -141,6 +142,7 @@ WARNED = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", WARNED)
 def test_what_is_not_certain_runs_with_a_declaration_to_paste(adapter, warning_job, capfd):
     train(ranks_of(adapter, 2), STEPS)
@@ -155,6 +157,7 @@ def test_uncertain_scheduler_stepping_fails_a_strict_job(adapter, strict_job):
         train(ranks_of(adapter, 2), STEPS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("adapter", "rates"),
     [
@@ -174,6 +177,7 @@ def test_a_decision_by_reading_is_logged(warning_job, capfd):
     assert "the runtime does not step the scheduler" in capfd.readouterr().out
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize(("ranks", "accumulate"), [(2, 1), (1, 1), (2, 2)])
 def test_a_call_before_backward_counts_once_in_each_step(ranks, accumulate) -> None:
@@ -183,6 +187,7 @@ def test_a_call_before_backward_counts_once_in_each_step(ranks, accumulate) -> N
     assert both[0].run.state.scheduler.last_epoch == STEPS
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Detected call of")
 def test_an_interrupted_step_takes_its_call_back(monkeypatch) -> None:
     ranks, calm, backward = ranks_of(Early, 2), ranks_of(Early, 2), Dist.backward

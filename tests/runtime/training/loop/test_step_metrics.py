@@ -75,11 +75,13 @@ def losses_of(adapter: type[Plain]) -> dict[int, float]:
     return ranks[0].link.series("loss")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", [Returns, Scaled, ScaledAndMore])
 def test_the_loss_that_is_returned_is_shown(adapter: type[Plain]) -> None:
     assert losses_of(adapter) == pytest.approx(losses_of(Plain))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", [OnRank0, OnRank0BesideMore, OnRank0OrNone, OfEachSample])
 def test_a_loss_that_is_no_mean_over_all_ranks_leaves_that_of_backward(
     monkeypatch: pytest.MonkeyPatch, adapter: type[Plain]
@@ -102,6 +104,7 @@ def exchanges(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return steps
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("adapter", "expected"),
     [
@@ -133,6 +136,7 @@ class BreaksAfterItsStep(Scaled):
         return returned
 
 
+@pytest.mark.integration
 def test_a_loss_that_was_lost_is_left_out_rather_than_another_one_shown() -> None:
     ranks = ranks_of(Scaled, 2)
     ranks[1].adapter = BreaksAfterItsStep(ranks[1].adapter.spec)
@@ -149,6 +153,7 @@ def test_a_loss_that_was_lost_is_left_out_rather_than_another_one_shown() -> Non
     assert lost == {step: loss for step, loss in told.items() if step != 4}
 
 
+@pytest.mark.integration
 def test_ranks_that_were_parted_while_they_looked_at_the_loss_go_on_alike(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -188,6 +193,7 @@ class Differs(Plain):
         return state, metrics | {"stop": self.stops}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("steps", [Differs.steps, (3,), (2, 3, 6), (6,)])
 @pytest.mark.parametrize(
     ("names", "means"),

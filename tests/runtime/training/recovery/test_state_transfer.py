@@ -30,6 +30,7 @@ def blob_of(tensors: int) -> StateBlob:
     return StateBlob(named, {"user": {"tensors": tensors}})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("behind", [[0], [2], [0, 2]])
 @pytest.mark.parametrize("tensors", [0, 3, 3000])
 def test_a_state_arrives_whole(behind: list[int], tensors: int) -> None:

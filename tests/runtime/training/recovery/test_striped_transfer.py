@@ -33,6 +33,7 @@ def blank() -> list[torch.Tensor]:
     return [torch.zeros(tensor.shape, dtype=tensor.dtype) for tensor in TENSORS]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("senders", "receivers"), [([2, 0, 3], [1]), ([1], [0, 2, 3]), ([3, 1], [0, 2]), ([0], [3])]
 )

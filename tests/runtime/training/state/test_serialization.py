@@ -279,6 +279,7 @@ def bits(state: TrainState) -> dict[str, Any]:
     return {**tensors, "values": msgspec.json.encode(blob.values, order="sorted")}
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*weight_norm.*:FutureWarning")
 @pytest.mark.parametrize("way", [by_checkpoint, by_transfer])
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)

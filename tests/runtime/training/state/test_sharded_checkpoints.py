@@ -111,6 +111,7 @@ def assert_same(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 @pytest.mark.parametrize("written", [*CUTS, "whole"])
 def test_any_layout_reads_what_any_other_wrote(
@@ -263,6 +264,7 @@ def test_a_manifest_with_wrong_regions_is_refused(
         decode_manifest(json.dumps(told).encode())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("large_bytes", [0, 2**20])
 def test_the_gathered_digest_is_that_of_the_whole_state(large_bytes, monkeypatch) -> None:
     monkeypatch.setattr(sharded_digest, "GATHERED_BYTES", large_bytes)

@@ -33,6 +33,7 @@ class LastAlone(StopsItself):
     who = (1,)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", [StopsItself, LastAlone])
 def test_all_ranks_end_where_train_step_said_so(adapter: type[StopsItself]) -> None:
     ranks = ranks_of(adapter, 2)

@@ -35,6 +35,7 @@ def folder(own_folder: Path, monkeypatch) -> Path:
     return folder
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("source", "unfinished"),
     [
@@ -65,6 +66,7 @@ def test_the_journal_dates_finished_files_and_names_tensorboards(folder) -> None
     assert written.event_files == [str(events)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "beginning",
     [

@@ -123,6 +123,7 @@ def test_a_job_is_spread_as_evenly_as_free_slots_allow(
             assert all(has[one] >= min(free[one], max(has.values()) - 1) for one in free)
 
 
+@pytest.mark.integration
 @seeded
 @given(clusters(), WORKERS, SHAPES, st.sampled_from([{}, {"pack": "rack"}, {"spread": "rack"}]))
 def test_a_sum_enters_each_domain_once_and_its_result_once(

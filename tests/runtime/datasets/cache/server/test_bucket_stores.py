@@ -73,6 +73,7 @@ def sizes(store):
     return {file.name: file.size_bytes for file in store.list()}
 
 
+@pytest.mark.integration
 def test_files_are_listed_and_read_in_ranges(at):
     store = at("data")
     for name, data in {ODD: b"0123456789", "empty": b"", "data": b"d", "a/.git/x": b"x"}.items():
@@ -240,6 +241,7 @@ def test_a_stalled_request_is_repeated_while_it_still_hangs(proxy, monkeypatch, 
     released.set()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("answer", "kind", "said"),
     [
@@ -347,6 +349,7 @@ def test_a_requester_who_pays_says_so_in_each_request(proxy):
     assert all("x-amz-request-payer" in asked.headers["authorization"] for asked in proxy.seen)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("option", "said"),
     [

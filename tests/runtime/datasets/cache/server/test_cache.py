@@ -169,6 +169,7 @@ def test_processes_outside_of_jobs_share_a_cache_within_its_budget(proxy, tmp_pa
     assert 6 <= ranges(proxy) <= 16
 
 
+@pytest.mark.integration
 def test_variables_move_the_cache_or_turn_it_off(proxy, tmp_path):
     data, environ = Data(fresh_url(proxy)), {"DISTROML_CACHE_DIR": str(tmp_path)}
     _read(own_supply(data.version.url, environ | {"DISTROML_CACHE_BYTES": "0"}), data, [0])

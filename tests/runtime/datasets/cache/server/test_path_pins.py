@@ -58,6 +58,7 @@ async def script(tmp_path, monkeypatch):
         yield script
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["a.jsonl", "b.jsonl"], ids=["added", "appended"])
 @pytest.mark.parametrize("in_bucket", [False, pytest.param(True, marks=pytest.mark.integration)])
 async def test_a_restart_leaves_out_what_is_new(script, name, in_bucket, caplog, request):
@@ -73,6 +74,7 @@ async def test_a_restart_leaves_out_what_is_new(script, name, in_bucket, caplog,
     assert f"left out: {name}" in caplog.text
 
 
+@pytest.mark.integration
 async def test_a_restart_sees_new_files_at_the_same_open_as_an_undisturbed_run(script, caplog):
     before = [await script.read(), await script.read()]
     script.write("c.jsonl", [20])
@@ -92,6 +94,7 @@ async def test_without_a_restart_each_process_reads_what_is_there(script, caplog
     assert not caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("numbers", [range(5), range(19, -1, -1)], ids=["shorter", "same size"])
 async def test_rewritten_files_are_read_with_a_warning_and_pinned(script, numbers, caplog):
     await script.read()
@@ -104,6 +107,7 @@ async def test_rewritten_files_are_read_with_a_warning_and_pinned(script, number
     assert await script.read() == rewritten
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("written_at", "count"), [(RESTARTED_AT - 1, 20), (RESTARTED_AT + 1, 21)])
 async def test_a_working_directory_moves_and_its_script_reads_what_it_has_just_written(
     script, written_at, count
@@ -117,6 +121,7 @@ async def test_a_working_directory_moves_and_its_script_reads_what_it_has_just_w
     assert len(await script.read()) == count
 
 
+@pytest.mark.integration
 async def test_a_restarted_process_sees_files_that_appear_between_its_opens(script):
     """Survivors of a recovery in place see them too, and have opened the path more often."""
     await script.read()
@@ -127,6 +132,7 @@ async def test_a_restarted_process_sees_files_that_appear_between_its_opens(scri
     assert [len(await script.read()), len(await script.read())] == [21, 21]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("field", "added"), [("continues", 1), ("continues", 0), ("after", 1)])
 async def test_a_new_job_pins_what_is_there_and_warns_if_it_continues_on_other_files(
     script, field, added, caplog
@@ -146,6 +152,7 @@ async def test_a_new_job_pins_what_is_there_and_warns_if_it_continues_on_other_f
     assert len(await script.read()) == 20 + added
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("obstacle", ["no leader", "node away", "limit", "upgrade"])
 async def test_a_path_that_cannot_be_pinned_is_read_anyway(script, obstacle, monkeypatch, caplog):
     monkeypatch.setattr(paths, "NODE_AWAY_LIMIT_S", 0.0)

@@ -90,6 +90,7 @@ def test_a_cast_rounds_each_shard_and_the_sum(method: str, dtype: torch.dtype) -
     assert_same(Rank(method).sum(0)["large"], sum(others, first).to(dtype).float())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "ratio"), [("bf16", 1.9), ("powersgd", 15), ("topk", 12), ("onebit", 9)]
 )
@@ -106,6 +107,7 @@ def test_bytes_are_counted_beside_those_of_an_exact_sum(method: str, ratio: floa
     assert sent < exact / ratio
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", CODECS)
 def test_all_of_a_gradient_is_either_sent_or_kept(method: str) -> None:
     rank = Rank(method)
@@ -116,6 +118,7 @@ def test_all_of_a_gradient_is_either_sent_or_kept(method: str) -> None:
     assert_same(sums[0]["bias"], exact[0]["bias"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", CODECS)
 def test_exchanges_that_do_not_count_leave_no_trace(method: str) -> None:
     rank, calm = Rank(method), Rank(method)
@@ -134,6 +137,7 @@ def test_exchanges_that_do_not_count_leave_no_trace(method: str) -> None:
     assert_same(rank.sum(1), calm.sum(1))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", CODECS)
 def test_an_unused_parameter_keeps_its_error_while_the_loss_scale_changes(method: str) -> None:
     rank, calm = Rank(method), Rank(method)

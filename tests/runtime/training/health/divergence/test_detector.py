@@ -131,6 +131,7 @@ def test_a_rollback_undoes_trained_steps_of_its_own_job():
     assert (early.skips, early.trusted_step) == (((101, 113),), 100)
 
 
+@pytest.mark.integration
 @given(st.sets(st.integers(1, 40)), st.integers(1, 45), st.integers(0, 20))
 def test_counting_back_passes_over_skipped_steps(skipped, step, others):
     earlier = [step, *(one for one in range(step - 1, 0, -1) if one not in skipped)]

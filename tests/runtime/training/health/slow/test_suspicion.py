@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def test_ranks_of_about_one_speed_are_never_late_whatever_their_shards(
     assert not late_ranks(step(own_s), seats)
 
 
+@pytest.mark.integration
 @given(SEATS, SHARD_S, st.floats(2.1, 50))
 def test_a_slow_rank_with_the_most_shards_is_late_and_no_other(seats, shard_s, factor):
     slow = max(range(len(seats)), key=lambda rank: seats[rank].shards)

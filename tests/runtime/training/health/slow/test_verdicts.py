@@ -62,6 +62,7 @@ def test_no_host_is_blamed_for_a_rank_that_was_slow_on_its_former_node():
     assert "as it did on node c" in anomaly.reason
 
 
+@pytest.mark.integration
 @given(st.text("abc", min_size=2, max_size=40), st.randoms())
 def test_each_suspect_gets_a_punctual_rank_of_its_own_on_another_node_if_there_is_one(nodes, rng):
     seats = [RankWorkload(node, 1, rng.randrange(2)) for node in nodes]

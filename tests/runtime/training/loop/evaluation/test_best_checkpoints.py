@@ -57,6 +57,7 @@ def saving_ranks(count: int = 1, **policy: Any) -> list[Rank]:
     return ranks
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("policy", "saved"),
     [
@@ -114,6 +115,7 @@ def test_a_continued_job_is_ranked_by_its_own_evaluations() -> None:
     assert later.checkpointer.saved == {8: None, 10: 2.0}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fault", [{"works": False}, {"busy": True}])
 def test_a_store_that_fails_or_hangs_is_logged_and_training_continues(
     monkeypatch: pytest.MonkeyPatch, fault: Any

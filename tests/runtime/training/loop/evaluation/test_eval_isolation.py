@@ -211,6 +211,7 @@ class ClearsGradients(Accumulates):
         return {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("adapter", [UsesBackward, ClearsGradients])
 def test_gradients_that_wait_for_the_optimizer_outlast_an_evaluation(

@@ -150,6 +150,7 @@ def test_shards_micro_batches_and_a_resume_match_plain_pytorch(layer):
     assert_as_plain(kind, trained.state.tensors, accumulate=2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "kind", [adapter_with("FlagAndActivationHook"), caches.Inspecting], ids=["flag", "counter"]
 )
@@ -158,6 +159,7 @@ def test_state_that_guards_a_temporary_hook_is_saved(kind):
     assert_as_plain(kind, resumed.state.tensors)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "layer", ["HookAndInitialization", "HookAndWeightCopy", "HookAndTableOfWeights"]
 )
@@ -185,6 +187,7 @@ def test_a_hook_that_a_step_leaves_gets_one_warning(capfd):
     assert capfd.readouterr().out.count("warning: a step has registered a hook on '1.inner'") == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("adapter", "strategy"), [("Uneven", "data_parallel"), ("SingleCall", "pipeline")]
 )

@@ -66,6 +66,7 @@ class Scripted(kinds.Base):
         return super().build_model(spec)
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("kind", [ResetsLate, LogsInHooks, KeepsDist, Scripted])
 def test_harmless_state_changes_train_as_in_a_plain_loop(kind: Any) -> None:

@@ -122,6 +122,7 @@ WITHOUT_RULE = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("warning_job")
 @pytest.mark.parametrize(("kind", "path", "rule"), WITHOUT_RULE)
 def test_what_no_rule_covers_gets_one_warning_whose_declaration_keeps_the_result(
@@ -139,6 +140,7 @@ def test_what_no_rule_covers_gets_one_warning_whose_declaration_keeps_the_result
     )
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("strict_job")
 @pytest.mark.parametrize(("kind", "path", "rule"), WITHOUT_RULE)
 def test_strict_job_fails_for_state_without_a_rule(kind: Any, path: str, rule: str) -> None:
@@ -146,6 +148,7 @@ def test_strict_job_fails_for_state_without_a_rule(kind: Any, path: str, rule: s
         train(kind, 2, steps=2)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("second_arithmetic", "warning_job")
 @pytest.mark.parametrize(("kind", "path"), [one[:2] for one in WITHOUT_RULE])
 def test_a_job_from_before_an_upgrade_goes_on_with_a_warning(
@@ -169,6 +172,7 @@ def test_a_declaration_that_cannot_be_followed_is_refused(kind: Any, told: str) 
         train(kind, 2, steps=2)
 
 
+@pytest.mark.integration
 def test_a_declared_rule_is_followed() -> None:
     kind = kinds.with_layer(Adds, **{"*.total": "sum"})
     assert_as_plain(kind, train(kind, steps=STEPS).state.tensors)
@@ -247,6 +251,7 @@ def test_workers_that_count_by_themselves_lose_no_sample(strategy: str, knob: st
     assert tensors["model.1.calls"] == STEPS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("first", [1.0, torch.ones(())])
 def test_what_changes_where_no_code_shows_it_is_saved(first: Any) -> None:
     class Hidden(kinds.Base):
@@ -295,6 +300,7 @@ class AddsUpItself(Tallies):
         return {"samples": sum(row[0] for row in dist.all_gather([self.samples]))}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "strategy", "samples"),
     [

@@ -108,6 +108,7 @@ COPIES: dict[str, Code] = {
 PLACES = [("cpu", "data_parallel"), ("meta", "data_parallel"), ("meta", "fsdp")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("device", "strategy"), PLACES)
 @pytest.mark.parametrize("when", ["early", "late"])
 @pytest.mark.parametrize("kind", COPIES)

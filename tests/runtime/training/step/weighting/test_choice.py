@@ -115,6 +115,7 @@ def only_line(capfd):
     return line
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("since", [0, 2])
 @pytest.mark.parametrize("name", BY_SAMPLES)
 def test_a_loss_that_is_weighted_already_goes_by_samples_with_one_warning(name, since, capfd):
@@ -124,6 +125,7 @@ def test_a_loss_that_is_weighted_already_goes_by_samples_with_one_warning(name, 
     assert "def loss_count(self, batch)" in line
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("since", [0, 2])
 @pytest.mark.parametrize("name", BY_COUNT)
 def test_one_mean_goes_by_its_count_and_the_log_says_so(name, since, capfd, strict_job):
@@ -131,6 +133,7 @@ def test_one_mean_goes_by_its_count_and_the_log_says_so(name, since, capfd, stri
     assert "read as a cross-entropy" in only_line(capfd)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("since", [0, 2])
 @pytest.mark.parametrize("name", METRICS)
 def test_a_count_that_the_loss_is_no_mean_over_is_a_metric(name, since, capfd):
@@ -138,6 +141,7 @@ def test_a_count_that_the_loss_is_no_mean_over_is_a_metric(name, since, capfd):
     assert "taken as a metric" in only_line(capfd)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("since", [0, 2])
 @pytest.mark.parametrize("name", WEIGHTS)
 def test_any_other_count_is_a_weight_and_is_reported_too(name, since, capfd, strict_job):
@@ -167,6 +171,7 @@ def test_older_job_with_differently_counted_terms_only_gets_a_warning(second_ari
     assert "warning" in only_line(capfd)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stop", [2, 3])
 def test_the_choice_survives_a_resume_on_other_ranks(stop):
     kind = program(BY_SAMPLES["a fraction"], 2)

@@ -130,6 +130,7 @@ def test_one_worker_without_parts_is_a_plain_loop(strategy):
     assert torch.equal(found.state.tensors["model.1.weight"], model[1].weight)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [Padded, Counting])
 def test_evaluation_is_over_the_targets_too(kind):
     class Evaluated(kind):

@@ -164,6 +164,7 @@ def test_a_part_is_never_taken_for_the_whole(use: Any, told: str) -> None:
         train(then(action), ranks=1, distributed=zero(zero_stage=2))
 
 
+@pytest.mark.integration
 def test_a_view_that_was_made_before_the_update_has_the_whole_weights_after_it() -> None:
     def action(state: Any, dist: Any) -> None:
         view = state.model.state_dict()["0.bias"]

@@ -89,6 +89,7 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
         train(kind, 2, before=train(kind, 2, steps=1, distributed=STRATEGIES["zero"]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("make", "strategy", "told"),
     [
@@ -150,6 +151,7 @@ def test_a_declaration_holds_for_the_step_that_it_was_made_for() -> None:
         updates_by(made[2])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("distributed", [{}, STRATEGIES["zero"], STRATEGIES["servers"]])
 def test_fused_sgd_takes_a_layer_that_is_unfrozen_later(distributed: dict[str, Any]) -> None:
     def train_step(self: Any, state: Any, batch: Any, dist: Any) -> Any:
@@ -251,6 +253,7 @@ def test_a_single_parameter_shows_that_an_optimizer_needs_more(
     assert holder.model.bias.abs().max() <= 1 / 8, "the model has its own memory again"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [own.ClipsInPython, own.Averaging])
 def test_what_may_only_be_for_a_log_gets_a_warning(
     make: Any, warning_job: None, capfd: Any

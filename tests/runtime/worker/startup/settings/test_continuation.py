@@ -88,6 +88,7 @@ def assert_same_weights(job: Job, expected: Job) -> None:
     assert all(map(torch.equal, *weights))
 
 
+@pytest.mark.integration
 @EITHER_CHECKPOINT
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_the_rates_are_those_that_the_new_job_would_have_at_that_step(

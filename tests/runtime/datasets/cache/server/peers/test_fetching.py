@@ -81,6 +81,7 @@ async def test_a_bad_peer_is_tried_once_and_then_left_alone(world, proxy, monkey
     assert sum(isinstance(one, wire.Have) for one in messages) == 1
 
 
+@pytest.mark.integration
 async def test_a_chunk_that_is_gone_or_never_comes_is_taken_from_the_bucket(
     world, proxy, monkeypatch
 ):

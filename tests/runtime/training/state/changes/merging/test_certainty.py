@@ -38,12 +38,14 @@ COUNTS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", COUNTS)
 def test_samples_are_counted_once_whoever_adds_them_up(tmp_path: Path, name: str) -> None:
     kind = program(tmp_path, step=COUNTS[name])
     assert_as_one_worker(kind, hyperparameters={"accumulate": 2})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "forward",
     [
@@ -66,6 +68,7 @@ def test_a_running_mean_is_averaged_and_named_once(
     assert capfd.readouterr().out.count("The buffer '1.kept'") == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "add",
     [
@@ -119,6 +122,7 @@ OWN = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", OWN)
 def test_a_worker_keeps_its_own_state(
     tmp_path: Path, name: str, capfd: pytest.CaptureFixture[str]
@@ -127,6 +131,7 @@ def test_a_worker_keeps_its_own_state(
     assert capfd.readouterr().out.count("The attribute '1.own'") == 1
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("strict_job")
 @pytest.mark.parametrize(
     "step",
@@ -172,6 +177,7 @@ RESHAPED = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", RESHAPED)
 def test_a_buffer_may_change_its_form(tmp_path: Path, name: str) -> None:
     init = "self.register_buffer('grown', torch.ones(1))"

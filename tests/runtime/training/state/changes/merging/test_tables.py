@@ -43,6 +43,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", BY_ROWS | OTHERS)
 def test_merging_by_rows_matches_exchanging_the_whole_table(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
@@ -54,6 +55,7 @@ def test_merging_by_rows_matches_exchanging_the_whole_table(
     assert by_rows == [train(kind, workers, ranks=1, **fields).digest for workers in (3, 1)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", BY_ROWS)
 def test_steps_neither_compare_nor_send_the_other_rows(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch

@@ -138,6 +138,7 @@ def test_the_loss_of_each_rank_within_a_step_costs_no_bit(adapter):
     assert ranks[0].run.variables.dump() == ranks[1].run.variables.dump()
 
 
+@pytest.mark.integration
 def test_a_survivor_with_two_shards_counts_each_step_once():
     ranks = ranks_of(keeping(kinds.Counter), 2)
     cut_short(ranks, 3)
@@ -145,6 +146,7 @@ def test_a_survivor_with_two_shards_counts_each_step_once():
     same_weights(ranks[0], trained(keeping(kinds.Counter))[0])
 
 
+@pytest.mark.integration
 def test_going_back_to_before_the_first_change_restores_the_first_value():
     adapter = keeping(kinds.rarely_changed)
     ranks, earlier = trained(adapter), trained(adapter, 2)
@@ -179,6 +181,7 @@ class Late(Scaled):
         return state, {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("adapter", "document", "words"),
     [

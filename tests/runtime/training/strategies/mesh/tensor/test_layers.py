@@ -105,6 +105,7 @@ CASES: dict[str, Callable[[], tuple[FrameworkAdapter, nn.Module, Tensor]]] = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("case", CASES)
 def test_slices_compute_the_model_with_the_same_bits_on_any_ranks(case: str) -> None:
     torch.manual_seed(0)

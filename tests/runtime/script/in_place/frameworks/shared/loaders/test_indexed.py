@@ -38,6 +38,7 @@ def noisy(collator=lambda: list, log=None, **options):
     return lambda: DataLoader(Noisy(log), 2, shuffle=True, collate_fn=collator(), **options)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ahead", [0, 1, 2])
 def test_loading_in_the_scripts_process(ahead):
     assert_resumes(noisy(Counting), *PLACES, ahead=ahead)
@@ -77,6 +78,7 @@ def test_earlier_batches_are_not_loaded_again(options, tmp_path):
     assert len((tmp_path / "loaded").read_text().split()) == 2 * (2 + calm.loader.num_workers)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "sampler",
     [

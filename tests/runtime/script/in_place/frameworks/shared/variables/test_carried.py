@@ -348,6 +348,7 @@ def test_a_large_average_of_one_rank_is_named(run: Run, steps: int) -> None:
         job.replace()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
 def test_random_changes_and_failures_end_as_a_calm_run(run: Run, seed: int) -> None:
     def start() -> Any:
