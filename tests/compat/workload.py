@@ -50,8 +50,10 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 """Jobs whose checkpoints have a layout or a state of their own."""
 MESHES = {"hsdp": {"replica": 2, "shard": 2}, "hybrid": {"pipeline": 2, "tensor": 2}}
 """The meshes of the jobs that save with four workers. The jobs that resume from their checkpoints have two."""
-SLOTS = (1, 1, 2)
-"""The slots while an archive is made. Node c is drained before any unfinished job begins."""
+SLOTS = (2, 1, 2)
+"""The slots while an archive is made. Node c is drained before any unfinished job begins, and a script whose
+commit is queued keeps one slot.
+"""
 FRAMEWORKS = ("huggingface", "jax", "tensorflow")
 QUANTIZED = "quantized"
 """A fine-tune whose checkpoint has quantized weights, a training template and an optimizer of Transformers."""
