@@ -121,8 +121,8 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
                 assert forgotten(series, (await of_b.metrics(job_id))["series"]) == []
         if known.housekeeping:
             assert forgotten(known.housekeeping, await of_housekeeping(client)) == []
-        if known.loose:
-            assert forgotten(known.loose, await of_loose_files(client)) == []
+        for files in known.loose:  # a node may copy the unpacked originals a second time
+            assert [] in [forgotten(files, one) for one in await of_loose_files(client)]
         for job_id, files in known.queued.items():
             assert (await client.wait(job_id, WAIT_S))["status"] == "COMPLETED"
             assert await files_of(client, job_id) == files == {"model.bin": "3.5"}
