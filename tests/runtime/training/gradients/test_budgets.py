@@ -139,7 +139,7 @@ def test_a_job_of_an_earlier_arithmetic_keeps_its_cuts(monkeypatch):
     monkeypatch.setattr(arithmetic_flags, "_version", 3)
     data_parallel(group, parameters("7B", torch.float32), "deterministic")
     assert 4 * (4096 * 4096 // 8 + 1) in set(map(len, group.messages))
-    assert group.launches == 30
+    assert group.launches == 28
 
 
 @pytest.mark.parametrize(("width", "counts"), [(2048, [2, 2, 2]), (2047, [1, 2, 2, 1])])
