@@ -30,6 +30,7 @@ def bench(tmp_path: Path) -> Bench[Scale]:
     return Bench(scale=SCALE, directory=tmp_path / "part", say=print)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("side", [*OURS, "DataLoader"])
 def test_a_side_reads_each_sample_once_and_mixes_them(side: str, tmp_path: Path) -> None:
     samples.write(CORPUS, side if side in OURS else "jsonl", tmp_path / "files")

@@ -46,6 +46,7 @@ def test_the_same_seed_draws_the_same_schedule(seed: int, duration_s: float, nod
     assert msgspec.json.decode(msgspec.json.encode(first), type=Schedule) == first
 
 
+@pytest.mark.integration
 @given(SEEDS, DURATIONS_S, NODES)
 def test_everything_strikes_and_ends_within_the_run(
     seed: int, duration_s: float, nodes: int

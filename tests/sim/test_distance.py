@@ -14,6 +14,7 @@ KILLS = 6
 LIMIT_S = 60.0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("one_way_ms", "flags"), manual_flags().items())
 def test_a_killed_leader_costs_one_term(one_way_ms: int, flags: list[str]) -> None:
     """Kill leaders whose followers all notice at once, but hear of each other's candidacy only much later."""

@@ -131,6 +131,7 @@ def test_a_clock_that_is_behind_turns_nothing_around() -> None:
     assert parts(shown(log))[-2:] == [("training", 100, 100), ("waiting", 100, None)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("ranks", "failures", "shuffled"), [(4, 1000, True), (1024, 100, False), (1024, 10, True)]
 )

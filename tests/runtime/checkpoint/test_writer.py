@@ -130,6 +130,7 @@ class OneGo:
             setattr(self, name, getattr(inner, name))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 @pytest.mark.parametrize("base", [None, {}], ids=["whole", "delta"])
 def test_stores_that_take_files_at_once_hold_the_same_bytes(tmp_path, codec, base) -> None:

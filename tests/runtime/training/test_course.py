@@ -100,6 +100,7 @@ def test_data_without_a_length_ends_after_the_requested_steps() -> None:
     assert rank.link.series("steps") == {3: 3.0, 7: 7.0, 12: 12.0, 14: 14.0}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", [2, 7, 12])
 def test_stream_position_is_part_of_the_state(step: int) -> None:
     (whole,), (first,), (second,) = streaming(), streaming(), streaming()

@@ -97,6 +97,7 @@ def test_a_commit_reaches_many_learners_without_a_pause_and_in_one_message_each(
     )
 
 
+@pytest.mark.integration
 def test_the_messages_to_many_learners_do_not_grow_with_the_commits():
     crowd = Crowd(300)
     crowd.run(1.0)

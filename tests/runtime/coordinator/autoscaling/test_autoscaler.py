@@ -276,6 +276,7 @@ async def test_many_hosts_are_created_in_few_calls() -> None:
     assert (len(world.cloud), world.calls["create"], world.pool.failure) == (100, 4, "")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(8))
 async def test_under_random_faults_it_keeps_its_limit_and_leaks_no_host(seed: int) -> None:
     world, chance = World(idle_after_s=10, join_timeout_s=30), random.Random(seed)

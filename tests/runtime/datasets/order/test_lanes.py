@@ -196,6 +196,7 @@ def test_weights_count_as_they_were_written():
     assert shares_of([0.7, 0.3]) == shares_of([7, 3]) == [Fraction(7, 10), Fraction(3, 10)]
 
 
+@pytest.mark.integration
 def test_each_dataset_of_a_mix_runs_through_its_own_epochs():
     orders = [usual(8), order_of([[7, 6]], Lanes(count=1, window_chunks=2))]
     draws = MixedOrder(orders, [3, 1], Schedule(3213, 40)).draws(range(250), range(3), 3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from distroml.runtime.datasets.order.shards import Sharding
 
 
+@pytest.mark.integration
 @given(st.integers(1, 300), st.integers(1, 40), st.integers(1, 9), st.integers(0, 9), st.booleans())
 def test_each_sample_is_read_once(
     samples: int, size: int, ranks: int, epoch: int, shuffle: bool

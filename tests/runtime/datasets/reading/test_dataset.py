@@ -149,6 +149,7 @@ def test_a_transform_gives_the_same_on_any_rank_in_any_process_and_by_index(memb
     assert dataset[7]["drawn"] == drawn[5, 1, 7]
 
 
+@pytest.mark.integration
 def test_a_loop_that_sets_the_epoch_gets_the_batches_of_that_epoch(member):
     dataset = Dataset([member(samples=64)], transform=noisy)
     whole = list(dataset.batches(16, epochs=3, collate=list))

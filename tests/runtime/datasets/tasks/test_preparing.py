@@ -121,6 +121,7 @@ def test_documents_are_joined_by_the_end_token_and_cut_into_samples(work: Work) 
     assert outcome.index.digest == build_index(LocalStore(work.target), Parsing()).digest
 
 
+@pytest.mark.integration
 def test_the_bytes_are_the_same_on_other_ranks_after_a_kill_and_beside_leftovers(
     work: Work,
 ) -> None:
@@ -147,6 +148,7 @@ def test_the_bytes_are_the_same_on_other_ranks_after_a_kill_and_beside_leftovers
     assert min(name for name in touched if name.startswith("part")) == "part-0003-0000.bin"
 
 
+@pytest.mark.integration
 def test_a_large_vocabulary_gets_32_bits_and_no_token_is_lost_between_files(tmp_path: Path) -> None:
     words = (*WORDS, *(f"x{number}" for number in range(2**16)))
     path = ranks.write_tokenizer(tmp_path / "tok.json", words)

@@ -232,6 +232,7 @@ def test_other_options_other_code_and_lost_scans_read_all_and_say_so(
         assert why() == "40 of which no scan is available from wiki@1."
 
 
+@pytest.mark.integration
 def test_a_file_without_a_stamp_is_always_read(versions: Versions, store: Tagged) -> None:
     class Silent(Tagged):
         def list(self) -> Iterator[Listed]:
@@ -258,6 +259,7 @@ def test_a_file_that_changes_between_listing_and_reading_is_read_again(
     assert_as_if_all_were_read(versions.add(store), store.directory)
 
 
+@pytest.mark.integration
 def test_nodes_with_their_own_copies_agree_and_each_reads_a_file_once(
     versions: Versions, store: Tagged
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from distroml.runtime.training.state.values.pinned import pack
 SIZES = st.lists(st.integers(0, 2**33), max_size=20)
 
 
+@pytest.mark.integration
 @given(SIZES, SIZES)
 def test_tensors_do_not_overlap_and_blocks_stay(before: list[int], sizes: list[int]) -> None:
     former, _ = pack(before, [])

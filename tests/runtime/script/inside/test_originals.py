@@ -57,6 +57,7 @@ def state_of(folder: Path) -> dict[Path, object]:
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("beginning", BEGINNINGS.values(), ids=BEGINNINGS)
 def test_files_and_their_times_are_put_back(folder: Path, beginning: str) -> None:
     before = state_of(folder)

@@ -29,6 +29,7 @@ def test_which_launchers_of_two_workers_become_ranks(
     assert become_rank.called == is_replaced
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setting", "is_sweep"),
     [

@@ -51,6 +51,7 @@ def test_the_first_snapshot_asks_for_room_for_two_of_what_changes(room_bytes, sh
     assert plans.shortage(given, plans.plan_snapshot(given, where), where) == short
 
 
+@pytest.mark.integration
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(st.data(), st.lists(st.text("abcdefgh", min_size=1), min_size=2, max_size=6))
 def test_after_the_loss_of_any_node_each_rank_gets_its_blobs_wherever_it_runs(data, states):

@@ -53,6 +53,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> CheckpointStore:
     return _fsspec("file", str(tmp_path))
 
 
+@pytest.mark.integration
 def test_put_joins_parts_and_tells_size_and_hash(store: CheckpointStore) -> None:
     stored = store.put_if_absent("a/b/c.bin", [b"one", memoryview(b"two"), b""])
     assert stored.created
@@ -184,6 +185,7 @@ def test_large_files_come_back(store: CheckpointStore, small_parts: int) -> None
     assert target[: len(content)] == content
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("parts", [0, 0.2, 2.2])
 @pytest.mark.parametrize("store", ["file", "s3"], indirect=True)  # the others take files as a whole
 def test_a_file_may_be_staged_in_any_order(

@@ -160,6 +160,7 @@ def test_a_transform_that_is_not_there_is_an_error_of_the_spec(tmp_path: Path, n
         shaped(opened(tmp_path), transform=name)
 
 
+@pytest.mark.integration
 def test_a_shard_has_the_same_samples_and_draws_on_any_number_of_ranks(tmp_path: Path) -> None:
     source = RegisteredBatches(shaped(opened(tmp_path), Noisy), 8, seed=3, epochs=2)
     steps = [batch_of(source, step, 1, 3) for step in range(5)]

@@ -125,6 +125,7 @@ def test_the_ordered_sum_on_one_host_takes_at_most_twice_the_launches_of_ddp(kin
     assert launches <= 2 * launches_of_ddp(model, torch.float32)
 
 
+@pytest.mark.integration
 @kinds
 @pytest.mark.parametrize(("model", "rank", "factor"), [("7B", 3, 6), ("7B", 11, 6), ("70B", 3, 12)])
 def test_the_ordered_sum_between_two_hosts_takes_a_few_launches_per_bucket(

@@ -40,6 +40,7 @@ def tensors(draw):
     return draw(st.sampled_from([whole, whole.T, whole[1:], whole[:, 1], whole[1, 1]]))
 
 
+@pytest.mark.integration
 @given(tensors(), st.data())
 def test_fingerprint_depends_only_on_the_bytes_and_on_every_bit(tensor, data):
     (found,) = fingerprints([tensor])

@@ -10,6 +10,7 @@ from tests.runtime.training.strategies.harness import job, play, undisturbed
 TRYING = "tests.runtime.training.health.trying:Adapter"
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(st.sampled_from("abcd"), st.booleans()), min_size=1, max_size=12),
     st.integers(0, 3),

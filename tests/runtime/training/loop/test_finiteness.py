@@ -92,6 +92,7 @@ class OwnScaler(Plain):
         return state, {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("adapter", "step"), [(Shown, 3), (OwnScaler, None)])
 def test_all_ranks_know_the_step_and_one_says_it_once(
     adapter: type[Plain], step: int | None, capfd: pytest.CaptureFixture[str]

@@ -151,6 +151,7 @@ def test_what_is_not_certain_runs_with_a_declaration_to_paste(adapter, warning_j
     assert "steps_scheduler = True" in warning
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", WARNED)
 def test_uncertain_scheduler_stepping_fails_a_strict_job(adapter, strict_job):
     with pytest.raises(DistroMLError, match=WARNED[adapter]):

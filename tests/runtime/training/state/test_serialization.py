@@ -348,6 +348,7 @@ def test_workers_of_the_first_version_read_what_users_keep() -> None:
     assert list(again.values) == ["seen", "best", "all"], "JSON would sort them"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("of", ["compiled", "frozen"])
 def test_a_new_run_begins_with_the_model_of_another_one(of: str) -> None:
     state, begins = new(CASES[of]), new(CASES["adam"])

@@ -286,6 +286,7 @@ def test_a_rank_that_has_drifted_gets_another_digest() -> None:
     assert found[0] == found[1] != found[2]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_portable", [True, False])
 def test_parts_travel_for_the_digest_only_if_a_rank_cannot_continue_a_hash(
     is_portable, monkeypatch

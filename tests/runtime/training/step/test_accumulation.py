@@ -59,6 +59,7 @@ def trained_weights(adapter):
     return ranks[0].weights()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("adapter", [ClampsOneWeight, ClampsAllData])
 def test_clamping_keeps_the_accumulated_gradients(adapter, strict_job):
     torch.testing.assert_close(trained_weights(adapter), plain_weights(adapter))

@@ -59,6 +59,7 @@ def test_stop_request_in_the_last_step_is_not_an_early_stop() -> None:
         assert training.ended_early == ""
 
 
+@pytest.mark.integration
 def test_ranks_that_are_lost_while_the_others_hear_of_the_end_change_nothing() -> None:
     """One rank said it; a third one dies, and a new one takes its place."""
     ranks = ranks_of(LastAlone, 3)

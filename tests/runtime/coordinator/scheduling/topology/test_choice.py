@@ -106,6 +106,7 @@ def test_a_job_that_no_domain_holds_takes_the_fewest(hosts: list[Host], workers:
         assert len(counts(placed, hosts, "rack")) == 1 + sum(one < workers for one in sums)
 
 
+@pytest.mark.integration
 @seeded
 @given(clusters(), WORKERS, TIER, st.booleans(), SHAPES)
 def test_a_job_is_spread_as_evenly_as_free_slots_allow(
@@ -140,6 +141,7 @@ def test_a_sum_enters_each_domain_once_and_its_result_once(
         assert topology.hierarchical_bytes(1, 1, tier) == least
 
 
+@pytest.mark.integration
 @seeded
 @given(clusters(), WORKERS, SHAPES)
 def test_labels_change_only_the_numbers_of_a_job_that_asks_for_nothing(

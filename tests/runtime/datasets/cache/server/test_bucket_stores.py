@@ -90,6 +90,7 @@ def test_files_are_listed_and_read_in_ranges(at):
         store.read("gone", 0, 1)
 
 
+@pytest.mark.integration
 def test_a_url_may_name_one_file(at):
     at("data").write("train.csv", b"a,b")
     at("data").write("train.csv.old", b"other")

@@ -200,6 +200,7 @@ async def test_with_project_users_the_kernel_says_who_asks(world, data, tmp_path
         await world.read(data)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["index", "prepare", None])
 async def test_a_job_opens_only_the_place_of_its_order(world, data, proxy, monkeypatch, kind):
     monkeypatch.setattr(handler, "PAGE_FILES", 1)

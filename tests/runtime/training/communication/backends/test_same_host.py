@@ -30,6 +30,7 @@ def opened(group):
     return line
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("one_host", [True, False])
 def test_each_rank_gets_what_all_sent_in_that_very_exchange(one_host, monkeypatch):
     if not one_host:

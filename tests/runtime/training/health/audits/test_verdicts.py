@@ -60,6 +60,7 @@ def test_a_single_error_is_that_of_its_rank_at_home_or_as_auditor(nodes, data, v
     assert (verdict.outcome, blamed(verdict)) == (Outcome.CONFIRMED, {culprit})
 
 
+@pytest.mark.integration
 @given(layouts, st.sets(st.tuples(st.integers(0, 5), st.integers(0, 13))))
 def test_whatever_errs_at_random_only_right_results_are_confirmed_and_only_errors_blamed(
     nodes, faults
@@ -81,6 +82,7 @@ def test_a_third_node_outvotes_one_that_repeats_its_error(nodes, data):
     assert not any(one.is_transient for one in verdict.errors)
 
 
+@pytest.mark.integration
 @given(st.text("ab", min_size=2, max_size=6).filter(lambda nodes: len(set(nodes)) == 2))
 def test_of_two_nodes_that_repeat_their_results_none_is_right_by_its_size(nodes):
     verdict, _ = audited(nodes, lambda rank, *_: "other" if nodes[rank] == "a" else None)
@@ -104,6 +106,7 @@ def test_nan_everywhere_is_the_models_own(nodes):
     )
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 3)), min_size=1, max_size=6))
 def test_ranks_that_round_differently_are_not_compared(ranks):
     nodes, kinds = zip(*ranks, strict=True)

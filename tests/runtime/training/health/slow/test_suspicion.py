@@ -35,6 +35,7 @@ def step(own_s, queued_s=None, *, is_shared=False):
     ]
 
 
+@pytest.mark.integration
 @given(SEATS, SHARD_S, st.floats(0, 10), st.randoms())
 def test_ranks_of_about_one_speed_are_never_late_whatever_their_shards(
     seats, shard_s, fixed_s, rng

@@ -20,6 +20,7 @@ def told(*findings, moves=True):
     return verdicts.anomalies_of(findings, generation=1, step=9, moves=moves)
 
 
+@pytest.mark.integration
 @given(
     st.floats(0.02, 100),
     st.sampled_from([1, 1.6, 3, 20]),

@@ -41,6 +41,7 @@ class Frozen(Plain):
         return found
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_frozen_layer_stays_frozen(count: int) -> None:
     for rank in ranks_of(Frozen, count):

@@ -393,6 +393,7 @@ def test_a_length_is_not_restored_if_its_table_is_too_large_for_that(agent, adap
     assert play(agent, spec, *kills).digest == undisturbed(agent, spec).digest
 
 
+@pytest.mark.integration
 def test_local_sgd_does_not_send_a_table_on_which_the_workers_agree():
     trained = train(
         adapter_with("PreallocatedLarge"), 2, steps=STEPS, distributed={"strategy": "local_sgd"}

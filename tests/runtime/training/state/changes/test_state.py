@@ -65,6 +65,7 @@ def test_state_matches_a_plain_loop_and_resumes_exactly_on_fewer_ranks(
     assert train(kind, 2, steps=STEPS, before=begun, **fields).digest == whole.digest
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["WithCounts", "WithPlain"])
 def test_the_parts_of_a_single_worker_are_merged(name: str) -> None:
     kind = getattr(kinds, name)

@@ -41,6 +41,7 @@ class Inspecting(nn.Module):
     forward.mark = "mine"  # type: ignore[attr-defined]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["fsdp", "tensor"])
 def test_signatures_attributes_and_classes_stay(strategy: str) -> None:
     kind = job_with(

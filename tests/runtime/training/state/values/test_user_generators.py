@@ -59,6 +59,7 @@ def test_global_generators_are_left_to_seed_all() -> None:
     assert torch.rand(1) == expected
 
 
+@pytest.mark.integration
 def test_a_search_ends() -> None:
     loop: dict[str, Any] = {"large": list(range(10**6))}
     loop["again"] = loop

@@ -150,6 +150,7 @@ def test_any_other_count_is_a_weight_and_is_reported_too(name, since, capfd, str
     assert "taken as the weight" in only_line(capfd)
 
 
+@pytest.mark.integration
 def test_loss_count_makes_any_count_a_weight_as_it_is_in_older_jobs(request):
     kind = program(whole, 0, METRICS["right answers"])
     declared = train(type("Declared", (kind,), {"loss_count": lambda self, batch: 1})).digest
@@ -190,6 +191,7 @@ def test_strategies_and_micro_batches_choose_alike(strategy, since):
     assert_trains_like_one_worker(program(whole, since, METRICS["rare samples"]), **fields)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "loss_of",
     [BY_SAMPLES["a fraction"], lambda x, *_: x.numpy().mean()],

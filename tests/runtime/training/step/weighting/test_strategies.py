@@ -124,6 +124,7 @@ def test_a_strict_job_must_declare_terms_with_different_counts(strategy, strict_
         trained(Unclear, strategy, steps=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["data_parallel", "fsdp", "pipeline"])
 def test_one_worker_without_parts_is_a_plain_loop(strategy):
     found, (model, _) = trained(Unclear, strategy, 1, workers=1), plain(Unclear)

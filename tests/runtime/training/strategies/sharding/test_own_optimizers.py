@@ -71,6 +71,7 @@ def test_custom_optimizer_may_inspect_and_count_whole_parameters(kind: Any, stra
     check_as_plain(kind, run(steps=STEPS, before=run(steps=2)))
 
 
+@pytest.mark.integration
 def test_what_it_keeps_in_attributes_is_not_disturbed() -> None:
     kind = job_with(own.WithMasters)
     check_as_plain(kind, train(kind, 2, steps=STEPS, distributed=STRATEGIES["zero"]))
@@ -123,6 +124,7 @@ def test_workers_that_hold_all_parameters_may_look_across_them() -> None:
     check_as_plain(kind, train(kind, 2, steps=STEPS, distributed={"strategy": "fsdp"}))
 
 
+@pytest.mark.integration
 def test_rows_can_be_declared() -> None:
     declared = type("Declared", (own.UnitRows,), {"distroml_updates_by": "row"})
     kind = job_with(declared, tensor_plan=lambda self, model: {"2": "colwise"})

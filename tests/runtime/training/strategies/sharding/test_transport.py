@@ -29,6 +29,7 @@ def term_of(key: int, term: int) -> Tensor:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("shared", "own_bytes"), [(True, 2**20), (False, 2**20), (False, 300)])
 def test_each_target_gets_the_sum_in_order(
     shared: bool, own_bytes: int, monkeypatch: pytest.MonkeyPatch

@@ -94,6 +94,7 @@ async def test_a_chunk_that_is_gone_or_never_comes_is_taken_from_the_bucket(
     assert world.sources("b") == {"store": 2000}
 
 
+@pytest.mark.integration
 async def test_below_its_level_a_cluster_hears_nothing_of_chunks(world, proxy):
     data, messages = world.register(Data(fresh_url(proxy))), recorded(world)
     world.change(level=Feature.DATASET_PEERS - 1)

@@ -85,6 +85,7 @@ def test_a_total_and_its_count_are_merged_alike(tmp_path: Path, add: str) -> Non
     torch.testing.assert_close(*means)
 
 
+@pytest.mark.integration
 def test_a_layer_that_is_given_all_samples_counts_them_once(tmp_path: Path) -> None:
     step = "batch = [gathered(one, dist) for one in batch]\nx = batch[0]"
     assert_as_one_worker(program(tmp_path, step=step, forward="self.count += len(x)"))
@@ -147,6 +148,7 @@ def test_what_a_step_makes_equal_itself_needs_no_warning(tmp_path: Path, step: s
     assert_as_one_worker(program(tmp_path, init=init, step=step))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "after", ["layer.count.fill_(ids[1])", "eval('layer.count.fill_(ids[1])')"]
 )

@@ -67,6 +67,7 @@ def test_steps_neither_compare_nor_send_the_other_rows(
     assert trained.ranks[0].sent_bytes < 12_000 * 6 * 4 / 5
 
 
+@pytest.mark.integration
 def test_a_constant_in_the_memory_of_numpy_is_compared_only_at_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,6 +81,7 @@ def test_a_constant_in_the_memory_of_numpy_is_compared_only_at_first(
     assert counts[0] == counts[1] > 0
 
 
+@pytest.mark.integration
 def test_ranks_that_begin_with_different_tables_get_their_mean(tmp_path: Path) -> None:
     init = BUFFER + "\nLayer.built = getattr(Layer, 'built', 0) + 1\nself.table[5] = Layer.built"
     table = train(program(tmp_path, init=init), 2, steps=STEPS).state.tensors["model.1.table"]

@@ -156,6 +156,7 @@ def test_going_back_to_before_the_first_change_restores_the_first_value():
     same_weights(ranks[0], trained(adapter)[0])
 
 
+@pytest.mark.integration
 def test_ranks_that_begin_to_differ_between_two_scans_notice_it_in_the_next_step():
     rank, _ = trained(keeping(kinds.agreed_at_first), 11)
     assert [*map(str, rank.run.variables.mirrors)] == ["self.scales.inputs.total"]
@@ -199,6 +200,7 @@ def test_what_could_be_lost_is_named_within_two_steps(adapter, document, words):
         assert words in rank.training.reporter.position().state_risk.reason
 
 
+@pytest.mark.integration
 def test_a_new_rank_gets_no_half_of_an_object_and_says_so(capfd):
     adapter = keeping(kinds.indexed_history)
     ranks = [trained(adapter, 2)[0], ranks_of(adapter, 2)[0]]
@@ -219,6 +221,7 @@ class Tally:
         return 1.0
 
 
+@pytest.mark.integration
 def test_a_change_that_the_source_hides_gets_a_warning_whose_declaration_ends_it(capfd):
     trained(keeping(Tally), 2)
     (advised,) = set(re.findall(r"warning: .* state_rules = (\{.*\})", "".join(capfd.readouterr())))
@@ -265,6 +268,7 @@ class Stateless(Scaled):
         return model
 
 
+@pytest.mark.integration
 def test_a_job_without_such_state_exchanges_once_and_scans_rarely(monkeypatch):
     calls = []
 

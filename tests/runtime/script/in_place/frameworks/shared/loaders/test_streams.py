@@ -37,6 +37,7 @@ def frequent_checkpoints(monkeypatch):
     monkeypatch.setattr(streams, "MIN_BATCHES_BETWEEN", 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dataset", [Shards, Endless])
 def test_a_stream_in_the_scripts_process(dataset):
     assert_resumes(loader_of(dataset), *PLACES, (2, 8), ahead=2)
@@ -67,6 +68,7 @@ def test_a_long_stream_is_read_again_only_from_its_state_dict(capsys, monkeypatc
     assert not risks
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("frequent_checkpoints")
 @pytest.mark.parametrize("dataset", [Inexact, Broken])
 def test_a_state_dict_that_does_not_work_changes_nothing(dataset):

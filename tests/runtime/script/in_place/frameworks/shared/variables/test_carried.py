@@ -329,6 +329,7 @@ def average(one: Any) -> None:
     one.average["weight"].data.add_(1)
 
 
+@pytest.mark.integration
 def test_what_all_ranks_have_arrives_at_any_size_without_being_sent(run: Run) -> None:
     job = run(averaging)
     for count in (2, 4):
