@@ -92,7 +92,7 @@ async def test_a_leader_without_workers_dies_unnoticed_by_training(
         await client.cancel(job_id)
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 async def test_jobs_acknowledged_around_a_leader_kill_exist_exactly_once(
     start_cluster: StartCluster,
 ) -> None:

@@ -175,7 +175,7 @@ def _do_something(run: Run, rng: random.Random) -> None:
         run.lose(*victims, replace=rng.random() < 0.6)
 
 
-@pytest.mark.quick("mlp")
+@pytest.mark.integration("mlp")
 @pytest.mark.parametrize("model", MODELS)
 def test_killed_ranks_are_replaced_and_nothing_changes(
     agent: AgentStub, undisturbed: Any, model: str
@@ -207,7 +207,7 @@ def test_killed_ranks_are_replaced_and_nothing_changes(
             )
 
 
-@pytest.mark.quick("mlp")
+@pytest.mark.integration("mlp")
 @pytest.mark.parametrize("model", MODELS)
 def test_the_world_shrinks_and_grows_and_nothing_changes(
     agent: AgentStub, undisturbed: Any, model: str

@@ -36,7 +36,7 @@ def own(name: str, **fields: Any) -> dict[str, Any]:
     return {"entrypoint": f"{fsdp_adapters.__name__}:{name}", **fields}
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_a_kill_in_any_exchange_of_a_step_costs_no_step_and_no_bit(agent: AgentStub) -> None:
     fields = own("Apart", workers=2, steps=15)
     kills = [Kill(at % 2, step=at, exchange=at) for at in range(1, 14)]
