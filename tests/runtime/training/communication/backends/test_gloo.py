@@ -90,6 +90,8 @@ def test_an_abort_frees_a_blocked_collective() -> None:
             assert entered.wait(TIMEOUT_S)
             groups[0].abort("rank 1 hangs")
             assert left.wait(TIMEOUT_S), "the abort freed nobody"
+            # As its agent would. The closing barrier could otherwise fail first, for a closed connection.
+            group.abort("rank 1 hangs")
             return None
         groups.append(group)
         pending = group.all_gather_async(torch.zeros(1_000_000))
