@@ -12,7 +12,6 @@ FROZEN = (
     "distroml.runtime.datasets.formats",
     "distroml.runtime.integrations",
     "distroml.runtime.script.elastic",
-    "distroml.runtime.training.arithmetic",
     "distroml.runtime.training.frameworks",
     "distroml.runtime.training.health",
     "distroml.runtime.training.state.arithmetic_flags",

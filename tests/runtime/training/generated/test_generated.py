@@ -70,7 +70,12 @@ def faulty_runner() -> Iterator[Runner]:
 @pytest.mark.integration
 @pytest.mark.timeout(600)
 def test_generated_jobs_satisfy_their_oracles(runner: Runner) -> None:
-    verdicts = [try_job(runner, draw(seed)) for seed in SEEDS]
+    jobs = [draw(seed) for seed in SEEDS]
+    # So few seeds do not draw every release.
+    compared = next(job for job in jobs if job.release)
+    undrawn = [one for one in ARITHMETICS if all(job.release != one for job in jobs)]
+    jobs += [replace(compared, release=release) for release in undrawn]
+    verdicts = [try_job(runner, job) for job in jobs]
     if faults := [told(one) for one in verdicts if one.outcome == "fault"]:
         pytest.fail("\n\n".join(faults), pytrace=False)
     # Refusing everything would pass the above.

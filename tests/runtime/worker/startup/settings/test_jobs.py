@@ -115,4 +115,5 @@ def test_a_checkpoint_of_a_release_takes_changes(
         assert after_old.digest == after_new.digest
     # A job that began under that release may load the checkpoint again after an upgrade.
     monkeypatch.setattr(agent, "arithmetic", ARITHMETICS[release])
-    assert continued(agent, old, changed(spec, LOWER)).ranks[0].series("lr")[5] == 1e-3
+    rate = 1e-4 if ARITHMETICS[release] >= 4 else 1e-3  # earlier versions keep the saved settings
+    assert continued(agent, old, changed(spec, LOWER)).ranks[0].series("lr")[5] == rate
