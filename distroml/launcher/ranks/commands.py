@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+import re
+import zlib
+from collections.abc import Mapping, Sequence
 from string import Template
 
 from distroml.errors import InvalidSpec
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
-from distroml.runtime.script.inside.line import LAUNCHER, RUN_ID
+from distroml.runtime.script.inside.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
 from distroml.runtime.script.processes.launcher_link import Greeting, LocalRank
-from distroml.spec.frameworks.torchrun import Line
+from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
 from distroml.spec.gpus import VISIBLE_GPUS
 
 
-def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greeting:
+def greeting_for(
+    line: Line, host: Host, cluster: Cluster, python: str, cpus: Sequence[tuple[int, ...]] = ()
+) -> Greeting:
     """Return the commands and environment with which the workers start this host's ranks.
+
+    Args:
+        cpus: the CPUs of each local rank, if the ranks are bound.
 
     Raises:
         InvalidSpec: ``--virtual-local-rank`` is set, and there are fewer visible GPUs than ranks.
@@ -30,16 +38,36 @@ def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greet
         LAUNCHER: str(host.directory),
         RUN_ID: cluster.run_id,
     }
+    if port := _endpoint_port(line):
+        common[ENDPOINT_PORT] = str(port)
+    if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to
+        common["TORCHELASTIC_TIMER_FILE"] = os.devnull
     program, *words = line.command(python)
     ranks = [
         LocalRank(
             [program, *(Template(word).safe_substitute(local_rank=rank) for word in words)],
             common | (_only_gpu(rank, host.environ) if line.virtual_local_rank else {}),
+            cpus[rank] if cpus else (),
         )
         for rank in range(host.ranks)
     ]
     inherited = {name: value for name, value in host.environ.items() if name != KEY_VARIABLE}
-    return Greeting(defaults | cluster.variables | inherited, ranks, cluster.store)
+    ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
+    role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
+    return Greeting(defaults | cluster.variables | inherited, ranks, cluster.store, role)
+
+
+def _endpoint_port(line: Line) -> int:
+    """Return the port at which torchrun would have a store that a script can name itself, or 0 for a random one."""
+    if line.standalone:
+        return 0
+    if named := re.search(r":(\d+)\s*\Z", line.rdzv_endpoint):
+        return int(named[1])
+    if line.rdzv_backend != "static":
+        return C10D_PORT
+    if line.master_port is None:
+        return STATIC_PORT if line.nnodes[1] > 1 else 0
+    return line.master_port
 
 
 def _only_gpu(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:

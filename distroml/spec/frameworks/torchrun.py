@@ -16,6 +16,10 @@ from distroml.spec.frameworks.options import Given, split_options
 STDOUT: Final = 1
 STDERR: Final = 2
 MAX_PORT: Final = 65535
+STATIC_PORT: Final = 29500
+C10D_PORT: Final = 29400
+FILE_TIMER: Final = "TORCHELASTIC_ENABLE_FILE_TIMER"
+"""The variable that, if 1, makes torchrun kill ranks whose timers expire."""
 
 
 class Option(NamedTuple):

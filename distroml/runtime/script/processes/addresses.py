@@ -21,6 +21,7 @@ from distroml.runtime.script.progress.tracker import Saves
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 
 SIOCGIFADDR = 0x8915
+IPV6_ADDRESSES = "/proc/net/if_inet6"
 NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
 NCCL_FILES = ("/etc/nccl.conf", "~/.nccl.conf")
 
@@ -58,6 +59,8 @@ class Offer(Struct, frozen=True, array_like=True):
     """The ``KEY@HOST:PORT`` of this worker's file server, or an empty string if it runs none."""
     has_fallen_back: bool = False
     """Whether the rank's last script had disabled recovery in place."""
+    role: int = 0
+    """The checksum of the ``--role`` with which ``distroml-run`` was started on the rank's host."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -113,14 +116,36 @@ class RankEndpoints:
 
 
 def interface_of(host: str) -> str | None:
-    """Return the network interface whose first IPv4 address is that of ``host``, or None."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        wanted = socket.inet_aton(socket.gethostbyname(host))
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):
-                if fcntl.ioctl(probe, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24] == wanted:
-                    return name
+    """Return the network interface for which Gloo would pick the address of ``host``, or None.
+
+    Gloo picks an interface's first IPv4 address, and an IPv6 address only if there is none.
+    """
+    with contextlib.suppress(OSError):
+        ipv4 = {name: _first_ipv4(name) for _, name in socket.if_nameindex()}
+        if ":" not in host:
+            wanted = socket.inet_aton(socket.gethostbyname(host))
+            return next((name for name, address in ipv4.items() if address == wanted), None)
+        wanted = socket.inet_pton(socket.AF_INET6, host)
+        for name, addresses in _global_ipv6().items():
+            if addresses == [wanted] and not ipv4.get(name):
+                return name
     return None
+
+
+def _first_ipv4(interface: str) -> bytes:
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        return fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))[20:24]
+    return b""
+
+
+def _global_ipv6() -> dict[str, list[bytes]]:
+    """Return each interface's IPv6 addresses, except link-local and loopback ones."""
+    found: dict[str, list[bytes]] = {}
+    with open(IPV6_ADDRESSES) as table:
+        for address, _, _, scope, _, name in map(str.split, table):
+            if int(scope, 16) == 0:
+                found.setdefault(name, []).append(bytes.fromhex(address))
+    return found
 
 
 def nccl_defaults(interface: str | None) -> dict[str, str]:

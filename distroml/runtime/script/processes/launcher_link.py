@@ -6,18 +6,22 @@ streams, and hands them to its workers over a Unix socket in its private directo
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
 import socket
 import threading
+from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.runtime.script.inside.line import LAUNCHER
 from distroml.runtime.script.processes.descendants import end_all
+from distroml.runtime.script.processes.torchrun_env import of_role
 
 SOCKET: Final = "launcher.sock"
 
@@ -30,6 +34,8 @@ class LocalRank(Struct, frozen=True):
     command: list[str]
     variables: dict[str, str]
     """Environment variables that override those set by the worker."""
+    cpus: tuple[int, ...] = ()
+    """The CPUs to which ``--numa-binding`` binds the rank, if any."""
 
 
 class Greeting(Struct, frozen=True):
@@ -39,6 +45,8 @@ class Greeting(Struct, frozen=True):
     ranks: list[LocalRank]
     store: tuple[str, int] | None
     """The address at which torch's store should listen, if rank 0 is on this host."""
+    role: int = 0
+    """The checksum of this host's ``--role``."""
 
 
 class LogFiles(Struct, frozen=True):
@@ -101,7 +109,20 @@ class LauncherLink:
         """Connect to this node's launcher, if it has one."""
         return cls(os.environ[LAUNCHER]) if LAUNCHER in os.environ else None
 
+    def learn_roles(self, roles: Sequence[int], rank: int) -> None:
+        """Add the variables that depend on the roles of all ranks to the greeting."""
+        variables = of_role(roles, rank)
+        ranks = [replace(one, variables=one.variables | variables) for one in self.greeting.ranks]
+        self.greeting = replace(self.greeting, ranks=ranks)
+
     def starting(self, rank: int, local_rank: int, attempt: int) -> LogFiles:
+        """Return the log files of a script that is about to start, and bind this thread to the script's CPUs.
+
+        The script and its standby process inherit the binding, so they have it before their first import.
+        """
+        if cpus := self.greeting.ranks[local_rank].cpus:
+            with contextlib.suppress(OSError):  # a scheduler may have taken them away
+                os.sched_setaffinity(0, cpus)
         return self._ask(Starting(rank, local_rank, attempt), LogFiles)
 
     def started(self, pid: int) -> None:

@@ -89,6 +89,12 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
     }
 
 
+def of_role(roles: Sequence[int], rank: int) -> dict[str, str]:
+    """Return the variables that place a rank among those with the same role, given the roles of all ranks."""
+    own = roles[rank]
+    return {"ROLE_RANK": str(roles[:rank].count(own)), "ROLE_WORLD_SIZE": str(roles.count(own))}
+
+
 def for_recovery(*, in_place: bool) -> dict[str, str]:
     """Return default environment variables that speed up a recovery in place, if the job uses it.
 
