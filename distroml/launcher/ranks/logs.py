@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import socket
 import tempfile
 from pathlib import Path
@@ -17,6 +19,8 @@ from distroml.runtime.script.processes.launcher_link import LogFiles, Starting
 from distroml.spec.frameworks.torchrun import STDERR, STDOUT, Line
 
 DEFAULT_PREFIX: Final = "[${role_name}${local_rank}]:"
+_TEMPORARY: Final = "logs"
+"""The folder in the launcher's private directory for logs that do not outlive it."""
 _NAMES: Final = {STDOUT: "stdout.log", STDERR: "stderr.log"}
 """The log file name of each stream, keyed by its selection bit, which is also its file descriptor."""
 
@@ -32,12 +36,17 @@ class Logs:
         self._line = line
         self._tees: dict[tuple[int, int], Tee] = {}
         self._root = None if line.log_dir == os.devnull else _make_root(line, host, run_id)
+        self._is_temporary = self._root == host.directory / _TEMPORARY
+        self._folders: dict[int, Path] = {}
+        """The folder of each local rank's latest start."""
 
     def open(self, start: Starting) -> LogFiles:
         """Create the files for one start of a rank, and follow those that also go to the console."""
         if self._root is None:
             return LogFiles()
         folder = self._root / f"attempt_{start.attempt}" / str(start.local_rank)
+        self._end_earlier_start(start.local_rank)
+        self._folders[start.local_rank] = folder
         try:
             folder.mkdir(parents=True, exist_ok=True)
             stdout, stderr = (self._destination(folder, stream, start) for stream in _NAMES)
@@ -51,6 +60,16 @@ class Logs:
         for tee in list(self._tees.values()):
             tee.finish()
 
+    def _end_earlier_start(self, local_rank: int) -> None:
+        """Print the rest of a rank's last output, and remove its files if they are temporary."""
+        for stream in _NAMES:
+            if tee := self._tees.get((local_rank, stream)):
+                tee.finish()
+        if self._is_temporary and (folder := self._folders.get(local_rank)):
+            shutil.rmtree(folder, ignore_errors=True)
+            with contextlib.suppress(OSError):  # other ranks still have their files there
+                folder.parent.rmdir()
+
     def _destination(self, folder: Path, stream: int, start: Starting) -> str:
         line, rank = self._line, start.local_rank
         if not stream & _stored(line, rank):
@@ -63,12 +82,12 @@ class Logs:
         if filters:
             filtered.touch()
         if stream & _followed(line, rank):
-            if earlier := self._tees.get((rank, stream)):
-                earlier.finish()
             prefix = Template(line.log_line_prefix_template or DEFAULT_PREFIX).safe_substitute(
                 role_name=line.role, rank=start.rank, local_rank=rank, hostname=socket.gethostname()
             )
-            self._tees[rank, stream] = Tee(path, stream, prefix, filters, filtered)
+            self._tees[rank, stream] = Tee(
+                path, stream, prefix, filters, filtered, is_temporary=self._is_temporary
+            )
         return str(path)
 
 
@@ -101,7 +120,7 @@ def _make_root(line: Line, host: Host, run_id: str) -> Path:
             ) from None
     hides = any(_stored(line, rank) != _followed(line, rank) for rank in range(host.ranks))
     if not (hides or line.duplicate_stdout_filters or line.duplicate_stderr_filters):
-        return host.directory / "logs"
+        return host.directory / _TEMPORARY
     root = Path(tempfile.mkdtemp(prefix="torchelastic_"))
     say(f"the ranks' logs are in {root}")
     return root
