@@ -62,7 +62,8 @@ INTRODUCED: Final[dict[int, str]] = {
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
     "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
     "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
-    18: "a cluster at its limit of nodes forgets those that are gone before those that are drained",
+    18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
+    "and the saves of a script without steps count as progress",
 }
 
 
@@ -170,6 +171,8 @@ class Feature:
     """After a restart, only the node of rank 0 gets all shards of a script's distributed checkpoints."""
     GONE_NODES_FIRST: Final = 18
     """At the limit of nodes, a drained node that still runs is forgotten only if no node that is gone can be."""
+    SAVES_AS_PROGRESS: Final = 18
+    """A script that reports no steps has made progress if it has saved."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -386,6 +389,7 @@ FIELDS: Final[dict[str, int]] = {
     "Deletion.trees": 17,
     "ClusterState.dropped_leftovers": 17,
     "JobHealth.faulty_gpus": 17,
+    "FailGeneration.has_saved": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

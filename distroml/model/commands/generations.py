@@ -82,6 +82,8 @@ class FailGeneration(Failure, frozen=True, gc=False, kw_only=True):
     """Replaces ``Job.ruled_out``."""
     attempt: Attempt | None = None
     """The failed attempt at in-place recovery, if any; see ``Incident.attempt``."""
+    has_saved: bool = False
+    """Whether a script that reports no steps has saved in this generation, which counts as progress."""
 
 
 class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):

@@ -20,6 +20,9 @@ from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.hang import HangSettings, waits_for_data
 from distroml.runtime.coordinator.monitoring.node_clocks import on_our_clock
 
+MUTE_S = 1.5
+"""The time without a word after which a worker counts as silent; three of its pulses."""
+
 
 class Now(Struct, frozen=True, gc=False):
     """The current time, sampled once per reconciler pass."""
@@ -159,6 +162,10 @@ class FirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     """Log index of the job's last change when the generation was first seen."""
     failing_since_s: float | None = None
     """When a failed worker was first seen in this generation."""
+    outage_s: tuple[float, float] | None = None
+    """The first and last time of the latest period in which a host of a script's ranks was not heard."""
+    mute_at_s: float | None = None
+    """When the worker of a script's rank was last seen to be silent."""
     finished_since_s: float | None = None
     """When all ranks were first seen to have finished."""
     steps: int = 0
@@ -399,6 +406,8 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
         for job_id, number, step in facts.write_failures
         if job_id == job.job_id and number in numbers
     }
+    if job.spec.script is not None and job.generation is not None:
+        before = _with_silences(before, job.generation, seen, facts, now_s)
     return replace(
         before,
         status=job.status,
@@ -412,6 +421,19 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
         shards_since_s=_firsts(before.shards_since_s, durable, now_s),
         abandoned_since_s=_firsts(before.abandoned_since_s, abandoned, now_s),
     )
+
+
+def _with_silences(
+    before: FirstSeen, generation: Generation, seen: list[WorkerFact], facts: Facts, now_s: float
+) -> FirstSeen:
+    """Note the hosts and workers that are silent now, since they may explain an error that is judged later."""
+    nodes = (facts.nodes.get(member.node) for member in generation.members)
+    if any(node is not None and node.health is not Health.ALIVE for node in nodes):
+        first_s, last_s = before.outage_s or (now_s, now_s)
+        before = replace(before, outage_s=(first_s if now_s - last_s <= MUTE_S else now_s, now_s))
+    if any(fact.silent_s > MUTE_S and not has_dropped_out(fact) for fact in seen):
+        before = replace(before, mute_at_s=now_s)
+    return before
 
 
 def _first(before: float | None, holds: bool, now_s: float) -> float | None:
