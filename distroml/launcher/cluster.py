@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -41,6 +41,8 @@ class Host:
     """The launcher's private directory, readable only by this user and removed on exit."""
     ranks: int
     environ: Mapping[str, str]
+    cpus: Sequence[tuple[int, ...]] = ()
+    """The CPUs of each local rank, if the ranks are bound."""
 
 
 @dataclass(kw_only=True)

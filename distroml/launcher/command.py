@@ -13,7 +13,7 @@ from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, USAGE_EXIT, say
 from distroml.launcher.help_text import HELP
 from distroml.launcher.private_node.handle import PrivateNode
-from distroml.launcher.ranks.devices import count_ranks
+from distroml.launcher.ranks.devices import count_ranks, cpus_of_ranks
 from distroml.spec.frameworks.torchrun import Line
 
 
@@ -31,6 +31,8 @@ def main(arguments: Sequence[str]) -> int:
     try:
         signals.raise_on(line.signals_to_handle)
         options.check_program(line)
+        for notice in options.without_effect(line, os.environ):
+            say(notice)
         _share_ranks_within_a_job(line)
         return _launch_until_ended(line)
     except signals.Signalled as received:
@@ -70,7 +72,8 @@ def _forget_other_clusters() -> None:
 
 def _launch(line: Line, environ: Mapping[str, str], after: RendezvousRestart | None) -> int:
     with closing(PrivateNode(environ)) as node:
-        host = Host(node.directory, count_ranks(line.nproc_per_node), environ)
+        ranks = count_ranks(line.nproc_per_node)
+        host = Host(node.directory, ranks, environ, cpus_of_ranks(line.numa_binding, ranks))
         with closing(_cluster_for(line, host, after)) as cluster:
             # Imported only now, so that the client and the node load their modules at the same time.
             from distroml.launcher.run import Run

@@ -16,6 +16,8 @@ Ranks:
   --start-method METHOD   matters only with --run-path, where it must be spawn
   --role NAME             the ranks' ROLE_NAME (default: default)
   --virtual-local-rank    each rank has LOCAL_RANK 0 and sees only its own GPU
+  --numa-binding MODE     bind each rank to CPUs near its GPU: node, socket, exclusive
+                          or core-complex
 
 Hosts:
   --nnodes N|MIN:MAX      hosts that train; extra hosts are spares (default: 1)
@@ -58,8 +60,7 @@ Beyond torchrun:
   --insecure              allow a rendezvous without a shared key
   -h, --help              print this text
 
-Refused: --numa-binding, --print-completion, and plugins for --logs-specs and
---event-log-handler.
+Refused: --print-completion, and plugins for --logs-specs. Ignored: --event-log-handler.
 
 Exit codes: 0 all ranks succeeded, 1 a failure or signal, 2 invalid usage.
 """

@@ -34,8 +34,6 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
     for dest, (applies, why) in _limits(line).items():
         if applies:
             raise InvalidSpec(f"{line.given[dest]} is not supported{why}.")
-    if environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
-        raise InvalidSpec("TORCHELASTIC_ENABLE_FILE_TIMER is not supported; use --hang-limit.")
     _hang_limit_s(line)
     return line
 
@@ -44,17 +42,9 @@ def _limits(line: Line) -> dict[str, tuple[bool, str]]:
     """Map each partly supported option to whether its value is unsupported, and the error message's suffix."""
     is_alone = line.nnodes[1] == 1 and line.rdzv_backend == "static" and not line.standalone
     return {
-        "numa_binding": (
-            line.numa_binding is not None,
-            "; call os.sched_setaffinity in the script, or run it through numactl with --no-python",
-        ),
         "logs_specs": (
             line.logs_specs not in (None, "default"),
             " with a plugin of torchrun's agent; use --log-dir, --redirects and --tee",
-        ),
-        "event_log_handler": (
-            line.event_log_handler != "null",
-            " with a handler of torchrun's agent; the dashboard shows the run's events",
         ),
         "start_method": (
             line.run_path and line.start_method != "spawn",
@@ -63,6 +53,17 @@ def _limits(line: Line) -> dict[str, tuple[bool, str]]:
         "print_completion": (line.print_completion is not None, "; --help lists the options"),
         "node_rank": (is_alone and line.node_rank != 0, " above 0 on one host; give --nnodes too"),
     }
+
+
+def without_effect(line: Line, environ: Mapping[str, str]) -> list[str]:
+    """Return a notice for each setting that only torchrun's agent acts on, and that a script can run without."""
+    notices = []
+    if line.event_log_handler != "null":
+        option = line.given["event_log_handler"]
+        notices.append(f"{option} has no effect; the dashboard shows the run's events")
+    if environ.get(torchrun.FILE_TIMER) == "1":
+        notices.append(f"{torchrun.FILE_TIMER} has no effect; --hang-limit ends a run that hangs")
+    return notices
 
 
 def check_program(line: Line) -> None:

@@ -31,9 +31,7 @@ def test_the_help_has_every_option_of_the_installed_torchrun():
 @pytest.mark.parametrize(
     "words",
     [
-        "--numa-binding node",
         "--logs-specs mine",
-        "--event-log-handler console",
         "--start-method fork --run-path",
         "--print-completion zsh",
         "--node-rank 1",
@@ -50,9 +48,9 @@ def test_a_refusal_names_the_option(words, capfd):
 
 
 @pytest.mark.parametrize("name", ["PET_EVENT_LOG_HANDLER", "TORCHELASTIC_ENABLE_FILE_TIMER"])
-def test_a_refusal_names_the_variable(name):
-    with pytest.raises(InvalidSpec, match=f"^{name} is not supported"):
-        options.parse(["train.py"], {name: "1"})
+def test_a_setting_of_torchruns_agent_is_named_and_stops_nothing(name):
+    (notice,) = options.without_effect(options.parse(["train.py"], {name: "1"}), {name: "1"})
+    assert notice.startswith(f"{name} has no effect")
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from string import Template
 
 from distroml.errors import InvalidSpec
@@ -16,13 +16,8 @@ from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT
 from distroml.spec.gpus import VISIBLE_GPUS
 
 
-def greeting_for(
-    line: Line, host: Host, cluster: Cluster, python: str, cpus: Sequence[tuple[int, ...]] = ()
-) -> Greeting:
+def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greeting:
     """Return the commands and environment with which the workers start this host's ranks.
-
-    Args:
-        cpus: the CPUs of each local rank, if the ranks are bound.
 
     Raises:
         InvalidSpec: ``--virtual-local-rank`` is set, and there are fewer visible GPUs than ranks.
@@ -47,7 +42,7 @@ def greeting_for(
         LocalRank(
             [program, *(Template(word).safe_substitute(local_rank=rank) for word in words)],
             common | (_only_gpu(rank, host.environ) if line.virtual_local_rank else {}),
-            cpus[rank] if cpus else (),
+            host.cpus[rank] if host.cpus else (),
         )
         for rank in range(host.ranks)
     ]
