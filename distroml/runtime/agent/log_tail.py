@@ -11,6 +11,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import os
+import re
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
@@ -32,6 +33,8 @@ MAX_FILE_BYTES = 64 * 1024 * 1024
 """The size at which a log file is emptied, once it has been read completely."""
 LAST_LINES = 20
 LAST_LINE_CHARS = 300
+_NATIVE_FRAME = re.compile(r"(\[rank\d+\]: ?)?frame #\d+: ")
+"""A line of torch's C++ stack traces, which would push the error above them out of the last lines."""
 KEPT_FILES = 16
 """The number of exited workers' log files retained per run."""
 KEPT_RUNS = 64
@@ -124,7 +127,7 @@ class LogTail:
                 texts += self._end_line()
                 self._line.add(other)
         texts += self._end_line() if final and self._line.begun else self._moving_bar()
-        self._last.extend(texts)
+        self._last.extend(text for text in texts if not _NATIVE_FRAME.match(text))
         return texts
 
     def _masked(self, read: bytes, final: bool) -> str:

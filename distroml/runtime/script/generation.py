@@ -23,6 +23,7 @@ from distroml.model.reports import (
     WorkerPhase,
     is_peer_connection_error,
 )
+from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
     MAX_METRIC_NAMES,
@@ -51,6 +52,7 @@ from distroml.runtime.script.processes.orders import Orders
 from distroml.runtime.script.processes.program import Program
 from distroml.runtime.script.processes.standby import Activity
 from distroml.runtime.script.progress.failure import end_of
+from distroml.runtime.script.progress.native_output import NativeOutput
 from distroml.runtime.script.progress.observer import Observer
 from distroml.runtime.script.progress.resuming import restart_outcome
 from distroml.runtime.script.progress.status import Status
@@ -123,6 +125,9 @@ class Membership:
         self._said_outcome = ""
         self._asked_ns = 0
         self._observer: Observer | None = None
+        self._native: NativeOutput | None = before._native if before else None
+        if self._native is None and (launcher := context.manager.launcher) is not None:
+            self._native = NativeOutput(context.plan.log_path, launcher.streams[2])
         self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
         deadline.announce(self._deadline_file, None)
         context.link.meetings.join(join.generation)
@@ -206,7 +211,12 @@ class Membership:
         own_offer = replace(
             own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
         )
-        offers = self._exchange(replace(own_offer, holds_state=self._survival.holds_state))
+        role = manager.launcher.greeting.role if manager.launcher else 0
+        offers = self._exchange(
+            replace(own_offer, holds_state=self._survival.holds_state, role=role)
+        )
+        if manager.launcher:
+            manager.launcher.learn_roles([offer.role for offer in offers], join.rank)
         if keeps_files:
             list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
         failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
@@ -268,6 +278,8 @@ class Membership:
                 observer.continues(last)
         if manager.program is None:
             self.progress.save_times.start(file_time_ns())
+            if self._native is not None:
+                self._native.begin()
         if join.generation == 1 and join.rank == 0:
             self._warn_if_spread(join)
         is_restart = join.generation > 1 or self._context.plan.spec.continues is not None
@@ -465,7 +477,8 @@ class Membership:
     ) -> WorkerOutcome | Departure:
         """Classify the script's failure, and clean up its processes and working directory."""
         self._manager.folder.pause()
-        end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
+        native = self._native.read() if self._native is not None else None
+        end = end_of(exit_code, host_time(), program.error_file, observer.last_output(), native)
         self._poll(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         if reason := self._survival.kill_if_restart_needed(error):
@@ -476,8 +489,8 @@ class Membership:
             end = replace(end, error=STORE_OUTDATED)
         self._kill()
         if exit_code > 0:
-            by_itself = not is_peer_connection_error(end.error)
-            if by_itself and not reason:
+            by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
+            if by_itself and not reason and not device_error_in(end.error):
                 self._note_failure(error)
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
             self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)

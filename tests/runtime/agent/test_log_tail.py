@@ -119,6 +119,13 @@ def test_the_last_lines_are_few_and_short(output: Output) -> None:
     assert all(len(line) <= LAST_LINE_CHARS for line in output.tail.last_lines)
 
 
+def test_native_stack_frames_do_not_push_an_error_out_of_the_last_lines(output: Output) -> None:
+    frames = "".join(f"frame #{number}: c10::Error::Error\n" for number in range(LAST_LINES))
+    output.write(f"  what():  CUDA error: unknown error\n{frames}")
+    assert len(output.tail.poll()) == 1 + LAST_LINES
+    assert output.tail.last_lines == ("  what():  CUDA error: unknown error",)
+
+
 def test_one_look_takes_a_bounded_part(output: Output, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_tail, "MAX_READ_BYTES", 10)
     output.write("1234\n5678\n90\n")

@@ -6,7 +6,7 @@ backoff, mark a checkpoint corrupt, or give up.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -67,8 +67,14 @@ from distroml.runtime.coordinator.monitoring.facts import (
     workers_by_rank,
 )
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.monitoring.gpu_errors import is_out_of_restarts, named
+from distroml.runtime.coordinator.monitoring.gpu_errors import (
+    faulty_hosts,
+    host_suspects,
+    is_out_of_restarts,
+    named,
+)
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, find_hang, find_idle, find_mute
+from distroml.runtime.coordinator.scheduling.eligibility import fits_without
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
@@ -79,7 +85,7 @@ MAX_SUSPECTS = 8
 
 def evidence_of(turn: Turn, run: RunView, *, may_move: bool = False) -> list[Evidence]:
     """Collect the signs of failure in a generation and in the one that it replaces."""
-    return gather(
+    evidence = gather(
         run.job,
         run.generation,
         turn.facts,
@@ -88,6 +94,9 @@ def evidence_of(turn: Turn, run: RunView, *, may_move: bool = False) -> list[Evi
         wall_s=turn.now.wall_s,
         may_move=may_move,
     )
+    if evidence and _policy_of(turn, run.job) is RestartPolicy.EXTERNAL:
+        return scripts.with_echoes(turn, run, evidence)
+    return evidence
 
 
 def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | None:
@@ -100,6 +109,8 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     is_final = policy is RestartPolicy.EXTERNAL and scripts.refused_restart(
         policy, run.job, verdict, evidence
     )
+    if policy is RestartPolicy.EXTERNAL and scripts.awaited_news(turn, run, evidence):
+        return None
     if (verdict.echoes_only or is_final) and failing_s is not None:
         suspect = turn.survey.suspects(run.generation.members)
         # During a planned change, ranks are briefly between two generations, which is not a
@@ -118,7 +129,7 @@ def fail_when_known(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[
 
 
 def fail_generation(
-    turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evidence]
+    turn: Turn, run: RunView, verdict: Blame, evidence: Sequence[Evidence]
 ) -> list[Decision]:
     """Return the decisions for a failed generation: recover, or fail the run.
 
@@ -126,8 +137,10 @@ def fail_generation(
     """
     job, number = run.job, run.generation.number
     marks = _mark_corrupt_checkpoint(turn, run, evidence)
-    verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
-    verdict = _with_gpus(turn, run, verdict, evidence)
+    verdict = scripts.explained(turn, run, verdict) if job.spec.script else _checked(run, verdict)
+    policy = _policy_of(turn, job)
+    owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus
+    verdict = (_with_hosts_gpus if owns_hosts else _with_gpus)(turn, run, verdict, evidence)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     marks += scripts.record_restart(turn, run, ends=True)
@@ -137,9 +150,13 @@ def fail_generation(
         verdict = replace(verdict, reason=GIVEN_UP + attempt.given_up)
     reason = shortened(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = _steps_at_stake(turn, run)
-    progressed = job.made_progress(highest_step, verdict.observed_at)
+    has_saved = scripts.has_saved(turn, run)
+    saves_count = has_saved and scripts.may_count_saves(turn, job, evidence)
+    progressed = saves_count or job.made_progress(highest_step, verdict.observed_at)
     strikes = 0 if progressed else job.strikes
-    fatal = None if verdict.echoes_only else fatal_reason(job, verdict.cause, highest_step)
+    fatal = None
+    if not verdict.echoes_only:
+        fatal = fatal_reason(job, verdict.cause, highest_step, has_saved=has_saved)
     if job.spec.script is not None:
         fatal = fatal or scripts.fatal_reason(run, verdict, highest_step)
     cause = verdict.cause
@@ -147,10 +164,11 @@ def fail_generation(
         may_be_host_specific(job, cause) if fatal else is_last_chance(job, cause, strikes)
     )
     is_strike = not (blameless or is_excused)
-    if (policy := _policy_of(turn, job)) is not RestartPolicy.PROGRESS:
+    if policy is not RestartPolicy.PROGRESS:
         is_counted = policy is RestartPolicy.COUNTED
         refusal = scripts.refused_restart(policy, job, verdict, evidence)
-        if refusal and (is_strike or (is_counted and not blameless)):
+        is_failure = not blameless or cause.kind is FailureKind.GPU
+        if refusal and (is_strike or (is_counted and is_failure)):
             return [*marks, finish(run, JobStatus.FAILED, refusal, because=verdict)]
         fatal, tries_others, at_once = None, False, at_once or is_counted
     ruled_out = to_rule_out(turn, job, cause) if tries_others and is_strike else ()
@@ -172,6 +190,7 @@ def fail_generation(
         backoff_s=0.0 if at_once or progressed else _backoff_s(turn, job),
         ruled_out=ruled_out or still_ruled_out(job),
         attempt=attempt,
+        has_saved=saves_count,
     )
     return [*marks, Decision(action=command, reason=reason)]
 
@@ -208,6 +227,32 @@ def _with_gpus(turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evid
         return replace(verdict, cause=replace(cause, gpus=gpus))
     cause = replace(cause, kind=FailureKind.GPU, gpus=gpus)
     return replace(verdict, cause=cause, reason=f"{verdict.reason} (on {named(gpus[0])})")
+
+
+def _with_hosts_gpus(
+    turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evidence]
+) -> Blame:
+    """Add the GPUs that should be probed to the verdict on a script that chooses among its hosts' GPUs itself.
+
+    A host that is known to be faulty has ranks only for lack of a spare, so its further errors count as restarts.
+    """
+    cause, job = verdict.cause, run.job
+    if cause.kind not in _OF_A_PROCESS:
+        return verdict
+    failed = sorted((sign for sign in evidence if sign.of_device), key=lambda sign: sign.at)
+    known = faulty_hosts(job, turn.nodes)
+    gpus = host_suspects(run.generation, turn.nodes, [sign.node for sign in failed], known)
+    if gpus:
+        node = gpus[0].node
+        remark = f"the GPUs of node {node} are checked"
+        if not fits_without(job, turn.survey, {node, *known}):
+            remark += ", and there is no spare to replace it"
+        cause = replace(cause, kind=FailureKind.GPU, gpus=gpus)
+    elif node := next((sign.node for sign in failed if sign.node in known), ""):
+        remark = f"{known[node]}, and there was no spare to replace it"
+    else:
+        return verdict
+    return replace(verdict, cause=cause, reason=f"{verdict.reason} ({remark})")
 
 
 def suspect_gpus(run: RunView, evidence: Iterable[Evidence]) -> list[Decision]:

@@ -22,7 +22,7 @@ from distroml.model.reports import (
     WorkerPhase,
     is_peer_connection_error,
 )
-from distroml.runtime.accelerators.health.device_errors import device_error_in
+from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     ReconcilerSettings,
@@ -71,6 +71,10 @@ class Evidence(Struct, frozen=True, kw_only=True):
     fact: WorkerFact | None = None
     gpu: str = ""
     """UUID of the rank's GPU, if it has failed with a device error."""
+    of_device: bool = False
+    """Whether the rank failed with a device error, even if the job was assigned no GPU."""
+    of_network: bool = False
+    """Whether a script's echo shows a fault of the network, unless another rank's failure explains it."""
 
 
 class Blame(Struct, frozen=True, kw_only=True):
@@ -153,7 +157,7 @@ def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
     if fact is not None and has_dropped_out(fact):
         if not left:
-            return _with_gpu(scene.job, _of_worker(member, fact))
+            return _classified(scene.job, _of_worker(member, fact))
     elif scene.may_move:
         node_gone = scene.survey.gone(member, may_move=True, starting=starting)
     if node_gone is not None and node_gone.kind is FailureKind.NODE_LOST and _trains_on(scene):
@@ -177,7 +181,7 @@ def blame(
 
     Primary failures take precedence over secondary errors, then earlier ones, then lower ranks.
     """
-    root = min(evidence, key=lambda e: (e.echo, e.at, e.rank))
+    root = min(evidence, key=lambda e: (e.echo, e.of_network, e.at, e.rank))
     guilty = [e for e in evidence if e is root or not (e.echo or (e.joins and not root.joins))]
     own_fault = {e.rank for e in guilty}
     together = [e.rank for e in evidence if root.of_node and e.of_node and e.node == root.node]
@@ -297,24 +301,28 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
     )
 
 
-def _with_gpu(job: Job, evidence: Evidence) -> Evidence:
-    """Attribute the evidence to the rank's GPU if its error is a device error.
+def _classified(job: Job, evidence: Evidence) -> Evidence:
+    """Attribute the evidence to the rank's GPU or to the network, if its error names them.
 
     A device error is never secondary, even if a collective raised it, and its process cannot use the GPU again.
     """
-    fact = evidence.fact
+    fact, is_script = evidence.fact, job.spec.script is not None
     assert fact is not None
-    gpu = gpu_of(job, evidence.rank, fact.generation)
-    error = device_error_in(_error_output(fact)) if gpu else None
-    if error is None:
-        return evidence
-    return replace(
-        evidence,
-        gpu=gpu,
-        description=f"failed: {error}",
-        echo=False,
-        culprit=Culprit(evidence.node, fact.worker),
-    )
+    gpu, output = gpu_of(job, evidence.rank, fact.generation), _error_output(fact)
+    if (gpu or is_script) and (error := device_error_in(output)):
+        return replace(
+            evidence,
+            gpu=gpu,
+            of_device=True,
+            description=f"failed: {error}",
+            echo=False,
+            culprit=Culprit(evidence.node, fact.worker) if gpu else evidence.culprit,
+        )
+    if fact.program_end is not None:
+        is_of_network = network_error_in(output) is not None
+    else:  # a script that recovers in place waits instead of failing
+        is_of_network = is_script and evidence.echo
+    return replace(evidence, echo=True, of_network=True) if is_of_network else evidence
 
 
 def gpu_of(job: Job, rank: int, number: int) -> str:
@@ -325,7 +333,7 @@ def gpu_of(job: Job, rank: int, number: int) -> str:
 
 
 def _error_output(fact: WorkerFact) -> str:
-    """Return the error output of a failed worker that should be searched for device errors."""
+    """Return the error output of a failed worker that should be searched for errors of devices and networks."""
     if fact.failure is not None:
         chain = (line for line in fact.failure.traceback.splitlines() if not line[:1].isspace())
         return "\n".join((fact.failure.error, *chain))

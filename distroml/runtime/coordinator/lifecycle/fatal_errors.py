@@ -9,6 +9,7 @@ tried first.
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -19,7 +20,9 @@ from distroml.model.datasets.task_jobs import REFUSED_EXIT, is_dataset_job
 from distroml.spec.gpus import OTHER_KERNELS
 
 MAX_SAME_IN_A_ROW = 3
-"""The number of consecutive identical errors that fails a run, even if it made progress in between."""
+"""The number of consecutive identical errors that fails a run, even if it made a little progress in between."""
+MUCH_PROGRESS_STEPS = 10
+"""The number of new steps after which an error is a new one, and not the same again."""
 COMPARED_CHARACTERS = 800
 """How much of two errors is compared; long ones are truncated in the log, at varying points."""
 
@@ -70,12 +73,15 @@ _CHANGING = (
 """Substitutions for the parts of an error message that vary between occurrences."""
 
 
-def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
+def fatal_reason(
+    job: Job, cause: Cause, highest_step: int, *, has_saved: bool = False
+) -> str | None:
     """Return the error and why no retry can help, or None if a retry might.
 
     Args:
         cause: the root cause of the failure, not a secondary error.
         highest_step: the highest step that any rank has completed.
+        has_saved: whether a script that reports no steps has saved since the last failure.
     """
     error = cause.error
     if cause.kind is not FailureKind.ERROR or not error or not cause.traceback:
@@ -89,11 +95,11 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
         # A DataLoader re-raises the error with another message; the last match names the file.
         original = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
         return f"{_quoted(replace(cause, error=original))}; no retry can help"
-    if _is_transient(cause):
+    if _is_transient(cause) or has_saved:
         return None
     if _has_come_before(job, cause, highest_step):
         return f"{_quoted(cause)}; it failed twice at step {cause.step} with the same error, so no retry can help"
-    if _keeps_coming(job, cause):
+    if _keeps_coming(job, cause, highest_step):
         return (
             f"{_quoted(cause)}; it failed {MAX_SAME_IN_A_ROW} times in a row with the same error, "
             "so no retry can help"
@@ -129,17 +135,18 @@ def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
     return False
 
 
-def _keeps_coming(job: Job, cause: Cause) -> bool:
-    """Return whether the last ``MAX_SAME_IN_A_ROW`` failures had this error, at any steps.
+def _keeps_coming(job: Job, cause: Cause, highest_step: int) -> bool:
+    """Return whether the last ``MAX_SAME_IN_A_ROW`` failures had this error, with little progress between them.
 
-    Survivors may complete a step each time before a replacement fails, so progress alone does not show a way out.
+    Survivors may complete a step each time before a replacement fails, so a few steps do not show a way out.
     """
-    failures = [
-        incident.cause for incident in job.incidents if incident.cause.kind not in BLAMELESS
-    ]
+    failures = [incident for incident in job.incidents if incident.cause.kind not in BLAMELESS]
     last = failures[1 - MAX_SAME_IN_A_ROW :]
+    steps = (*(incident.highest_step for incident in last), highest_step)
+    if any(after - before >= MUCH_PROGRESS_STEPS for before, after in pairwise(steps)):
+        return False
     return len(last) == MAX_SAME_IN_A_ROW - 1 and all(
-        are_the_same(earlier, cause) and not _is_transient(earlier) for earlier in last
+        are_the_same(earlier.cause, cause) and not _is_transient(earlier.cause) for earlier in last
     )
 
 

@@ -47,7 +47,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     sighting_of,
     workers_of,
 )
-from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_probe
+from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_host_probe, awaited_probe
 from distroml.runtime.coordinator.scheduling.backfill import ending_s, may_backfill, time_left_s
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
@@ -104,7 +104,7 @@ def request_of(
         prepared=tuple(
             member.node for member, fact in processes if not _keeps_its_place(job, fact)
         ),
-        held=_held(job, facts, now, settings, processes) if recovering else "",
+        held=_held(job, facts, now, settings, processes, seen) if recovering else "",
         held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
         gpus=takes_gpus(job.spec),
@@ -244,7 +244,9 @@ def _has_state(fact: WorkerFact) -> bool:
     return fact.has_state or fact.phase in _AT_WORK
 
 
-def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, processes: _Left) -> str:
+def _held(
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, processes: _Left, seen: Survey
+) -> str:
     """Return why a recovering job must wait even if slots are free, or an empty string."""
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s
     if waited_s < job.backoff_s:
@@ -252,7 +254,7 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, proces
     awaited = _awaited(job, facts, now, settings, _survivors_step(processes))
     if awaited is not None:
         return f"checkpoint of step {awaited} is being committed"
-    return awaited_probe(job)
+    return awaited_probe(job) or awaited_host_probe(job, seen.basis.nodes, now.wall_s)
 
 
 def _held_if_short(

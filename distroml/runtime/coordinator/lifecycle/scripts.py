@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from distroml.common.text.shortening import shortened
 from distroml.consensus import restarts
-from distroml.model import BLAMELESS, FailureKind, Job
+from distroml.model import BLAMELESS, FailureKind, Job, Member
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.jobs.incidents import Attempt
@@ -20,7 +19,6 @@ from distroml.model.reports import (
     GIVEN_UP,
     MISCONFIGURED_EXIT,
     STORE_OUTDATED,
-    ProgramEnd,
     WorkerFact,
     WorkerOutcome,
     WorkerPhase,
@@ -33,7 +31,13 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     ranks_text,
     signal_name,
 )
-from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
+from distroml.runtime.coordinator.monitoring.facts import (
+    FirstSeen,
+    RestartPolicy,
+    has_dropped_out,
+    sighting_of,
+)
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
 from distroml.spec import JobSpec
 
@@ -46,9 +50,18 @@ _KILLS: Final = frozenset({"SIGKILL", "SIGTERM", "SIGHUP"})
 """Signals that come from outside. A process raises SIGSEGV, SIGABRT and the like by itself."""
 _SHELL_OFFSET: Final = 128
 """The offset that a shell adds to a fatal signal's number to form its own exit code."""
-_COLLECTIVE_TIMEOUT: Final = re.compile(
-    r"Timed out waiting \d+ms for (send|recv) operation|collective operation timeout"
-)
+OUTAGE_S: Final = 2.0
+"""How long a host must have been suspect to explain an error. A busy host is suspect for a moment."""
+EXIT_S: Final = 10.0
+"""The time that a script may take from its error to its exit."""
+HOST_WAIT_S: Final = 660.0
+"""The longest wait for a silent host. The longest node timeout ends it sooner."""
+WORKER_WAIT_S: Final = 60.0
+"""The longest wait for a silent worker on a host that reports."""
+CATCH_UP_S: Final = 1.5
+"""The time that a host or worker gets after a silence to notice and report what has happened."""
+MAX_SAVED_RESTARTS: Final = 200
+"""The number of restarts after which saves alone no longer count as progress; the script may never load them."""
 _LEFT_EARLY = (
     "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
     "every collective: look for an exit or return that only some of them reach"
@@ -60,8 +73,10 @@ def holds_state(fact: WorkerFact) -> bool:
     return fact.marks.holds_state and fact.program_end is None
 
 
-def explained(run: RunView, verdict: Blame) -> Blame:
-    """If ranks failed only because a peer exited early with success, blame that peer."""
+def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
+    """If ranks failed only because a host was silent or a peer exited early with success, say so."""
+    if verdict.echoes_only and _is_in_outage(turn, run, verdict.observed_at):
+        return replace(verdict, reason=f"{verdict.reason} (while a host was silent)")
     done = sorted(
         rank
         for rank, fact in run.ranks.items()
@@ -104,30 +119,107 @@ def fatal_reason(run: RunView, verdict: Blame, highest_step: int) -> str | None:
     return None
 
 
+def with_echoes(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[Evidence]:
+    """Mark the scripts' errors as secondary if a failure from outside or a silent host explains them.
+
+    The peers of a lost rank may fail with any error, and may be reported first.
+    """
+    is_explained = any(map(_is_external, evidence))
+    return [
+        replace(sign, echo=True, of_network=True)
+        if not _is_external(sign) and (is_explained or _is_in_outage(turn, run, sign.at))
+        else sign
+        for sign in evidence
+    ]
+
+
+def _is_in_outage(turn: Turn, run: RunView, at: float) -> bool:
+    """Return whether a host of the generation was silent when a script failed at Unix time ``at``."""
+    first_s, last_s = sighting_of(run.job, turn.facts).outage_s or (0.0, 0.0)
+    failed_s = turn.now.monotonic_s - (turn.now.wall_s - at)
+    return last_s - first_s >= OUTAGE_S and last_s >= failed_s - EXIT_S
+
+
+def awaited_news(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> str:
+    """Return what could still change whether a failure is the script's own; empty if it can be judged."""
+    seen, now_s = sighting_of(run.job, turn.facts), turn.now.monotonic_s
+    if seen.failing_since_s is None or any(map(_is_external, evidence)):
+        return ""
+    waited_s = now_s - seen.failing_since_s
+    views = (turn.survey.views.get(member.node) for member in run.generation.members)
+    if any(view and view.health is not Health.ALIVE for view in views) and waited_s < HOST_WAIT_S:
+        return "a silent host"
+    others = {
+        member: fact
+        for member in run.generation.members
+        if (fact := run.ranks.get(member.rank)) and not (fact.outcome or has_dropped_out(fact))
+    }
+    if waited_s < WORKER_WAIT_S and others and _is_behind(turn, seen, others, waited_s):
+        return "a word from every other rank"
+    if others and waited_s < EXIT_S and all(sign.of_network for sign in evidence):
+        return "the error of a script that is still exiting"
+    return ""
+
+
+def _is_behind(
+    turn: Turn, seen: FirstSeen, ranks: Mapping[Member, WorkerFact], waited_s: float
+) -> bool:
+    """Return whether any of ``ranks`` may have failed too, although its last report does not show that."""
+    silences = (seen.mute_at_s, seen.outage_s[1] if seen.outage_s else None)
+    if any(at_s is not None and turn.now.monotonic_s - at_s < CATCH_UP_S for at_s in silences):
+        return True
+    return any(
+        (heard_at := turn.facts.nodes[member.node].heard_at) is not None
+        and turn.now.wall_s - heard_at + fact.silent_s > waited_s
+        for member, fact in ranks.items()
+    )
+
+
 def refused_restart(
-    policy: RestartPolicy, job: Job, verdict: Blame, evidence: Iterable[Evidence]
+    policy: RestartPolicy, job: Job, verdict: Blame, evidence: Sequence[Evidence]
 ) -> str | None:
     """Return why a policy of ``distroml-run`` allows no further restart, or None if it allows one."""
     if policy is RestartPolicy.COUNTED:
         if job.restarts < job.spec.max_restarts:
             return None
         return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
-    # Peers of a lost rank may fail with any error, and may be reported first.
     is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
-    return verdict.reason if is_own and not any(map(_is_external, evidence)) else None
+    is_network = verdict.echoes_only and all(sign.of_network for sign in evidence)
+    return (
+        verdict.reason if is_own and not (is_network or any(map(_is_external, evidence))) else None
+    )
 
 
 def _is_external(evidence: Evidence) -> bool:
-    """Return whether a rank failed for a reason outside its own script."""
+    """Return whether a rank failed for a reason outside its own script, and not because of another rank."""
     if evidence.fact is None or evidence.fact.program_end is None:
         return not evidence.echo  # its host or worker is gone
     end = evidence.fact.program_end
-    return end.error == STORE_OUTDATED or _was_killed_or_kept_waiting(end)
-
-
-def _was_killed_or_kept_waiting(end: ProgramEnd) -> bool:
     code = _SHELL_OFFSET - end.exit_code if end.exit_code > _SHELL_OFFSET else end.exit_code
-    return (code < 0 and signal_name(code) in _KILLS) or bool(_COLLECTIVE_TIMEOUT.search(end.error))
+    was_killed = code < 0 and signal_name(code) in _KILLS
+    return was_killed or evidence.of_device or end.error == STORE_OUTDATED
+
+
+def has_saved(turn: Turn, run: RunView) -> bool:
+    """Return whether a script that reports no steps has saved in this generation, its only sign of progress."""
+    if run.job.highest_step > 0 or any(fact.step > 0 for fact in run.ranks.values()):
+        return False
+    saved_at = (
+        fact.script.save.modified_ns / 1e9 + turn.facts.nodes[member.node].behind_s
+        for member in run.generation.members
+        if (fact := run.ranks.get(member.rank)) and fact.script and fact.script.save
+    )
+    return any(at > run.generation.formed_at for at in saved_at)
+
+
+def may_count_saves(turn: Turn, job: Job, evidence: Sequence[Evidence]) -> bool:
+    """Return whether saves may reset the count of restarts without progress.
+
+    They do not after a script's own error, since it may write a file and fail at once in every start.
+    """
+    is_outside = any(map(_is_external, evidence)) or all(sign.of_network for sign in evidence)
+    is_known = turn.level >= Feature.SAVES_AS_PROGRESS
+    return is_known and is_outside and job.restarts < MAX_SAVED_RESTARTS
 
 
 def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:

@@ -6,17 +6,19 @@ replicated state, so a new leader continues where the last one stopped.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
-from distroml.model import Incident, Job, Node
+from distroml.model import GONE, FailureKind, Generation, Incident, Job, Node
 from distroml.model.commands.gpu_health import SettleGpuError
 from distroml.model.jobs.incidents import SuspectedGpu, would_strike
-from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.gpus import MAX_GPUS, Gpu, GpuState
 from distroml.model.nodes.node import find_gpu
 
 PROBE_WAIT_S: Final = 900.0
 """How long an incident waits for a probe, as when its node is down."""
+HOST_PROBE_WAIT_S: Final = 300.0
+"""How long a script that would use the same GPUs again waits for their probes."""
 MAX_UNSETTLED: Final = 2
 """The number of unsettled incidents that blocks a restart, since errors may outpace the probes."""
 
@@ -68,6 +70,68 @@ def awaited_probe(job: Job) -> str:
     if job.strikes + at_stake > job.spec.max_restarts:
         return f"{probed}; it restarts only if that is at fault, since it has no restart left"
     return probed if len(unsettled) >= MAX_UNSETTLED else ""
+
+
+def awaited_host_probe(job: Job, nodes: Mapping[str, Node], wall_s: float) -> str:
+    """Return why a script without assigned GPUs must wait for the probes of a host, or an empty string.
+
+    Such a script cannot be kept off a suspect GPU, and the result decides whether a spare replaces the host.
+    """
+    last = job.incidents[-1] if job.incidents and _chooses_gpus(job) else None
+    if last is None or not last.awaits_probe or wall_s - last.decided_at >= HOST_PROBE_WAIT_S:
+        return ""
+    node = nodes.get(last.cause.gpus[0].node)
+    is_up = node is not None and node.status not in GONE
+    return f"the GPUs of node {last.cause.gpus[0].node} are being probed" if is_up else ""
+
+
+def host_suspects(
+    generation: Generation, nodes: Mapping[str, Node], failed: Sequence[str], known: Container[str]
+) -> tuple[SuspectedGpu, ...]:
+    """Return the GPUs that may have ended a generation whose ranks were assigned none.
+
+    These are the GPUs that the driver condemned while it ran, since a lost GPU may show as any error on any rank.
+    Otherwise they are all GPUs of the first host with a device error.
+
+    Args:
+        failed: the hosts with a device error, earliest first.
+        known: the hosts that are known to be faulty.
+    """
+    hosts = dict.fromkeys(member.node for member in generation.members)
+    gpus = [
+        (name, gpu)
+        for name in hosts
+        if name in nodes and name not in known
+        for gpu in nodes[name].gpus or ()
+    ]
+    suspects = [
+        (name, gpu)
+        for name, gpu in gpus
+        if _is_faulty(gpu) and gpu.changed_at >= generation.formed_at
+    ] or [(name, gpu) for name, gpu in gpus if name in failed[:1]]
+    return tuple(
+        SuspectedGpu(node=name, uuid=gpu.uuid, index=gpu.device.index)
+        for name, gpu in suspects[:MAX_GPUS]
+    )
+
+
+def faulty_hosts(job: Job, nodes: Mapping[str, Node]) -> dict[str, str]:
+    """Return the hosts on which a script without assigned GPUs has met a faulty one, with the findings."""
+    return {
+        suspect.node: f"{named(suspect)} is {'gone' if gpu.missing else 'quarantined'}"
+        for incident in (job.incidents if _chooses_gpus(job) else ())
+        if incident.cause.kind is FailureKind.GPU
+        for suspect in incident.cause.gpus
+        if (gpu := find_gpu(nodes, suspect.node, suspect.uuid)) and _is_faulty(gpu)
+    }
+
+
+def _chooses_gpus(job: Job) -> bool:
+    return job.spec.script is not None and not job.spec.is_given_gpus
+
+
+def _is_faulty(gpu: Gpu) -> bool:
+    return gpu.missing or gpu.state is GpuState.QUARANTINED
 
 
 def is_out_of_restarts(job: Job) -> bool:

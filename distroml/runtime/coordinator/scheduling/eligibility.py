@@ -17,6 +17,7 @@ from distroml.model.nodes.inventory import EXTRAS, PODMAN, TORCH, TORCH_FOR_ADAP
 from distroml.model.nodes.locations import location_of
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
+from distroml.runtime.coordinator.monitoring.gpu_errors import faulty_hosts
 from distroml.runtime.coordinator.scheduling.needs import (
     Barred,
     Needs,
@@ -53,6 +54,8 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
     barred = survey.barred[key]
     if survey.marked:
         barred = _with_failing(job, survey, _with_faulty(job, survey, barred), own)
+    if job.incidents:
+        barred = _with_faulty_gpus(job, survey, barred)
     if not job.ruled_out or not patient:
         return barred
     nodes = barred.nodes | frozenset(job.ruled_out)
@@ -78,6 +81,18 @@ def _with_faulty(job: Job, survey: Survey, barred: Barred) -> Barred:
         return barred
     why = _SET_ASIDE.format(named(faulty))
     return Barred(nodes, "; ".join(filter(None, (why, barred.why))))
+
+
+def _with_faulty_gpus(job: Job, survey: Survey, barred: Barred) -> Barred:
+    """Add the hosts whose faulty GPU a script would use again to ``barred``, unless it would no longer fit.
+
+    Without a spare it tries the host again, since a new process often gets past a memory error.
+    """
+    faulty = faulty_hosts(job, survey.basis.nodes)
+    nodes = barred.nodes.union(faulty)
+    if not faulty or not fits_without(job, survey, nodes):
+        return barred
+    return Barred(nodes, "; ".join(filter(None, (*faulty.values(), barred.why))))
 
 
 def _with_failing(job: Job, survey: Survey, barred: Barred, own: Set[str]) -> Barred:

@@ -131,6 +131,13 @@ def test_the_same_error_three_times_in_a_row_ends_a_run_that_completes_steps_in_
     )
 
 
+def test_an_error_that_recurs_only_after_much_progress_is_not_the_same_again() -> None:
+    scene = running()
+    for step in (300, 600, 900, 1200):
+        again(scene, "ValueError: a sample could not be decoded", step=step)
+    assert scene.job().status is JobStatus.RUNNING
+
+
 def test_another_failure_in_between_begins_a_new_row() -> None:
     scene = running()
     for number, error in enumerate(("KeyError: 1", "KeyError: 1", "KeyError: 2") * 2):
