@@ -17,15 +17,15 @@ _STANDARD = os.path.dirname(os.__file__) + os.sep
 _DISTROML = os.path.normpath(os.path.join(_HERE, "..", "..", "..")) + os.sep
 
 
-def _load_rule() -> ModuleType:
-    """Load ``runtime.control.worker_side.libraries`` by its path, since this interpreter may be unable to import DistroML."""
-    path = os.path.join(_DISTROML, "runtime", "control", "worker_side", "libraries.py")
-    module = type(sys)(f"{__package__}.libraries")
+def load_alone(*parts: str) -> ModuleType:
+    """Load a module by its path below ``runtime``, since this interpreter may be unable to import DistroML."""
+    path = os.path.join(_DISTROML, "runtime", *parts)
+    module = type(sys)(f"{__package__}.{os.path.splitext(parts[-1])[0]}")
     SourceFileLoader(module.__name__, path).exec_module(module)
     return module
 
 
-_rule = _load_rule()
+_rule = load_alone("control", "worker_side", "libraries.py")
 _is_standard = _rule.is_standard
 _classifying: list[int] = []
 """The threads that are in ``is_library``."""

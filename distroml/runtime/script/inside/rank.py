@@ -5,7 +5,9 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextlib
+import functools
 import gc
+import json
 import os
 import sys
 import time
@@ -14,6 +16,7 @@ from . import launchers, stacks
 from .imports import Imports, wrap
 from .in_place import loading
 from .line import (
+    AMONG_SURVIVORS,
     CAUGHT_UP,
     DIRECTORY,
     DRILL,
@@ -26,11 +29,13 @@ from .line import (
     JOINS,
     LAUNCHER,
     ORIGINALS,
+    RESTART,
     Line,
     is_under_torchrun,
 )
 from .workdir import renames
 from .workdir.boundaries import Boundaries
+from .workdir.resume_option import ResumeOption
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,6 +46,7 @@ if TYPE_CHECKING:
     from .gate import Gate
     from .in_place.originals import Guard
     from .workdir.checkpoint_calls import CheckpointCalls
+    from .workdir.unread_saves import UnreadSaves
 
 MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
 """The length limits that let an escaped reason and its advice fit into one line of the pipe."""
@@ -107,6 +113,8 @@ class Rank:
         self._trainer: tuple[int, int] | None = None
         """The pid and thread id that made the latest optimizer step."""
         self._guard: Guard | None = None
+        self._unread: UnreadSaves | None = None
+        self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
         self._unreported_steps: list[tuple[float, int | None, int]] = []
@@ -127,6 +135,8 @@ class Rank:
         imports.after(
             "safetensors.torch", lambda module: wrap(module, "save_file", self._writes_natively)
         )
+        if LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ):
+            self._watch_restart(imports)
         imports.after(
             "torch.distributed.distributed_c10d",
             lambda module: wrap(module, "init_process_group", self._meet),
@@ -154,6 +164,8 @@ class Rank:
         undo.
         """
         self._boundaries.begin_journal()
+        if self._resume_option is not None and RESTART in os.environ:
+            self._guard_unread_saves(directory, self._resume_option)
         if began_ns := os.environ.get(JOINS):
             from .in_place.originals import Guard, Originals
 
@@ -173,6 +185,48 @@ class Rank:
             )
             sys.addaudithook(self._guard.on_event)
 
+    def _watch_restart(self, imports: Imports) -> None:
+        """Hook what the guard of unread saves cannot learn from audit events."""
+
+        def reads(load: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+            result = load(*arguments, **named)
+            if self._unread is not None:
+                self._unread.reads(arguments[0] if arguments else named.get("filename"))
+            return result
+
+        def opens_hdf5(
+            opens: Callable[..., Any], name: Any, mode: str, *more: Any, **named: Any
+        ) -> Any:
+            self._wait("opens an HDF5 file")
+            if self._unread is not None and mode == "w":
+                self._unread.rewrites(name, is_save=True)
+            elif self._unread is not None:
+                self._unread.reads(name)
+            return opens(name, mode, *more, **named)
+
+        self._resume_option = ResumeOption(imports)
+        for module, name, around in (
+            ("safetensors.torch", "load_file", reads),
+            ("safetensors.numpy", "load_file", reads),
+            ("safetensors.numpy", "save_file", self._writes_natively),
+            ("h5py._hl.files", "make_fid", opens_hdf5),
+        ):
+            imports.after(module, functools.partial(wrap, name=name, around=around))
+        imports.after(
+            "torch.jit._script",
+            lambda module: wrap(module.RecursiveScriptModule, "save", self._writes_natively),
+        )
+
+    def _guard_unread_saves(self, directory: str, option: ResumeOption) -> None:
+        from .workdir.unread_saves import UnreadSaves
+
+        folder, orders = self._boundaries.working_directory(), json.loads(os.environ[RESTART])
+        self._unread = UnreadSaves(directory, folder, orders, self._line, option.advice)
+        if JOINS in os.environ or AMONG_SURVIVORS in os.environ:
+            self._unread.resumes_from_memory()
+            self._unread.is_paused = JOINS in os.environ  # what its setup changes is put back
+        sys.addaudithook(self._unread.on_event)
+
     def caught_up(self) -> None:
         if self._has_caught_up or IN_PLACE not in os.environ:
             return
@@ -180,6 +234,8 @@ class Rank:
         if self._guard is not None:
             os.environ.pop(JOINS, None)
             self._guard.end()
+            if self._unread is not None:
+                self._unread.is_paused = False
         self._boundaries.watch_saves()
         self._line.tell("CaughtUp", self._own_step())
 
@@ -227,6 +283,8 @@ class Rank:
         self._line.tell("InMemory", 0)
 
     def loop_resumes(self, step: int) -> None:
+        if self._unread is not None and step:
+            self._unread.resumes_from_memory()
         self._line.tell("Counted", time.monotonic(), step, False)
         self._boundaries.watch_saves()
 
@@ -312,6 +370,9 @@ class Rank:
 
     def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
+        self._wait(f"calls {save.__name__}")  # the guards begin with the release
+        if self._unread is not None:
+            self._unread.rewrites(path, is_save=True)
         if self._guard is not None:
             self._guard.rewrites(path)
         self._boundaries.writes(path)
@@ -348,6 +409,8 @@ class Rank:
             if self._is_saving:
                 self._is_saving = False
                 self._line.tell("SaveEnds", time.time_ns())
+            if self._unread is not None:
+                self._unread.stepped()
             self._tell_step(_steps_of(optimizer) if is_first else None)
             self._boundaries.pass_one()
         self._stepped.add(id(optimizer))

@@ -24,6 +24,7 @@ from distroml.runtime.script.processes.on_restart import restart_arguments
 from distroml.runtime.script.processes.program import Launch, Program
 from distroml.runtime.script.processes.same_path import SamePath, View
 from distroml.runtime.script.processes.standby import Activity, StandbySlot
+from distroml.runtime.script.progress.kept_saves import KeptSaves
 from distroml.runtime.workspace.external.folder import ExternalFolder
 from distroml.runtime.workspace.provisioning import stack_for
 from distroml.runtime.workspace.secrets import secrets_of
@@ -66,6 +67,9 @@ class ProcessManager:
         self.has_fallen_back = False
         """Whether the worker's last script could not recover in place, although the job requests that."""
         self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
+        self._kept_saves: KeptSaves | None = None
+        if self.launcher is not None and isinstance(self.folder, ExternalFolder):
+            self._kept_saves = KeptSaves(self.folder.history, self.launcher.streams[2])
         lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
         self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
@@ -145,6 +149,10 @@ class ProcessManager:
             say(f"distroml: on_restart adds {description}")
         self.program = prepared or Program(launch, self._root)
         joining = {line.JOINS: str(time.time_ns())} if joins else {}
+        if self._kept_saves is not None:
+            self.program.pipe.listener = self._kept_saves.hear
+            if restarts:
+                joining |= self._kept_saves.variables(self._plan.run_id, join.generation)
         if self.launcher is not None:
             late = torchrun_env.as_under_torchrun(late)
             files = self.launcher.starting(join.rank, join.local_rank, join.generation - 1)
@@ -194,6 +202,8 @@ class ProcessManager:
         end_all(but_for=self.standby.pids)
         program, self.program, self._terminated_all = self.program, None, False
         if program is not None:
+            if self._kept_saves is not None:
+                self._kept_saves.end(program.pipe)
             program.close()
             if not program.has_caught_up:
                 self._originals.put_back()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -149,6 +150,26 @@ class Counted(_News, frozen=True):
     has_stepped: bool
 
 
+class StartsOver(_News, frozen=True):
+    """Whether the start that began at ``began_ns`` has made its first step without reading one of the run's saves."""
+
+    began_ns: Annotated[int, Meta(ge=0, lt=2**62)]
+    is_over: bool
+
+
+class Notice(_News, frozen=True):
+    """A message for the terminal of ``distroml-run``. One that is not due waits for ``NoticeIsDue`` or the script's end."""
+
+    text: str
+    is_due: bool
+
+
+class NoticeIsDue(_News, frozen=True):
+    """The waiting notices are to be printed now, or else dropped."""
+
+    is_due: bool
+
+
 News = (
     Started
     | Waits
@@ -169,6 +190,9 @@ News = (
     | ElasticLoop
     | InMemory
     | Counted
+    | StartsOver
+    | Notice
+    | NoticeIsDue
 )
 _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 
@@ -183,6 +207,8 @@ class ProgressPipe:
         with contextlib.suppress(OSError):
             fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         self._rest = b""
+        self.listener: Callable[[News], None] = lambda message: None
+        """A callback that sees each message as it is read."""
 
     def read(self) -> list[News]:
         """Return the messages received since the last call, skipping malformed ones."""
@@ -196,6 +222,8 @@ class ProgressPipe:
         for line in lines:
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
                 messages.append(_decoder.decode(line))
+        for message in messages:
+            self.listener(message)
         return messages
 
     def close(self) -> None:

@@ -13,6 +13,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.workspace.external import journals
+from distroml.runtime.workspace.external.history import History
 from distroml.runtime.workspace.external.unfinished import unfinished_saves
 from distroml.runtime.workspace.workdir.backup.stored import StoredFile
 from distroml.runtime.workspace.workdir.detection import names
@@ -20,8 +21,6 @@ from distroml.runtime.workspace.workdir.interface import WorkingDirectory
 from distroml.runtime.workspace.workdir.layout import Check, RunDirectory
 from distroml.runtime.workspace.workdir.restoring import Restart
 from distroml.spec import JobSpec
-
-SET_ASIDE = ".set-aside"
 
 
 class ExternalFolder(WorkingDirectory):
@@ -38,7 +37,8 @@ class ExternalFolder(WorkingDirectory):
             originals = path / f".distroml-{plan.run_id}-{zlib.crc32(plan.node.encode()):08x}"
         super().__init__(link, path, originals)
         self._stored: list[StoredFile] = []
-        for directory in (self._run.files, self._run.journals):
+        self.history = History()
+        for directory in (self._run.files, self._run.journals, self._run.reads):
             directory.mkdir(parents=True, exist_ok=True)
         settings = {"folder": os.path.realpath(path), "originals": os.path.realpath(originals)}
         following = self._run.external.with_suffix(f".{plan.worker}")
@@ -54,16 +54,22 @@ class ExternalFolder(WorkingDirectory):
         """
         self._check_job()
         if join.generation == 1:
+            self.history.begin_run()
             return
         # The folder may be shared. All nodes must stop writing before any inspects it, and all inspections must finish
         # before any script starts.
-        self.saved = self._meet(check, quiet=int(bool(self.stored_files()))) == [1]
+        known = self.history.offer(join.generation)
+        saved, *agreed = self._meet(check, quiet=int(bool(self.stored_files())), **known)
+        self.saved = bool(saved)
+        self.history.adopt(join.generation, *agreed)
         if join.local_rank == 0:
             if not restart.survivors:  # survivors finish the save when they repeat its step
                 written = journals.read(self._run.journals)
                 for path, why in unfinished_saves(self.path, written).items():
                     outcome = self._set_aside(path, join.generation)
                     say(f"distroml: {path} may be half written: {why}. {outcome}")
+                for reads in self._run.reads.glob("*"):
+                    reads.unlink(missing_ok=True)
             for journal in self._run.journals.iterdir():
                 journal.unlink(missing_ok=True)
         self._meet(check, ready=0)
@@ -101,7 +107,7 @@ class ExternalFolder(WorkingDirectory):
         """Move an unfinished save to ``.set-aside`` if configured; return a log sentence with the outcome."""
         if not self._plan.script_dir_set_aside:
             return "It is left as it is; distroml-run --set-aside would move it away."
-        target = Path(SET_ASIDE, self._plan.run_id, str(generation - 1), path)
+        target = Path(names.SET_ASIDE, self._plan.run_id, str(generation - 1), path)
         try:
             (self.path / target).parent.mkdir(parents=True, exist_ok=True)
             (self.path / path).rename(self.path / target)

@@ -15,7 +15,10 @@ class Written(Struct, array_like=True):
     """The files and directories that one or more script processes wrote recently."""
 
     files: dict[str, int] = {}
-    """Each written file's modification time as of the next step, by relative path; 0 if no step has followed."""
+    """Each written file's modification time as of the next step, by relative path; 0 if no step has followed.
+
+    A save outside of the folder has an absolute path.
+    """
     directories: dict[str, bool] = {}
     """The numbered directories that were made since the last step, each with whether it was the first of its series."""
     event_files: list[str] = []

@@ -23,7 +23,10 @@ def unfinished_saves(folder: Path, written: Written) -> dict[str, str]:
     truncated = [
         path
         for path in written.files
-        if names.suggests_state(path) and names.may_be_save(path) and _is_truncated(folder / path)
+        if not os.path.isabs(path)
+        and names.suggests_state(path)
+        and names.may_be_save(path)
+        and _is_truncated(folder / path)
     ]
     reasons = {}
     for path, is_first in written.directories.items():

@@ -63,6 +63,8 @@ class RunDirectory:
         """The settings file that exists only if scripts run in the node's ``script_dir``."""
         self.journals = self.keeping / "journals"
         """Each process's journal of what it wrote to an external working directory."""
+        self.reads = self.keeping / "reads"
+        """Each process's record of the saves that it has read from an external working directory since a restart."""
         self.only_copy = self.keeping / "only-copy"
         """The marker of files that are not backed up. It preserves the directory for as long as the job is known."""
         self.set_aside = root / "set-aside"

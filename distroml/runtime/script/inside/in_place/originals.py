@@ -164,11 +164,8 @@ class Guard:
         elif event in _LINKED_EVENTS:
             for place, directory in _LINKED_EVENTS[event]:
                 self._note(arguments[place], arguments[directory], is_rewritten=False)
-        elif event in _COMMAND_EVENTS and _REMOVES.search(str(arguments[_COMMAND_EVENTS[event]])):
-            paths = [self._tops[0]]
-            if self._is_external:
-                cwd = arguments[2] if event == "subprocess.Popen" else None
-                paths = _operands(arguments[_COMMAND_EVENTS[event]], os.fsdecode(cwd or "."))
+        elif _may_remove(event, arguments):
+            paths = removed_by_command(event, arguments) if self._is_external else [self._tops[0]]
             for path in paths:
                 self._note(path, None, is_rewritten=False)
 
@@ -215,6 +212,19 @@ class Guard:
     def _within(self, path: str) -> str | None:
         tops = (top for top in self._tops if f"{path}/".startswith(f"{top}/"))
         return next((path[len(top) + 1 :] for top in tops), None)
+
+
+def removed_by_command(event: str, arguments: tuple[Any, ...]) -> list[str]:
+    """Return the paths that the ``rm`` or ``mv`` of an audit event would remove, if it runs one."""
+    if not _may_remove(event, arguments):
+        return []
+    cwd = arguments[2] if event == "subprocess.Popen" else None
+    return _operands(arguments[_COMMAND_EVENTS[event]], os.fsdecode(cwd or "."))
+
+
+def _may_remove(event: str, arguments: tuple[Any, ...]) -> bool:
+    place = _COMMAND_EVENTS.get(event)
+    return place is not None and _REMOVES.search(str(arguments[place])) is not None
 
 
 def _operands(command: Any, cwd: str) -> list[str]:

@@ -17,6 +17,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from .save_files import SaveFiles
+
 MAX_PATHS = 64
 """The journal's limit on files, on directories and on TensorBoard files. The oldest are dropped."""
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
@@ -50,11 +52,13 @@ class Journal:
     def __init__(self, directory: str, folder: str) -> None:
         self._folder, self._pid = os.path.join(folder, ""), os.getpid()
         self._path = os.path.abspath(os.path.join(directory, line.JOURNALS, f"{self._pid}.json"))
+        self._run = os.path.dirname(os.path.abspath(os.path.join(directory, line.FILES))) + os.sep
         # ``workspace.external.journals.Written`` explains these three.
         self._files: dict[str, int] = {}
         self._directories: dict[str, bool] = {}
         self._event_files: dict[str, None] = {}
         self._has_stepped = self._has_news = False
+        self._outside: SaveFiles | None = None
 
     def install(self) -> None:
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -75,6 +79,8 @@ class Journal:
                 self._add(self._event_files, path, None)
         elif not appends and self._may_be_save(path):
             self._add(self._files, path[len(self._folder) :], 0)
+        elif not appends and self._is_save_outside(path):
+            self._add(self._files, path, 0)
 
     def end_save(self) -> None:
         """Record that what was written so far is finished: the script has made a step, or has declared a save."""
@@ -85,7 +91,9 @@ class Journal:
         self._directories.clear()
         for path, modified_ns in self._files.copy().items():
             try:
-                self._files[path] = modified_ns or os.stat(self._folder + path).st_mtime_ns
+                self._files[path] = (
+                    modified_ns or os.stat(os.path.join(self._folder, path)).st_mtime_ns
+                )
             except (OSError, ValueError):
                 self._files.pop(path, None)
         self._store()
@@ -112,6 +120,18 @@ class Journal:
         # The run's directory, with this journal, may itself lie below the folder.
         is_inside = path.startswith(self._folder) and not path.startswith(self._path)
         return self._has_stepped and is_inside and "/__pycache__" not in path
+
+    def _is_save_outside(self, path: str) -> bool:
+        """Return whether a file outside of the folder is itself named like a save. Much else is written there."""
+        is_own = path.startswith((self._folder, self._run)) or "/__pycache__" in path
+        if not (self._has_stepped and path) or is_own:
+            return False
+        if self._outside is None:
+            from .save_files import SaveFiles
+
+            self._outside = SaveFiles(self._folder, self._run)
+        name = os.path.join(self._folder, os.path.basename(path))
+        return self._outside.may_be_save(path) and self._outside.is_named_like_one(name)
 
     def _add(self, table: dict[str, Any], path: str, value: object) -> None:
         if not path.isprintable():  # such as bytes that are not UTF-8

@@ -1,4 +1,7 @@
-"""Detects truncated files from their format, reading little of them and never executing their contents."""
+"""Detects truncated files from their format, reading little of them and never executing their contents.
+
+The hooks in a script's process load this file by path, so it must run on Python 3.8 and import nothing from DistroML.
+"""
 
 from __future__ import annotations
 

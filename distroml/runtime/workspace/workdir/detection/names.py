@@ -1,4 +1,7 @@
-"""Heuristics that classify files by name. Only ``older_parts`` rolls files back based on a name."""
+"""Heuristics that classify files by name. Only ``older_parts`` rolls files back based on a name.
+
+The hooks in a script's process load this file by path, so it must run on Python 3.8 and import nothing from DistroML.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,9 @@ import functools
 import re
 from typing import Final, NamedTuple
 
-from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
-
+CACHED_PATHS = 65_536
+SET_ASIDE: Final = ".set-aside"
+"""The directory into which files are moved or linked in a folder that the user owns."""
 CACHES: Final = frozenset({"__pycache__", ".ipynb_checkpoints", ".venv"})
 """Names of directories that are never backed up."""
 

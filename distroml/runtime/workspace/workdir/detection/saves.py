@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from distroml.model import Pattern
 from distroml.model.trees import Entry
+from distroml.runtime.workspace.workdir.detection.names import CACHED_PATHS
 
 QUIET_S = 2.0
 """Length of a pause in writing after which a save is presumed complete."""
@@ -28,7 +29,6 @@ MANY = 16
 SHRUNK = 0.9
 STEADY_BYTES = 1024
 """Size from which a file is expected to stay about equally large from save to save."""
-CACHED_PATHS = 65_536
 _DIGITS: Final = re.compile(r"\d+")
 
 

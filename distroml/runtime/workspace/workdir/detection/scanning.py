@@ -13,8 +13,7 @@ from typing import NamedTuple
 from pathspec import PathSpec
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.workspace.workdir.detection.names import CACHES
-from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
+from distroml.runtime.workspace.workdir.detection.names import CACHED_PATHS, CACHES
 
 _READ_BY_ALL = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
 """Mode bits of a file that everyone can read.
