@@ -34,6 +34,21 @@ def take_over(directory: str, *, shows_held: bool) -> None:
             os.dup(number), "wb"
         ) as to:
             shutil.copyfileobj(held, to)
+    for stream in filter(None, (sys.__stdin__, sys.__stdout__, sys.__stderr__)):
+        with contextlib.suppress(OSError, ValueError):  # the script has closed or detached it
+            _adapt(stream)
+
+
+def _adapt(stream: Any) -> None:
+    """Correct what Python remembers of a stream that was a file, and may now be a pipe or a terminal."""
+    try:
+        os.lseek(stream.fileno(), 0, os.SEEK_CUR)
+    except OSError:
+        raw = getattr(stream.buffer, "raw", stream.buffer)
+        # A text stream that was seekable at its creation still asks for its position in ``reconfigure``.
+        raw.seekable, raw.tell = lambda: False, lambda: 0
+    if stream.isatty() and not stream.write_through:
+        stream.reconfigure(line_buffering=True)
 
 
 def copy_to_log(directory: str) -> None:
