@@ -1,12 +1,14 @@
 """Handles the standard streams of a script under ``distroml-run``.
 
 They are the launcher's own, as under torchrun, so terminals, pipes and the order of lines behave as they do there. The job's log,
-from which tracebacks and printed metrics are read, gets a copy of what Python writes to them.
+from which tracebacks and printed metrics are read, gets a copy of what Python writes to them, and the worker can read the last
+message that native code wrote to stderr.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import shutil
@@ -17,6 +19,11 @@ from .line import DIRECTORY, HELD_ERRORS, HELD_OUTPUT, STREAMS
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
+
+BUFFER_SUFFIX = ".stderr"
+"""The suffix that turns the path of the job's log into that of the worker's buffer for the C library's stderr."""
+_LINE_BUFFERED, _UNBUFFERED = 1, 2
+_READ_AND_WRITE, _SHARED = 3, 1
 
 
 def take_over(directory: str, *, shows_held: bool) -> None:
@@ -60,6 +67,9 @@ def copy_to_log(directory: str) -> None:
             # The output of a child process may go to a pipe or file of the script's instead.
             if identity(stream.fileno()) in orders["identities"]:
                 _copy_writes(getattr(stream.buffer, "raw", stream.buffer), log)
+        if identity(2) == orders["identities"][1]:
+            _copy_plain_errors(log)
+            _share_native_errors(orders["log"] + BUFFER_SUFFIX)
 
 
 def of_launcher() -> list[list[int]]:
@@ -89,6 +99,51 @@ def _copy_writes(raw: Any, log: int) -> None:
         return count
 
     raw.write = write_and_copy
+
+
+class _PlainWrite:
+    """A wrapper of ``os.write`` that copies what goes to stderr. Like a built-in, it is never bound."""
+
+    def __init__(self) -> None:
+        functools.update_wrapper(self, os.write)
+        self.__module__ = "os"
+        self._write = os.write
+        self.write = functools.partial(os.write, 2)
+
+    def __reduce__(self) -> str:
+        return "write"
+
+    def __call__(self, descriptor: int, data: Any) -> int:
+        return self.write(data) if descriptor == 2 else self._write(descriptor, data)
+
+
+def _copy_plain_errors(log: int) -> None:
+    wrapper = _PlainWrite()
+    _copy_writes(wrapper, log)
+    os.write = wrapper  # type: ignore[assignment]
+
+
+def _share_native_errors(path: str) -> None:
+    """Have the C library assemble each line for stderr in the worker's buffer, where it outlasts an abort.
+
+    No Python runs on the way, so a thread of torch can still end a process whose interpreter is stuck. Only one process
+    of a rank has the buffer: the lock lasts as long as the mapping, which is never undone.
+    """
+    with contextlib.suppress(ImportError), open(path, "r+b", buffering=0) as file:
+        import ctypes
+        import fcntl
+
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        libc, pointer = ctypes.CDLL(None), ctypes.c_void_p
+        size = ctypes.c_size_t(os.fstat(file.fileno()).st_size)
+        stderr = pointer(pointer.in_dll(libc, "stderr").value)
+        libc.mmap.restype = pointer
+        at = libc.mmap(None, size, _READ_AND_WRITE, _SHARED, file.fileno(), ctypes.c_long(0))
+        if at != pointer(-1).value:
+            libc.setvbuf(stderr, pointer(at), _LINE_BUFFERED, size)
+            os.register_at_fork(
+                after_in_child=lambda: libc.setvbuf(stderr, None, _UNBUFFERED, ctypes.c_size_t(0))
+            )
 
 
 def _orders(directory: str) -> Any:
