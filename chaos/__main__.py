@@ -14,7 +14,7 @@ import random
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -22,6 +22,9 @@ import msgspec
 from chaos import machine, mutants, run, schedule
 from chaos.cluster import CannotStart
 from chaos.kinds import BY_NAME, Family, Kind, Need, UnknownFault, chosen, possible
+from chaos.launcher import folders as launcher_folders
+from chaos.launcher import runs as launcher_runs
+from chaos.launcher import schedule as launcher_schedule
 from chaos.network import NetworkUnusable
 from chaos.objects import NoObjects, missing_for_objects
 from chaos.pools.admin import Refused
@@ -36,6 +39,7 @@ SOAK_RUN_S = 90.0
 MAX_HOURS = 24 * 14
 SHOWN_VIOLATIONS = 20
 FRESH = "fresh"
+LAUNCHER_JOBS, MAX_SCHEDULES = 4, 10_000
 _UNUSABLE = (
     CannotStart,
     NetworkUnusable,
@@ -95,6 +99,15 @@ def _parser() -> argparse.ArgumentParser:
     single_run.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
     single_run.set_defaults(do=_run)
 
+    launcher = commands.add_parser("launcher", help="distroml-run on hosts in namespaces, held against torchrun")  # fmt: skip
+    launcher.add_argument("--seed", type=_seeds, default=FRESH, help=f"of launch line and faults, or several, such as 7,{FRESH} (default: a fresh one, printed)")  # fmt: skip
+    launcher.add_argument("--count", type=_count, default=1, metavar="N", help="schedules from each seed on (default: 1)")  # fmt: skip
+    launcher.add_argument("--jobs", type=_jobs, default=LAUNCHER_JOBS, metavar="N", help=f"schedules side by side (default: {LAUNCHER_JOBS})")  # fmt: skip
+    launcher.add_argument("--torchrun", action=argparse.BooleanOptionalAction, help="play each schedule under torchrun too (default: those that we do not finish)")  # fmt: skip
+    launcher.add_argument("--list", action="store_true", help="only print the schedules")
+    _keep(launcher)
+    launcher.set_defaults(do=_launcher)
+
     listing = commands.add_parser("list-faults", help="all kinds of faults, and what they need")
     listing.set_defaults(do=_list_faults)
 
@@ -151,7 +164,20 @@ def _run(args: argparse.Namespace) -> int:
     return HELD
 
 
+def _launcher(args: argparse.Namespace) -> int:
+    seeds = [first + offset for first in args.seed for offset in range(args.count)]
+    schedules = {_folder(args.keep, f"launcher-{n}"): launcher_schedule.draw(n) for n in seeds}
+    if args.list:
+        print(*schedules.values(), sep="\n")
+        return HELD
+    return _play_launchers(schedules, args.keep, args.jobs, args.torchrun)
+
+
 def _replay(args: argparse.Namespace) -> int:
+    if (args.folder / launcher_folders.SCHEDULE).exists():
+        again = launcher_folders.read_schedule(args.folder)
+        folder = args.keep or _folder(None, f"launcher-{again.seed}-again")
+        return _play_launchers({folder: again}, args.keep)
     plan = run.read_plan(args.folder)
     return _play(plan, args.keep, f"seed-{plan.schedule.seed}-again", [])
 
@@ -179,6 +205,9 @@ def _trained(kinds: Sequence[Kind]) -> tuple[str, ...]:
 
 
 def _judge(args: argparse.Namespace) -> int:
+    if (args.folder / launcher_folders.SCHEDULE).exists():
+        print(verdict := launcher_runs.judge(args.folder))
+        return _status_of([verdict])
     violations = run.judge_again(args.folder)
     _tell(violations, args.folder)
     if run.serious(violations):
@@ -302,6 +331,27 @@ def _play(plan: run.Plan, keep: Path | None, name: str, references: list[JobEnde
     return BROKEN if result.violations else HELD
 
 
+def _play_launchers(
+    schedules: Mapping[Path, launcher_schedule.Schedule],
+    keep: Path | None,
+    jobs: int = 1,
+    torchrun: bool | None = None,
+) -> int:
+    """Run schedules of ``distroml-run`` in their folders, print the results and return the exit status."""
+    print(*schedules.values(), sep="\n", flush=True)
+    verdicts = asyncio.run(
+        launcher_runs.run_all(schedules, jobs=jobs, torchrun=torchrun, keeps_all=keep is not None)
+    )
+    print(launcher_runs.summary(verdicts))
+    return _status_of(verdicts)
+
+
+def _status_of(verdicts: Sequence[launcher_runs.Verdict | None]) -> int:
+    if any(verdict and verdict.is_broken for verdict in verdicts):
+        return BROKEN
+    return HELD if all(verdict and not verdict.violations for verdict in verdicts) else NOTHING
+
+
 def _tell(violations: Sequence[Violation], folder: Path) -> None:
     for violation in violations[:SHOWN_VIOLATIONS]:
         print(f"VIOLATION {violation.checker}: {violation.what}")
@@ -346,6 +396,10 @@ def _hours(text: str) -> float:
 
 def _jobs(text: str) -> int:
     return round(_between(text, 1, 16, "jobs"))
+
+
+def _count(text: str) -> int:
+    return round(_between(text, 1, MAX_SCHEDULES, "schedules"))
 
 
 def _scripts(text: str) -> tuple[str, ...]:

@@ -184,6 +184,11 @@ class Network:
             await _end(self._delayers.popitem()[1])
         await remove_namespaces(self.mark)
 
+    async def plug(self, name: str, plugged: bool) -> None:
+        """Connect a node to the bridge, or disconnect it without its link going down."""
+        master = ["master", "bridge"] if plugged else ["nomaster"]
+        await _run("ip", "-n", self._hub, "link", "set", "dev", name, *master)
+
     async def impair(self, fault: int, impairments: Iterable[Impairment]) -> None:
         """Apply a fault's impairments, replacing its earlier ones."""
         async with self._changing:

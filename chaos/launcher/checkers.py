@@ -1,0 +1,271 @@
+"""The checkers of ``distroml-run``: pure functions of a schedule and of the histories that it produced.
+
+Two limits are inherent in a run without an outside arbiter, and are excused by name: see ``second_run`` and
+``has_lost_its_majority``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec import Struct
+
+from chaos.launcher.records import (
+    Exited,
+    Finished,
+    GaveUp,
+    Healed,
+    Left,
+    OfRank,
+    Record,
+    Said,
+    Saved,
+    Searched,
+    Started,
+    Stepped,
+    Struck,
+    finishers,
+    only,
+)
+from chaos.launcher.schedule import AMPLE_RESTARTS, LOSSES, Fault, Kind, Mode, Schedule
+from chaos.launcher.scripts.model import undisturbed
+from chaos.records import Violation
+
+COUNTS = "counts"
+CONTACT_S = 10.0
+"""The time in which a second run must end, once the others can reach its endpoint."""
+REPEATED_STEPS = {Mode.STEPS: 2, Mode.IN_PLACE: 1}
+"""How many steps the modes that keep their state in memory promise to repeat at most."""
+_WARNINGS = ("a failure would", "a failure now would", "does not recover in place")
+"""The words with which DistroML announces that the memory does not protect a script."""
+
+
+class Run(Struct, frozen=True):
+    """A schedule with its history under ``distroml-run``, and with that under torchrun if it was played."""
+
+    schedule: Schedule
+    history: Sequence[Record]
+    torchrun: Sequence[Record] | None = None
+
+    def struck(self, *kinds: Kind) -> list[tuple[Fault, Struck]]:
+        """Return the faults of these kinds that have struck."""
+        strikes = [(self.schedule.faults[s.fault], s) for s in only(Struck, self.history)]
+        return [(fault, strike) for fault, strike in strikes if fault.kind in kinds]
+
+    def healed_s(self, strike: Struck) -> float:
+        ends_s = (end.at_s for end in only(Healed, self.history) if end.fault == strike.fault)
+        return min(ends_s, default=math.inf)
+
+    @property
+    def has_finished(self) -> bool:
+        return bool(finishers(self.history))
+
+
+# --- what is excused --------------------------------------------------------------------------------------------
+
+
+def second_run(run: Run) -> set[OfRank]:
+    """Return the testimony of a run that a new endpoint started while nobody could reach it.
+
+    That takes late DNS, no shared home, and new hosts that are enough for a world. The run must end soon after contact.
+    """
+    excused: set[OfRank] = set()
+    for fault, strike in run.struck(*LOSSES):
+        is_hidden = 0 in fault.slots and fault.dns_s and not run.schedule.shared_home
+        if not is_hidden or len(fault.slots) < run.schedule.fewest:
+            continue
+        new, contact_s = fault.successors(strike.fault), run.healed_s(strike)
+        processes = {
+            start.process
+            for start in only(Started, run.history)
+            if start.machine in new and start.at_s < contact_s + CONTACT_S and not start.restarts
+        }
+        excused |= {
+            record
+            for record in only(OfRank, run.history)
+            if record.process in processes and record.at_s < contact_s + CONTACT_S
+        }
+    return excused
+
+
+def last_words(run: Run) -> set[OfRank]:
+    """Return what ranks did in the step in which their paused host woke up, if others had replaced them."""
+    excused: set[OfRank] = set()
+    for _, strike in run.struck(Kind.PAUSE):
+        if not any(strike.at_s < s.at_s < run.healed_s(strike) for s in only(Started, run.history)):
+            continue
+        paused = [
+            record for record in only(OfRank, run.history) if record.machine in strike.machines
+        ]
+        steps = {record.process: record.step for record in paused if record.at_s < strike.at_s + 1}
+        excused |= {
+            record
+            for record in paused
+            if record.at_s > strike.at_s + 1 and record.step <= steps.get(record.process, -2) + 1
+        }
+    return excused
+
+
+def has_lost_its_majority(run: Run) -> bool:
+    """Return whether the last fault silenced what may have been most voters, and enough hosts for a world of their own."""
+    strikes = only(Struck, run.history)
+    if not strikes:
+        return False
+    fault, hosts = run.schedule.faults[strikes[-1].fault], strikes[-1].launchers
+    voters = hosts if hosts % 2 else hosts - 1
+    lost = len(fault.slots)
+    return fault.kind is Kind.POWER_LOSS and 2 * lost > voters and lost >= run.schedule.fewest
+
+
+def excuses(run: Run) -> list[str]:
+    """Name the inherent limits that a run has met."""
+    met = {
+        "a new endpoint that nobody could reach started a second run": second_run(run),
+        "a majority that could train by itself vanished without a packet": (
+            not run.has_finished and has_lost_its_majority(run)
+        ),
+    }
+    return [name for name, has_met in met.items() if has_met]
+
+
+# --- the checkers -----------------------------------------------------------------------------------------------
+
+
+def one_rank_zero(run: Run) -> Iterator[str]:
+    """No rank 0 takes a step or saves once a later rank 0 has."""
+    excused = second_run(run) | last_words(run)
+    order: list[tuple[str, int]] = []
+    for record in only(OfRank, run.history):
+        if record.rank or record in excused or not isinstance(record, Stepped | Saved):
+            continue
+        if record.process not in order:
+            order.append(record.process)
+        if record.process != order[-1]:
+            yield (
+                f"rank 0 on {record.machine} was at step {record.step} at {record.at_s:.1f} s, "
+                f"after rank 0 on {order[-1][0]} had begun to train"
+            )
+
+
+def saves_kept(run: Run) -> Iterator[str]:
+    """A script that resumes finds the newest save. That of a script that does not stays below the working folder."""
+    excused = second_run(run) | last_words(run)
+    newest = 0
+    loads = (
+        run.schedule.mode is Mode.RESUMES
+    )  # torch's modes may get their state from memory instead
+    for record in run.history:
+        if isinstance(record, Saved):
+            newest = min(newest, record.step) if record in excused else max(newest, record.step)
+        elif isinstance(record, Searched) and record.newest < newest:
+            yield f"the save of step {newest} was gone at {record.at_s:.1f} s; the newest had step {record.newest}"
+        elif (
+            loads and isinstance(record, Started) and record not in excused and record.step < newest
+        ):
+            yield (
+                f"rank {record.rank} on {record.machine} began at step {record.step} at {record.at_s:.1f} s, "
+                f"although step {newest} was saved"
+            )
+
+
+def protection(run: Run) -> Iterator[str]:
+    """A recovery repeats no more steps than the mode promises, unless a launcher had warned of it before the fault.
+
+    Memory does not cover a change of the world size or the loss of all hosts that train. The last save does.
+    """
+    if (allowed := REPEATED_STEPS.get(run.schedule.mode)) is None:
+        return
+    excused = second_run(run) | last_words(run)
+    latest: dict[int, Stepped] = {}
+    processes: set[tuple[str, int]] = set()
+    saved, has_warned, is_covered = 0, False, True
+    for record in run.history:
+        if isinstance(record, Said):
+            has_warned |= any(words in record.text for words in _WARNINGS)
+        elif isinstance(record, Struck):
+            holders = {step.machine for step in latest.values()}
+            is_of_hosts = bool(run.schedule.faults[record.fault].slots)
+            is_covered = not has_warned and not (is_of_hosts and holders <= set(record.machines))
+        elif isinstance(record, Saved):
+            saved = min(saved, record.step) if record in excused else record.step
+        elif isinstance(record, Stepped) and record not in excused:
+            if record.process not in processes and (before := latest.get(record.rank)):
+                is_in_memory = is_covered and before.world == record.world
+                if record.step - 1 < (before.step - allowed if is_in_memory else saved):
+                    yield (
+                        f"rank {record.rank} had completed step {before.step}, and went on with step {record.step} "
+                        f"at {record.at_s:.1f} s; the last save had step {saved}"
+                    )
+            processes.add(record.process)
+            latest = {rank: step for rank, step in latest.items() if rank < record.world}
+            latest[record.rank] = record
+
+
+def waits_end(run: Run) -> Iterator[str]:
+    """Every launcher exits once training has stood still for longer than all its timeouts."""
+    for end in only(GaveUp, run.history):
+        yield f"the launchers on {', '.join(end.machines)} still ran at {end.at_s:.0f} s"
+
+
+def leftovers(run: Run) -> Iterator[str]:
+    """No process, temporary file or shared memory outlives the launchers."""
+    for left in only(Left, run.history):
+        yield f"{left.machine} was left with {left.what}"
+
+
+def exit_codes(run: Run) -> Iterator[str]:
+    """The launchers of the ranks that finished exit with 0, and none does if the script has not finished."""
+    ends = finishers(run.history)
+    for launcher in only(Exited, run.history):
+        if launcher.code == 0 and not (ends and ends[0].at_s < launcher.at_s):
+            yield f"the launcher on {launcher.machine} exited with 0 before the script had finished"
+        elif launcher.code and any(end.machine == launcher.machine for end in ends):
+            yield f"the launcher on {launcher.machine} exited with {launcher.code}, although its ranks finished"
+
+
+def finishes(run: Run) -> Iterator[str]:
+    """We finish what torchrun finishes, and with enough restarts every schedule."""
+    if run.has_finished or has_lost_its_majority(run):
+        return
+    step = max((record.step for record in only(Stepped, run.history)), default=0)
+    got = f"we got to step {step} of {run.schedule.steps}"
+    restarts = run.schedule.max_restarts
+    if run.torchrun is not None and finishers(run.torchrun):
+        yield f"torchrun finished, and {got}"
+    elif restarts is None or restarts >= AMPLE_RESTARTS:
+        yield f"hosts and restarts were enough, but {got}"
+
+
+def same_result(run: Run) -> Iterator[str]:
+    """Every rank that finishes has the weight of an undisturbed run."""
+    expected = undisturbed(run.schedule.steps)
+    for end in only(Finished, run.history):
+        if end.weight != expected:
+            yield f"rank {end.rank} on {end.machine} finished with the weight {end.weight}, not {expected}"
+
+
+def counts(run: Run) -> Iterator[str]:
+    """Enough happened for a verdict: the script trained, faults struck, and torchrun had its turn if we failed."""
+    struck = {strike.fault for strike in only(Struck, run.history)}
+    if not only(Stepped, run.history) or not struck:
+        yield "no fault struck a script that trained"
+    elif run.has_finished and len(struck) < len(run.schedule.faults):
+        yield f"only {len(struck)} of {len(run.schedule.faults)} faults struck"
+    elif not (run.has_finished or has_lost_its_majority(run) or only(Stepped, run.torchrun or ())):
+        yield "we did not finish, and torchrun did not train"
+
+
+CHECKERS: dict[str, Callable[[Run], Iterator[str]]] = {
+    check.__name__: check
+    for check in (
+        *(one_rank_zero, saves_kept, protection, waits_end, leftovers),
+        *(exit_codes, finishes, same_result, counts),
+    )
+}
+
+
+def judge(run: Run) -> list[Violation]:
+    """Return the first violation that each checker finds. Later ones mostly follow from it."""
+    firsts = {name: next(check(run), "") for name, check in CHECKERS.items()}
+    return [Violation(checker=name, what=what) for name, what in firsts.items() if what]

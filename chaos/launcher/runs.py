@@ -1,0 +1,169 @@
+"""Runs schedules side by side, each under ``distroml-run`` and, where the verdict needs it, under torchrun."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+import distroml
+from chaos import leftovers, network
+from chaos.launcher import checkers, folders
+from chaos.launcher.records import Struck, finishers, only
+from chaos.launcher.schedule import OURS, TORCHRUN, Schedule
+from chaos.processes import ROOT
+from chaos.records import Violation
+from chaos.run import Invalid
+from chaos.under_test.edits import Edit, edited
+
+
+class Verdict(Struct, frozen=True):
+    """A judged run."""
+
+    run: checkers.Run
+    violations: Sequence[Violation]
+
+    @property
+    def is_broken(self) -> bool:
+        return any(violation.checker != checkers.COUNTS for violation in self.violations)
+
+    @property
+    def word(self) -> str:
+        return "FAILED" if self.is_broken else "INCONCLUSIVE" if self.violations else "passed"
+
+    def __str__(self) -> str:
+        run = self.run
+        faults = ", ".join(fault.kind for fault in run.schedule.faults)
+        text = f"{self.word}, {run.schedule.mode}, {run.schedule.hosts} hosts, {faults}: "
+        text += "finished" if run.has_finished else "did not finish"
+        if run.torchrun is not None:
+            text += f", torchrun {'finished' if finishers(run.torchrun) else 'did not finish'}"
+        lines = [f"excused: {excuse}" for excuse in checkers.excuses(run)]
+        lines += [f"VIOLATION {found.checker}: {found.what}" for found in self.violations]
+        return "\n  ".join([text, *lines])
+
+
+def judge(folder: Path) -> Verdict:
+    """Judge the histories in a run's folder.
+
+    Raises:
+        Invalid: the folder has none.
+    """
+    if (history := folders.read_history(folder, OURS)) is None:
+        raise Invalid(f"{folder} has no history")
+    schedule = folders.read_schedule(folder)
+    run = checkers.Run(schedule, history, folders.read_history(folder, TORCHRUN))
+    return Verdict(run, checkers.judge(run))
+
+
+async def run(
+    schedule: Schedule, folder: Path, *, torchrun: bool | None = None, edits: Sequence[Edit] = ()
+) -> Verdict:
+    """Play a schedule in a new folder, and judge it.
+
+    Args:
+        torchrun: whether to play it under torchrun too. By default, that happens if we do not finish.
+        edits: a mutant's changes to the product.
+
+    Raises:
+        Invalid: the harness has failed.
+    """
+    if missing := network.missing_for_namespaces():
+        raise Invalid(missing)
+    await leftovers.remove_of_dead_harnesses()
+    folders.write_schedule(folder, schedule)
+    if edits:
+        _copy_product(folder / folders.PRODUCT, edits)
+    try:
+        await _play(folder, OURS)
+    finally:
+        shutil.rmtree(folder / folders.PRODUCT, ignore_errors=True)
+    if torchrun or (torchrun is None and not judge(folder).run.has_finished):
+        await _play(folder, TORCHRUN)
+    return judge(folder)
+
+
+async def run_all(
+    schedules: Mapping[Path, Schedule], *, jobs: int, torchrun: bool | None, keeps_all: bool
+) -> list[Verdict | None]:
+    """Run schedules in their folders, and print each verdict as it comes. A run that the harness spoiled has None."""
+    places = asyncio.Semaphore(jobs)
+
+    async def run_and_tell(folder: Path, schedule: Schedule) -> Verdict | None:
+        async with places:
+            began_s = time.monotonic()
+            try:
+                verdict = await run(schedule, folder, torchrun=torchrun)
+            except Invalid as error:
+                print(f"seed {schedule.seed}: could not run: {error}", flush=True)
+                return None
+        print(f"seed {schedule.seed}, {time.monotonic() - began_s:.0f} s: {verdict}", flush=True)
+        if verdict.violations or keeps_all:
+            print(f"  see {folder / OURS / folders.TIMELINE}", flush=True)
+        else:
+            shutil.rmtree(folder)
+        return verdict
+
+    # The longest go first, so that none runs alone at the end.
+    order = sorted(schedules, key=lambda folder: -schedules[folder].join_timeout_s // 60)
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(run_and_tell(folder, schedules[folder])) for folder in order]
+    return [task.result() for task in tasks]
+
+
+def summary(verdicts: Sequence[Verdict | None]) -> str:
+    """Count the verdicts, and what happened in their runs."""
+    runs = [verdict.run for verdict in verdicts if verdict]
+    tallies = {
+        "schedules": [verdict.word.lower() if verdict else "not run" for verdict in verdicts],
+        "modes": [run.schedule.mode for run in runs],
+        "faults": [run.schedule.faults[s.fault].kind for run in runs for s in only(Struck, run.history)],
+        "finished": [OURS for run in runs if run.has_finished]
+        + [TORCHRUN for run in runs if finishers(run.torchrun or ())],
+        "played": [TORCHRUN for run in runs if run.torchrun is not None],
+        "excused": [excuse for run in runs for excuse in checkers.excuses(run)],
+        "violations": [found.checker for verdict in verdicts if verdict for found in verdict.violations],
+    }  # fmt: skip
+    return "\n".join(
+        f"{title}: " + ", ".join(f"{count} {name}" for name, count in Counter(names).most_common())
+        for title, names in tallies.items()
+        if names
+    )
+
+
+async def _play(folder: Path, program: str) -> None:
+    """Play in a network namespace that has no link to the machine's, so that plays do not compete for addresses."""
+    log = folder / f"harness-{program}.log"
+    with log.open("wb") as file:
+        process = await asyncio.create_subprocess_exec(
+            *("unshare", "--net", sys.executable, "-m", "chaos.launcher.play"),
+            *(Path.cwd() / folder, program),
+            cwd=ROOT,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=file,
+            stderr=file,
+            start_new_session=True,
+        )
+    assert process.stdin is not None
+    try:
+        await process.wait()
+    finally:
+        process.stdin.close()
+        await process.wait()
+    if process.returncode:
+        last_line = log.read_text().strip(" +-\n").rpartition("\n")[2].strip(" |")
+        raise Invalid(f"{last_line}; see {log}")
+
+
+def _copy_product(target: Path, edits: Sequence[Edit]) -> None:
+    """Copy the package with the edits applied. An import hook would not reach all of a launcher's processes."""
+    shutil.copytree(Path(distroml.__file__).parent, target / "distroml")
+    for edit in edits:
+        path = target.joinpath(*edit.module.split(".")).with_suffix(".py")
+        path.write_text(edited(path.read_text(), [edit]))

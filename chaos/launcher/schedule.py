@@ -1,0 +1,260 @@
+"""A launch line with its faults, as data, and how a seed determines both."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+OURS, TORCHRUN = "distroml-run", "torchrun"
+ENDPOINT, PORT = "node-0", 25000
+STEPS_PER_FAULT = 40
+SHORT_TIMEOUT_S = 8
+PATIENCE_S = 60
+"""How much longer than the longest fault the launchers wait for a host, and a patient collective for a rank."""
+AMPLE_RESTARTS = 20
+
+_T = TypeVar("_T")
+
+
+class Mode(StrEnum):
+    """The script, and how it recovers."""
+
+    RESUMES = "resumes"
+    NEVER_RESUMES = "never-resumes"
+    STEPS = "steps"
+    IN_PLACE = "in-place"
+
+    @property
+    def uses_torch(self) -> bool:
+        return self in (Mode.STEPS, Mode.IN_PLACE)
+
+
+class Kind(StrEnum):
+    RANK_KILL = "rank-kill"
+    DEVICE_ERROR = "device-error"
+    """A GPU fails once."""
+    DEVICE_LOST = "device-lost"
+    """A host's GPUs fail for good."""
+    LAUNCHER_KILL = "launcher-kill"
+    HOST_KILL = "host-kill"
+    """All processes of a host die, and their peers see the connections close."""
+    POWER_LOSS = "power-loss"
+    """A host vanishes without a packet."""
+    OUTAGE = "outage"
+    PAUSE = "pause"
+    LATE_DNS = "late-dns"
+    """At the start, the endpoint's name resolves on its own host only."""
+
+
+LOSSES = (Kind.LAUNCHER_KILL, Kind.HOST_KILL, Kind.POWER_LOSS)
+
+
+class Successor(StrEnum):
+    """Where the scheduler starts the launcher that it has lost."""
+
+    NONE = "nowhere"
+    SAME_HOST = "the same host"
+    SAME_NAME = "a new host with the same name"
+    NEW_NAME = "a new host with a new name"
+
+
+class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A fault that strikes when training first reaches a step, and not before the previous fault is over."""
+
+    kind: Kind
+    step: int
+    rank: int = 0
+    """The target of a fault of ranks or devices, modulo the world size."""
+    slots: tuple[int, ...] = ()
+    """The targets of a fault of hosts. A slot is a place in the allocation, which a successor inherits."""
+    lasts_s: int = 0
+    """The time until the fault heals, the successor starts, or a rank's failure is reported after its peers' errors."""
+    successor: Successor = Successor.NONE
+    dns_s: int = 0
+    """How long the other hosts go on resolving names as before the successor came."""
+    aborts: bool = False
+    """Whether a device's error is native output and SIGABRT instead of an exception."""
+    twice: bool = False
+    """Whether the first rank that starts after a kill is killed too."""
+
+    def successors(self, index: int) -> list[str]:
+        """Return the names of the machines that replace the targets, given the fault's index in its schedule."""
+        return [f"m{slot}f{index}" for slot in self.slots]
+
+    def __str__(self) -> str:
+        text = f"step {self.step}: {self.kind}"
+        if self.kind is Kind.LATE_DNS:
+            return f"{text} for {self.lasts_s} s"
+        if not self.slots:
+            details = {
+                ", as an abort": self.aborts,
+                f", reported {self.lasts_s} s after its echo": self.lasts_s,
+                ", and again during the recovery": self.twice,
+            }
+            return f"{text} of rank {self.rank}" + "".join(filter(details.get, details))
+        text += f" of host {' and '.join(map(str, self.slots))}"
+        if self.kind not in LOSSES:
+            return f"{text} for {self.lasts_s} s"
+        if self.successor is Successor.NONE:
+            return f"{text}, for good"
+        late = f", which resolves {self.dns_s} s late" if self.dns_s else ""
+        return f"{text}, started again after {self.lasts_s} s on {self.successor}{late}"
+
+
+class Schedule(Struct, frozen=True, kw_only=True):
+    """Everything that a replay needs."""
+
+    seed: int = 0
+    mode: Mode = Mode.RESUMES
+    static: bool = False
+    hosts: int
+    fewest: int
+    most: int
+    ranks_per_host: int = 1
+    max_restarts: int | None = None
+    shared_home: bool = False
+    impatient: bool = False
+    """Whether a collective times out before a silent host counts as lost."""
+    faults: tuple[Fault, ...]
+
+    @property
+    def steps(self) -> int:
+        return (self.faults[-1].step // STEPS_PER_FAULT + 2) * STEPS_PER_FAULT
+
+    @property
+    def join_timeout_s(self) -> int:
+        return PATIENCE_S + max(fault.lasts_s + fault.dns_s for fault in self.faults)
+
+    @property
+    def collective_timeout_s(self) -> int:
+        """The script's timeout. TCP backs off during an outage, and may be silent for as long again."""
+        longest_s = max(fault.lasts_s for fault in self.faults)
+        return SHORT_TIMEOUT_S if self.impatient else PATIENCE_S + 2 * longest_s
+
+    @property
+    def longest_wait_s(self) -> int:
+        """The time without a step or a fault after which every timeout of the launch line has passed."""
+        return self.collective_timeout_s + self.join_timeout_s + PATIENCE_S // 2
+
+    def command(self, launcher: str, slot: int | str) -> list[str]:
+        """Return the launch line of a host. Under torchrun, which has no ``--on-restart``, a script always resumes."""
+        nnodes = f"{self.fewest}:{self.most}" if self.fewest < self.most else self.most
+        line = f"{launcher} --nnodes {nnodes} --nproc-per-node {self.ranks_per_host}"
+        if self.static:
+            line += f" --node-rank {slot} --master-addr {ENDPOINT} --master-port {PORT}"
+            line += f" --rdzv-conf timeout={self.join_timeout_s}"
+        else:
+            line += f" --rdzv-backend c10d --rdzv-endpoint {ENDPOINT}:{PORT} --rdzv-id {self.seed}"
+            line += f" --rdzv-conf join_timeout={self.join_timeout_s},last_call_timeout=5"
+        if self.max_restarts is not None:
+            line += f" --max-restarts {self.max_restarts}"
+        resumes, in_place = self.mode is not Mode.NEVER_RESUMES, self.mode is Mode.IN_PLACE
+        if launcher == OURS:
+            line += " --on-restart=--resume" * resumes + " --in-place" * in_place
+        line += f" -m chaos.launcher.scripts.{'with_torch' if self.mode.uses_torch else 'sockets'}"
+        line += f" --steps {self.steps} --timeout {self.collective_timeout_s}"
+        line += " --accelerate" * in_place + " --resume" * (resumes and launcher == TORCHRUN)
+        return line.split()
+
+    def __str__(self) -> str:
+        home = "a shared home" if self.shared_home else "no shared home"
+        head = f"seed {self.seed}: {self.mode}, {self.hosts} host{'s' * (self.hosts > 1)}, {home}"
+        return "\n  ".join([head, " ".join(self.command(OURS, "N")), *map(str, self.faults)])
+
+
+def draw(seed: int) -> Schedule:
+    """Return a seed's schedule. Its faults always leave a launcher that knows the run, and in the end enough hosts."""
+    rng = random.Random(f"launcher {seed}")
+    line = _draw_line(rng, seed)
+    faults: list[Fault] = []
+    if line.hosts > 1 and rng.random() < 0.1:
+        faults.append(Fault(kind=Kind.LATE_DNS, step=0, lasts_s=_seconds(rng)))
+    count = _weighted(rng, {1: 3, 2: 5, 3: 2})
+    for number in range(count):
+        step = number * STEPS_PER_FAULT + rng.randrange(12, 24)
+        faults.append(_draw_fault(rng, replace(line, faults=tuple(faults)), step, number == count - 1))  # fmt: skip
+    return replace(line, faults=tuple(faults))
+
+
+def _draw_line(rng: random.Random, seed: int) -> Schedule:
+    modes = {Mode.RESUMES: 70, Mode.NEVER_RESUMES: 15, Mode.STEPS: 10, Mode.IN_PLACE: 5}
+    mode = _weighted(rng, modes)
+    sizes = {1: 1, 2: 5, 3: 3} if mode.uses_torch else {1: 1, 2: 7, 3: 7, 4: 3, 5: 2}
+    hosts = _weighted(rng, sizes)
+    most = max(hosts - _weighted(rng, {0: 5, 1: 4, 2: 1}), 1)
+    if (
+        mode.uses_torch
+    ):  # each rank costs seconds of imports, and only a second host keeps a lost one's state
+        most = min(hosts, 2)
+    is_elastic = most > 1 and mode is not Mode.IN_PLACE and rng.random() < 0.35
+    return Schedule(
+        seed=seed,
+        mode=mode,
+        static=rng.random() < 0.4,
+        hosts=hosts,
+        fewest=rng.randrange(1, most) if is_elastic else most,
+        most=most,
+        ranks_per_host=2 if hosts == 1 or (not mode.uses_torch and rng.random() < 0.2) else 1,
+        max_restarts=_weighted(rng, {None: 14, AMPLE_RESTARTS: 4, 1: 1, 0: 1}),
+        shared_home=rng.random() < 0.4,
+        impatient=not mode.uses_torch and rng.random() < 0.3,
+        faults=(),
+    )
+
+
+def _draw_fault(rng: random.Random, before: Schedule, step: int, is_last: bool) -> Fault:
+    gone = {
+        slot
+        for fault in before.faults
+        if fault.kind in LOSSES and fault.successor is Successor.NONE
+        for slot in fault.slots
+    }
+    slots = sorted(set(range(before.hosts)) - gone)
+    room = len(slots) - before.fewest - sum(f.kind is Kind.DEVICE_LOST for f in before.faults)
+    kinds = {Kind.RANK_KILL: 3, Kind.DEVICE_ERROR: 2, Kind.OUTAGE: 4, Kind.PAUSE: 3}
+    if len(slots) > 1:
+        kinds |= {Kind.LAUNCHER_KILL: 2, Kind.HOST_KILL: 3, Kind.POWER_LOSS: 4}
+    if room:
+        kinds[Kind.DEVICE_LOST] = 2
+    fault = Fault(kind=_weighted(rng, kinds), step=step)
+    if fault.kind in (Kind.RANK_KILL, Kind.DEVICE_ERROR, Kind.DEVICE_LOST):
+        is_kill = fault.kind is Kind.RANK_KILL
+        can_be_late = is_kill or (fault.kind is Kind.DEVICE_ERROR and not before.mode.uses_torch)
+        return replace(
+            fault,
+            rank=rng.randrange(before.most * before.ranks_per_host),
+            lasts_s=rng.randint(1, 8) if can_be_late and rng.random() < 0.5 else 0,
+            aborts=fault.kind is Kind.DEVICE_ERROR and rng.random() < 0.5,
+            twice=is_kill and rng.random() < 0.25,
+        )
+    count = 2 if len(slots) > 2 and rng.random() < 0.15 else 1
+    fault = replace(fault, slots=tuple(sorted(rng.sample(slots, count))), lasts_s=_seconds(rng))
+    if fault.kind not in LOSSES:
+        return fault
+    # Without the endpoint, a later successor could not find the run.
+    if room >= count and (is_last or 0 not in fault.slots) and rng.random() < 0.4:
+        return replace(fault, lasts_s=0)
+    successor = Successor.SAME_HOST
+    if fault.kind is not Kind.LAUNCHER_KILL:
+        successor = _weighted(rng, {successor: 1, Successor.SAME_NAME: 2, Successor.NEW_NAME: 2})
+    is_late = successor is not Successor.SAME_HOST and rng.random() < 0.35
+    return replace(
+        fault,
+        successor=successor,
+        lasts_s=min(fault.lasts_s, 30),
+        dns_s=rng.randint(3, 20) if is_late else 0,
+    )
+
+
+def _seconds(rng: random.Random) -> int:
+    """Draw a duration: mostly below the node timeout of 15 s or just beyond it, and rarely beyond the quorum's of 60 s."""
+    return rng.randint(*_weighted(rng, {(1, 12): 50, (13, 25): 36, (26, 60): 9, (61, 90): 5}))
+
+
+def _weighted(rng: random.Random, weights: Mapping[_T, int]) -> _T:
+    return rng.choices(list(weights), list(weights.values()))[0]
