@@ -202,6 +202,18 @@ def protection(run: Run) -> Iterator[str]:
             latest[record.rank] = record
 
 
+def patience(run: Run) -> Iterator[str]:
+    """The same ranks go on after an outage or a pause, if no host could be spared and the script was willing to wait."""
+    for fault, strike in run.struck(Kind.OUTAGE, Kind.PAUSE):
+        if run.schedule.impatient or strike.launchers > run.schedule.fewest:
+            continue
+        later_s = (other.at_s for other in only(Struck, run.history) if other.at_s > strike.at_s)
+        next_s = min(later_s, default=math.inf)
+        for start in only(Started, run.history):
+            if strike.at_s < start.at_s < next_s:
+                yield f"the {fault.kind} of {fault.lasts_s} s restarted rank {start.rank}, although no host could be spared"
+
+
 def waits_end(run: Run) -> Iterator[str]:
     """Every launcher exits once training has stood still for longer than all its timeouts."""
     for end in only(GaveUp, run.history):
@@ -259,7 +271,7 @@ def counts(run: Run) -> Iterator[str]:
 CHECKERS: dict[str, Callable[[Run], Iterator[str]]] = {
     check.__name__: check
     for check in (
-        *(one_rank_zero, saves_kept, protection, waits_end, leftovers),
+        *(one_rank_zero, saves_kept, protection, patience, waits_end, leftovers),
         *(exit_codes, finishes, same_result, counts),
     )
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 
 import msgspec
@@ -41,15 +42,17 @@ def read_history(folder: Path, program: str) -> list[Record] | None:
 
 
 def timeline(schedule: Schedule, history: Sequence[Record]) -> Iterator[str]:
-    """Describe a history line by line. Rank 0's steps and saves appear only next to another event."""
-    shown = [r for r in history if not (isinstance(r, records.Stepped) and r.rank)]
-    for index, record in enumerate(shown):
-        if isinstance(record, records.Stepped | records.Saved) and all(
-            isinstance(other, records.Stepped | records.Saved) and other.process == record.process
-            for other in shown[max(index - 1, 0) : index + 2]
-        ):
-            continue
-        yield f"{record.at_s:7.2f}  {getattr(record, 'machine', ''):6}{_describe(schedule, record)}"
+    """Describe a history line by line. Between other events, only a rank 0's first and last step or save appear."""
+    routine = records.Stepped | records.Saved | records.Searched
+    shown = (r for r in history if not (isinstance(r, records.Stepped) and r.rank))
+    for is_routine, group in groupby(shown, lambda record: isinstance(record, routine)):
+        stretch = list(group)
+        if is_routine:
+            last = {getattr(record, "process", None): record for record in stretch}
+            first = {getattr(record, "process", None): record for record in reversed(stretch)}
+            stretch = [record for record in stretch if record in (*first.values(), *last.values())]
+        for record in stretch:
+            yield f"{record.at_s:7.2f}  {getattr(record, 'machine', ''):6}{_describe(schedule, record)}"
 
 
 def _describe(schedule: Schedule, record: Record) -> str:

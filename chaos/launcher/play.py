@@ -105,8 +105,8 @@ class Play:
             if fault.step:
                 await self._until_joined(fault.step)
                 self._hold(fault.step + LEEWAY_STEPS, STEP_MS)
-                await self._witnessed(Stepped, fault.step)
-            self._is_faulty = True
+                await self._witnessed(Stepped, fault.step, len(site.history))
+            self._is_faulty, before = True, len(site.history)
             # Ranks that a fault does not stop are to train for as long as it lasts.
             slow_ms = 1000 * (fault.lasts_s + fault.dns_s + CALM_S) / (STEPS_PER_FAULT * 0.6)
             site.tell_ranks(rank.PACE, max(round(slow_ms), SLOW_STEP_MS))
@@ -116,7 +116,7 @@ class Play:
                 await asyncio.sleep(CALM_S)
             self._is_faulty = False
             if fault.twice:
-                await self._kill_rank(index, await self._witnessed(Started, 0), 0)
+                await self._kill_rank(index, await self._witnessed(Started, 0, before), 0)
                 site.history.append(Healed(at_s=site.now(), fault=index))
         await self._until_joined(self._schedule.steps)
         self._hold(self._schedule.steps + 1, STEP_MS)
@@ -229,15 +229,15 @@ class Play:
         launchers = self._site.launchers.values()
         await self._until(lambda: all(launcher.has_joined for launcher in launchers), JOIN_S)
 
-    async def _witnessed(self, kind: type[OfRank], step: int) -> OfRank:
-        """Wait for a rank to testify to this step or a later one."""
+    async def _witnessed(self, kind: type[OfRank], step: int, seen: int) -> OfRank:
+        """Wait for a rank to testify to this step or a later one, after the first ``seen`` records."""
         history = self._site.history
         while True:
-            seen = len(history)
-            await asyncio.sleep(POLL_S)
             for record in only(kind, history[seen:]):
                 if record.step >= step:
                     return record
+            seen = len(history)
+            await asyncio.sleep(POLL_S)
 
     async def _until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline_s = self._site.now() + timeout_s

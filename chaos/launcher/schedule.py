@@ -182,7 +182,7 @@ def draw(seed: int) -> Schedule:
 
 
 def _draw_line(rng: random.Random, seed: int) -> Schedule:
-    modes = {Mode.RESUMES: 70, Mode.NEVER_RESUMES: 15, Mode.STEPS: 10, Mode.IN_PLACE: 5}
+    modes = {Mode.RESUMES: 70, Mode.NEVER_RESUMES: 18, Mode.STEPS: 8, Mode.IN_PLACE: 4}
     mode = _weighted(rng, modes)
     sizes = {1: 1, 2: 5, 3: 3} if mode.uses_torch else {1: 1, 2: 7, 3: 7, 4: 3, 5: 2}
     hosts = _weighted(rng, sizes)
@@ -216,9 +216,9 @@ def _draw_fault(rng: random.Random, before: Schedule, step: int, is_last: bool) 
     }
     slots = sorted(set(range(before.hosts)) - gone)
     room = len(slots) - before.fewest - sum(f.kind is Kind.DEVICE_LOST for f in before.faults)
-    kinds = {Kind.RANK_KILL: 3, Kind.DEVICE_ERROR: 2, Kind.OUTAGE: 4, Kind.PAUSE: 3}
+    kinds = {Kind.RANK_KILL: 3, Kind.DEVICE_ERROR: 2, Kind.PAUSE: 3}
     if len(slots) > 1:
-        kinds |= {Kind.LAUNCHER_KILL: 2, Kind.HOST_KILL: 3, Kind.POWER_LOSS: 4}
+        kinds |= {Kind.OUTAGE: 4, Kind.LAUNCHER_KILL: 2, Kind.HOST_KILL: 3, Kind.POWER_LOSS: 4}
     if room:
         kinds[Kind.DEVICE_LOST] = 2
     fault = Fault(kind=_weighted(rng, kinds), step=step)
