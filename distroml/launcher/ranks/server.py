@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -35,11 +36,19 @@ class RankServer:
 
     Args:
         are_wrapped: whether a rank may be a shell, which a signal kills while its child script is still saving.
+        on_end: is called when a script has ended, before its worker continues.
     """
 
     def __init__(
-        self, directory: Path, greeting: Greeting, logs: Logs, *, are_wrapped: bool
+        self,
+        directory: Path,
+        greeting: Greeting,
+        logs: Logs,
+        *,
+        are_wrapped: bool,
+        on_end: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_end = on_end
         self._greeting, self._logs, self._are_wrapped = greeting, logs, are_wrapped
         self._lock = threading.Lock()
         self._pids: set[int] = set()
@@ -105,6 +114,7 @@ class RankServer:
                         self._add(pid)
                         worker.sendall(encode(None))
                     case Ending(pid):
+                        self._on_end()
                         worker.sendall(encode(self._await_shutdown(pid)))
         self.has_news.set()
 
