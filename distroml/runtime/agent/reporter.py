@@ -63,7 +63,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
     """Callback for ``NodeReport.broken`` and ``NodeReport.condition``."""
     worker_failed: Callable[[], None] = lambda: None
-    """Callback that precedes ``condition`` if the report has a worker that has failed or left its generation."""
+    """Callback that precedes ``condition`` in the first report after a worker has failed or left its generation."""
 
 
 class Reporter:
@@ -98,6 +98,7 @@ class Reporter:
         self._capacity = capacity()
         self._usage = Usage(self._capacity)
         self._sequence = 0
+        self._dropped_out: set[tuple[int, int]] = set()
         self._kicked = asyncio.Event()
         self._has_news = False
         self.task: asyncio.Task[None] | None = None
@@ -154,8 +155,10 @@ class Reporter:
         self._sequence += 1
         use = self._usage.now()
         workers = self._sources.workers()
-        if any(map(has_dropped_out, workers)):
+        dropped_out = {(fact.worker, fact.generation) for fact in workers if has_dropped_out(fact)}
+        if dropped_out - self._dropped_out:
             self._sources.worker_failed()
+        self._dropped_out = dropped_out
         broken, condition = self._sources.condition()
         unfit_for_adapters = self._sources.unfit_for_adapters()
         return NodeReport(

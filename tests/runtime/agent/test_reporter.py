@@ -39,6 +39,8 @@ class World:
         self.facts: tuple[WorkerFact, ...] = ()
         self.took: list[NodeReport] = []
         self.reporter: Reporter | None = None
+        self.checked_before: list[int] = []
+        """The number of reports that preceded each call of ``worker_failed``."""
 
     def start(self, interval_s: float = NEVER_S) -> Reporter:
         self.reporter = Reporter(
@@ -48,7 +50,10 @@ class World:
             recipients=lambda report: ("b", "c"),
             links=self.links,
             sources=ReporterSources(
-                workers=lambda: self.facts, applied_index=lambda: 17, ready=lambda: True
+                workers=lambda: self.facts,
+                applied_index=lambda: 17,
+                ready=lambda: True,
+                worker_failed=lambda: self.checked_before.append(len(self.took)),
             ),
             took=self.took.append,
             interval_s=lambda: interval_s,
@@ -86,6 +91,15 @@ async def test_each_peer_and_the_node_itself_get_the_same_complete_report(world:
     assert (report.node, report.incarnation, report.slots) == ("a", 4, 2)
     assert (report.applied_index, report.ready, report.draining) == (17, True, False)
     assert report.workers == world.facts
+
+
+async def test_only_the_first_report_of_a_failure_waits_for_a_check(world: World) -> None:
+    reporter = world.start()
+    parked = WorkerPhase.PARKED
+    for one in fact(), fact(phase=parked), fact(phase=parked), fact(phase=parked, generation=2):
+        world.facts = (one,)
+        reporter.send_now()
+    assert world.checked_before == [1, 3]
 
 
 async def test_periodic_reports_have_increasing_sequence_numbers(world: World) -> None:
