@@ -29,6 +29,8 @@ BUSY_SHARE = 0.03
 """The share of a core from which a script counts as busy. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
 """The amount of I/O between two polls from which a script counts as busy."""
+FIRST_STEP_S = 3600.0
+"""The time after the last output for which a script that computes may be loading, or compiling its first step."""
 LAST_BEGINNING_S = 600.0
 """The time after the last step or output beyond which new activity no longer counts as an evaluation."""
 
@@ -115,7 +117,11 @@ class Observer:
         # If steps are counted, CPU use without steps gets an evaluation's time limit, because NCCL
         # waits by spinning.
         self.evaluating = may_evaluate and busy and progress.counted and progress.step == self._step
-        self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)
+        # A loop that recovers counts from its rendezvous on, long before its first step is complete.
+        is_first_step = progress.stepped_s is None or progress.step == progress.resume_step
+        may_compile = is_first_step and now_s - self._advanced_s < FIRST_STEP_S
+        is_working = busy and (may_compile or not progress.counted)
+        self.signs_of_life += log_bytes != self._log_bytes or is_working
         self.busy_s = now_s if busy else self.busy_s
         self._surveyed_s, self._used_s = now_s, used_s
         self._log_bytes, self._step = log_bytes, progress.step
