@@ -15,7 +15,7 @@ import re
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from enum import Enum
@@ -573,6 +573,22 @@ register_backend = _register_backend
 devices_of: Callable[[c10d.ProcessGroup], list[torch.device]] = attrgetter(
     _attribute(Part.IN_PLACE, "ProcessGroup._device_types", lambda: c10d.ProcessGroup)
 )
+set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
+"""The function by which scripts change a group's timeout, or None."""
+
+
+def group_timeouts_s() -> list[float]:
+    """Return the current timeouts of this process's groups, as far as their backends show them."""
+    timeouts_s = []
+    with suppress(AttributeError):  # this torch has other names
+        for group in list(known_groups.pg_map):
+            for device in devices_of(group):
+                with suppress(AttributeError):  # a plugin's backend may have no options
+                    options = backend_of(group, device).options
+                    timeouts_s.append(getattr(options, _TIMEOUT).total_seconds())
+    return timeouts_s
+
+
 FORMER_ALL_GATHER: Final = _attribute(
     Part.IN_PLACE, "ProcessGroup._allgather_base", lambda: c10d.ProcessGroup
 )

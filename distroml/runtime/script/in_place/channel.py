@@ -96,6 +96,8 @@ class Channel:
     def __init__(self, loop: Loop, name: str, members: Sequence[int]) -> None:
         self._loop, self._member, self.name, self.members = loop, loop.member, name, members
         self.rank = members.index(loop.member.group.rank)
+        self.timeout_s: float | None = None
+        """The timeout of the script's group."""
         self.has_fallen_back = False
         """Whether the group has disabled recovery in place. All ranks learn this from the same collective."""
         self.device: torch.device | None = None
@@ -288,9 +290,10 @@ class Channel:
             if operation.sent.is_cpu and operation.kept_on is not None:
                 memory = journal.host_memory(operation.sent.nbytes)
             try:
-                entries, reason = self._transport_of(group).exchange(
-                    [queued.operation for queued in batch], self._loop.reason, memory
-                )
+                with member.within(self._timeout_of(operation), operation.kind.value):
+                    entries, reason = self._transport_of(group).exchange(
+                        [queued.operation for queued in batch], self._loop.reason, memory
+                    )
             except CollectiveBroken:
                 continue
             with member.steady():
@@ -307,6 +310,16 @@ class Channel:
                 self.has_fallen_back = True
                 self._loop.fall_back(reason)
             return entries
+
+    def _timeout_of(self, operation: Operation) -> float | None:
+        """Return how long ``operation`` may wait for the other ranks, or None for no limit.
+
+        DistroML's own collectives take the wait of the script's next one. After the training there may be no next one,
+        and one rank may work alone for hours.
+        """
+        if operation.kind is Kind.EXIT or (operation.kind in OURS and self._loop.has_ended):
+            return None
+        return operation.timeout_s or self.timeout_s
 
     def _transport_of(self, group: RankGroup) -> Transport:
         if self._transport is None or self._transport.group is not group:

@@ -65,7 +65,9 @@ class Loop:
         """The reason why recovery in place was disabled, or an empty string."""
         self._snapshots: Snapshots | None = None
         self._notes: list[Note] = []
-        self._has_ended = self._has_said_why_copied = False
+        self.has_ended = False
+        """Whether the script has finished its training."""
+        self._has_said_why_copied = False
         self._changed_here: set[str] | None = set() if member.is_behind else None
         """The variables changed by a replacement process, tracked until all ranks have compared large ones."""
         self._ended_with: int | None = None
@@ -108,7 +110,7 @@ class Loop:
 
         No collective may be in progress.
         """
-        if self._snapshots is not None and (state is not self._snapshots.state or self._has_ended):
+        if self._snapshots is not None and (state is not self._snapshots.state or self.has_ended):
             self.fall_back(
                 "it has a second training loop, to which a new process could not be steered"
             )
@@ -139,8 +141,8 @@ class Loop:
 
     def end(self) -> None:
         """Mark the end of training, and schedule a comparison of all weights across ranks."""
-        if self._snapshots is not None and not self._has_ended:
-            self._has_ended = True
+        if self._snapshots is not None and not self.has_ended:
+            self.has_ended = True
             with suppress(RuntimeError):  # without memory for a copy, the snapshot stays live
                 self._snapshots.trained.end_training()
             self._ended_with = self.checksum()
@@ -158,7 +160,7 @@ class Loop:
 
     def note_weights(self) -> None:
         """Schedule a comparison of the trained weights and optimizer state with the next collective."""
-        if self._snapshots is None or self._has_ended:
+        if self._snapshots is None or self.has_ended:
             return
         note = Note(None, 0, None)
         with suppress(Exception):  # the script's objects may raise anything
@@ -183,7 +185,7 @@ class Loop:
 
     def made_group(self) -> None:
         """Handle the creation of a process group, which disables recovery in place during training."""
-        if self.top != OPENING and not self._has_ended:
+        if self.top != OPENING and not self.has_ended:
             self.fall_back(
                 "it makes a process group during training, which a new process would not have"
             )
@@ -265,7 +267,7 @@ class Loop:
             reason = f"its ranks have different weights or optimizer states after step {self.step}"
             if self.member.has_recovered:
                 self.member.restart(reason)
-            if not self._has_ended:  # after training, one rank may do to its model what it likes
+            if not self.has_ended:  # after training, one rank may do to its model what it likes
                 self.fall_back(reason)
 
     def _replicate(self, snapshots: Snapshots, notes: list[list[Note]]) -> None:

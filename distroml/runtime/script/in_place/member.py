@@ -1,19 +1,20 @@
 """A rank's membership in successive generations, for the lifetime of its process.
 
 Whenever a generation ends, a background thread performs the next rendezvous, regardless of where the script is. The
-script's collectives just wait for it. These waits have no timeout, because a replacement may wait for a slot and then
+script's collectives just wait for it. The script's timeout does not apply to that, because a replacement may wait for a slot and then
 load for a long time; the workers abort an attempt that makes no progress. They cannot detect a deadlock between the two
 threads, so this module does.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import NoReturn
 
 import msgspec
@@ -30,6 +31,8 @@ from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.script.inside.imports import awaited_by
+from distroml.runtime.script.inside.line import AMONG_SURVIVORS
+from distroml.runtime.script.progress.timeouts import Watchdog, timed_out
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
@@ -53,9 +56,10 @@ class Member:
 
     Args:
         address: the address of the worker's relay.
+        timeout_s: the script's timeout for ``init_process_group``.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, timeout_s: float) -> None:
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
         self.holdings = Holdings()
         self.step = 0
@@ -65,6 +69,8 @@ class Member:
 
         Only this step is reported; otherwise a rank that dies ahead of the others would appear to lose a step.
         """
+        self._resumed_step = -1
+        """The value of ``_common_step`` at the last recovery."""
         self.is_behind = False
         """Whether this process replaces a lost rank and is still replaying collectives from the journal."""
         self.has_recovered = False
@@ -82,7 +88,9 @@ class Member:
             target=self._run_recoveries, name="in-place-member", daemon=True
         )
         self._thread.start()
-        with self._changed:
+        self._watchdog = Watchdog()
+        limit_s = None if AMONG_SURVIVORS in os.environ else timeout_s
+        with self.within(limit_s, "init_process_group"), self._changed:
             self._await(lambda: not self._is_meeting or self.is_behind)
 
     # --- for the script's threads ------------------------------------------------------------------------------
@@ -122,6 +130,17 @@ class Member:
             self._await(lambda: self._has_left or (self._is_open and not self.group.broken))
             self.group.check()
             return self.group
+
+    def within(self, timeout_s: float | None, awaited: str) -> AbstractContextManager[None]:
+        """Return a context that restarts all ranks if it lasts longer than the script's ``timeout_s``.
+
+        Raising an error instead would replace this rank, and keep the hung one as a survivor.
+        """
+        if timeout_s is not None and self._common_step <= self._resumed_step:
+            timeout_s += CATCH_UP_LIMIT_S  # a new process may still compile what it did not replay
+        return self._watchdog.limit(
+            timeout_s, lambda: self._restart(timed_out(timeout_s or 0.0, awaited))
+        )
 
     def restored(self, step: int) -> None:
         """Report that this rank has its state and resumes at ``step``."""
@@ -211,7 +230,7 @@ class Member:
         if (group := self._worker.next_group(waiting)) is None:
             self._restart("a rank's number or the world size has changed")
         self._marks = Marks(left_at=left_at)
-        # A rank may wait for hours at its exit. The coordinator decides whether a job hangs.
+        # A rank may wait for hours at its exit. The script's timeouts are applied by ``within``.
         group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake
         self.group = group
         return group
@@ -243,7 +262,7 @@ class Member:
                     self._changed.notify_all()
             self.holdings.exchange(group, decision, self._count)
             self.has_recovered, source = True, f"rank {decision.source}"
-            self._common_step = max(step for _, step in rows)
+            self._common_step = self._resumed_step = max(step for _, step in rows)
             self.step = max(self.step, self._common_step)
         self._mark(met_at=met_at, source=source)
         if not self.is_behind:

@@ -71,13 +71,13 @@ class Session:
     def has_recovered(self) -> bool:
         return self.member is not None and self.member.has_recovered
 
-    def connect(self, address: str) -> None:
+    def connect(self, address: str, timeout_s: float) -> None:
         """Rendezvous with the other ranks through the worker at ``address``.
 
         If the worker is unreachable, recovery in place is disabled.
         """
         try:
-            self.member, self._pid = Member(address), os.getpid()
+            self.member, self._pid = Member(address, timeout_s), os.getpid()
         except DistroMLError:
             self.fall_back(
                 "it cannot reach its worker, as from a container with a network of its own"

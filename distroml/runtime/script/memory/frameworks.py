@@ -104,8 +104,9 @@ class FromMemory:
         self._has_saved = True
 
     def check_for_saves(self) -> None:
-        if self._state is not None and self.is_active:
-            self._has_saved |= any(self._peers.gather(log.has_saved()))
+        if self._training is not None and self._state is not None and self.is_active:
+            with self._training.unless_late():
+                self._has_saved |= any(self._peers.gather(log.has_saved()))
 
     def weights_loaded(self) -> None:
         """Do nothing: all ranks of a restart load the same files."""
@@ -116,9 +117,12 @@ class FromMemory:
         decisions = [] if self._is_steered else training.notes.decisions.setdefault(self._top, [])
         index, self._decided = min(self._decided, len(decisions)), self._decided + 1
         if index == len(decisions):
-            decisions.append(self._peers.gather(pickle.dumps(value))[0])
-            training.write_notes()
-            self._peers.barrier()  # no rank acts on it before all nodes have it
+            with training.unless_late():
+                decisions.append(self._peers.gather(pickle.dumps(value))[0])
+                training.write_notes()
+                self._peers.barrier()  # no rank acts on it before all nodes have it
+        if index == len(decisions):
+            return value
         decision: T = pickle.loads(decisions[index])
         return decision
 
@@ -128,7 +132,7 @@ class FromMemory:
             if training is None:
                 self._is_active = False
                 return None
-            self._peers = Peers(training.seat, "decisions")
+            self._peers = training.connect("decisions")
             training.recover()
             if training.label is not None:
                 self._snapshot_top, position = training.position()

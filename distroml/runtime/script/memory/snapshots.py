@@ -6,7 +6,7 @@ Invariant: a snapshot is dropped only once a newer one is complete on all nodes 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -65,6 +65,10 @@ class Snapshots:
         arena, verified = self._arena, set[Label]()
         while True:
             holdings = self.peers.gather(arena.snapshots)
+            self._allow_for(
+                sum(size for blobs in held.values() for size, _ in blobs.values())
+                for held in holdings
+            )
             label = plans.newest_whole(holdings)
             if label is None or label in verified:
                 break
@@ -102,7 +106,9 @@ class Snapshots:
         arena, held = self._arena, self._arena.held
         sizes = {digest: tensor.nbytes for digest, tensor in (blobs or {}).items()}
         own = Offer(sizes, held, _room_bytes(), arena.reusable_bytes, () if held else frozen)
+        self._allow_for([sum(sizes.values())])
         offers = self.peers.gather(own)
+        self._allow_for(sum(offer.sizes.values()) for offer in offers)
         if blobs is None or not all(offer.sizes for offer in offers):
             return False
         plan = plans.plan_snapshot(offers, self._seat)
@@ -136,6 +142,10 @@ class Snapshots:
         """Drop all snapshots, and free their memory."""
         self.wait()
         self._arena.clear()
+
+    def _allow_for(self, bytes_by_rank: Iterable[int]) -> None:
+        """Extend the timeouts by the time in which a node handles that much for each of its ranks."""
+        self.peers.busy_bytes = max(self.peers.busy_bytes, max(bytes_by_rank) * len(self._team))
 
     def _mirror(self, label: Label, plan: Plan) -> None:
         began_s = time.monotonic()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,10 +16,13 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script import log
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.memory import keeper, notes, plans
+from distroml.runtime.script.memory.peers import Peers
 from distroml.runtime.script.memory.plans import Label, Seat
 from distroml.runtime.script.memory.snapshots import Snapshots, TooLittleMemory
 from distroml.runtime.script.memory.state.tensors import State, position_in
+from distroml.runtime.script.progress import timeouts
 from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 EVERY_VARIABLE: Final = "DISTROML_SNAPSHOT_EVERY"
 MAX_ATTEMPTS: Final = 2
@@ -107,6 +111,33 @@ class Training:
         self._last_s = time.monotonic()
         self._has_given_up = False
         self._hooks: list[Any] = []
+        self._groups = [self._snapshots.peers]
+
+    def connect(self, name: str) -> Peers:
+        """Return another group of all ranks, for use within ``unless_late``."""
+        self._groups.append(Peers(self.seat, name))
+        return self._groups[-1]
+
+    @contextmanager
+    def unless_late(self) -> Iterator[None]:
+        """Skip the rest of the block, and all later snapshots, if a rank does not come within the script's timeout.
+
+        That rank may hang, or work alone for a reason. The script's own collectives show which, as they would without
+        DistroML. A lost rank cannot be told from one that has given up waiting, so the last snapshot stays.
+        """
+        try:
+            yield
+        except CollectiveBroken as error:
+            if not timeouts.are_applied():
+                raise
+            self._has_given_up = True
+            for peers in self._groups:
+                peers.abort(str(error))
+            if timeouts.is_timeout(str(error)):
+                report(
+                    "a rank has kept the others waiting for longer than the script's timeout; "
+                    "if it does not hang, raise the timeout of the process groups"
+                )
 
     def protect(
         self,
@@ -162,6 +193,8 @@ class Training:
             optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
         ]
         self._due_step, self._last_s = self._step + 1, time.monotonic()
+        for peers in self._groups:
+            peers.is_dispensable = True
         return self._step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
@@ -172,7 +205,8 @@ class Training:
             self.notes.attempts = 0
             self.write_notes()
         if not self._has_given_up and (is_due or completed >= self._due_step):
-            self._snapshot(position)
+            with self.unless_late():
+                self._snapshot(position)
 
     def end(self) -> None:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
@@ -180,13 +214,14 @@ class Training:
             self._hooks.pop().remove()
         log.count_steps(None)
         log.loop_ended()
-        self._snapshots.wait()
+        self._await_mirror()
 
     def give_up(self, why: str) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
         self._has_given_up = True
         self.notes.attempts = MAX_ATTEMPTS  # other ranks may still hold a whole snapshot
         self.write_notes()
+        self._await_mirror()
         self._snapshots.clear()
         report(why)
 
@@ -196,6 +231,10 @@ class Training:
     def _before_update(self, *_: object) -> None:
         """Wait for replication before an update if every step is snapshotted, which bounds the loss to one step."""
         if self._every == 1:
+            self._await_mirror()
+
+    def _await_mirror(self) -> None:
+        with self.unless_late():
             self._snapshots.wait()
 
     def _snapshot(self, position: object) -> None:

@@ -74,6 +74,8 @@ class Operation:
     """Extra data for all other ranks, piggybacked to save a separate collective."""
     kept_on: torch.device | None = None
     """The device that stores a copy of the gradient sum, or None to store the sum in ``sent``."""
+    timeout_s: float | None = None
+    """The timeout that the script gave to this call, in place of its group's."""
 
     @property
     def signature(self) -> str:

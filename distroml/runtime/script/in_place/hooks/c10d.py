@@ -5,11 +5,12 @@ from __future__ import annotations
 import multiprocessing
 import os
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as c10d
-from torch.distributed import distributed_c10d
+from torch.distributed import constants, distributed_c10d
 
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.in_place.hooks import objects
@@ -26,6 +27,8 @@ _MARKER = "in-place"
 
 def install() -> None:
     wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
+    if torch_compat.set_timeout is not None:
+        wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
     for name, around in {"init_process_group": _init_process_group, **objects.HOOKS}.items():
         wrap(distributed_c10d, name, around)
         setattr(c10d, name, getattr(distributed_c10d, name))
@@ -38,7 +41,7 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
         if reason := _why_not(address, options):
             session.fall_back(reason)
         else:
-            session.connect(address)
+            session.connect(address, _timeout_of(options).total_seconds())
     if session.member is None or _is_another_world(*_place(options)):
         init(*arguments, **named)
         return
@@ -48,6 +51,24 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
             options |= {"init_method": None, "store": c10d.HashStore()}
             options |= {"rank": rank, "world_size": world_size}
         init(**options)
+
+
+def _timeout_of(options: dict[str, Any]) -> timedelta:
+    """Return the timeout of a call to ``init_process_group``. Torch rejects an invalid one later."""
+    if isinstance(options["timeout"], timedelta):
+        return options["timeout"]
+    is_nccl = str(options["backend"]).lower() == "nccl"
+    return (is_nccl and constants.default_pg_nccl_timeout) or constants.default_pg_timeout
+
+
+def _set_timeout(
+    change: Callable[..., None], /, timeout: timedelta, group: c10d.ProcessGroup | None = None
+) -> None:
+    if isinstance(group := group or c10d.group.WORLD, WaitingGroup):
+        group.channel.timeout_s = timeout.total_seconds()
+        if group.plain is None:
+            return
+    change(timeout, group)
 
 
 def _place(options: dict[str, Any]) -> tuple[int, int]:
@@ -131,6 +152,7 @@ def _new_group(
             store = c10d.PrefixStore(f"{name}/", store)
     description = named.get("group_desc") or "undefined"
     group = WaitingGroup(session.channel(members), plain, backend, name, description)
+    group.channel.timeout_s = named["timeout"].total_seconds()
     if named.get("device_id") is not None:
         group.bound_device_id = named["device_id"]
     _register(group, backend, store, tag)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -63,6 +64,9 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
         if prepared is None:
             return self.uncovered(name, f"this form of {name}", *arguments, **named)
         options = named.get("opts", arguments[-1] if arguments else None)
+        # Torch's options have a negative timeout unless the script gives one.
+        if (timeout_s := getattr(options, "timeout", timedelta()).total_seconds()) > 0:
+            prepared[0].timeout_s = timeout_s
         return self.channel.submit(*prepared, plain, waits=not getattr(options, "asyncOp", True))
 
     return collective
@@ -102,6 +106,11 @@ class WaitingGroup(c10d.ProcessGroup):
     def group_desc(self) -> str:
         return self.names[2]
 
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.channel.timeout_s = timeout.total_seconds()
+        if self.plain is not None:
+            self.plain.set_timeout(timeout)
+
     def shutdown(self) -> None:
         self.channel.drain()
         if self.plain is not None and not session.has_recovered:
@@ -115,8 +124,11 @@ class WaitingGroup(c10d.ProcessGroup):
         return getattr(self.plain, name)(*arguments, **named)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        """Run a plain barrier, because detecting a missing rank is the coordinator's job."""
-        self.barrier().wait()
+        """Run a plain barrier within ``timeout``. It does not name the missing ranks."""
+        options = c10d.BarrierOptions()
+        if timeout is not None:
+            options.timeout = timeout
+        self.barrier(options).wait()
 
     @covered
     def barrier(self, opts: Any = None) -> Prepared:
