@@ -8,16 +8,19 @@ import signal
 import sys
 from pathlib import Path
 
+from distroml.common.host.process_tree import CLEANER_GRACE_S, cleaner_of
+
 MARK = "DISTROML_PROGRAM"
 """The variable that marks every process of a script. Its value is a directory unique to one start of the script."""
 LAUNCHER = "DISTROML_LAUNCHER"
 """The variable that marks every process below ``distroml-run``. Its value is that launcher's private directory."""
 
 
-def kill_marked(directory: Path, variable: str = MARK) -> list[int]:
+def kill_marked(directory: Path, variable: str = MARK, waited_s: float = 0.0) -> list[int]:
     """Kill all processes whose ``variable`` names ``directory`` or a path in it, and return their pids.
 
-    This does not wait for the processes to exit.
+    This does not wait for the processes to exit. Those that free shared memory are listed, but left to exit by
+    themselves, until a caller that repeats this has ``waited_s`` long enough.
     """
     if sys.platform != "linux":  # no script has run here
         return []
@@ -27,6 +30,7 @@ def kill_marked(directory: Path, variable: str = MARK) -> list[int]:
         with contextlib.suppress(OSError):
             variables = Path(f"/proc/{name}/environ").read_bytes().split(b"\0")
             if any((entry + b"/").startswith(mark) for entry in variables):
-                os.kill(int(name), signal.SIGKILL)
+                is_spared = waited_s < CLEANER_GRACE_S and cleaner_of(int(name))
+                os.kill(int(name), signal.SIGCONT if is_spared else signal.SIGKILL)
                 killed.append(int(name))
     return killed

@@ -3,9 +3,24 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
+
+_TRACKER_CODE = re.compile(rb"from [\w.]+\.resource_tracker import main; ?main\(")
+CLEANER_GRACE_S = 5.0
+"""The time that a ``Cleaner`` gets after its program was killed. A process elsewhere may keep it from ever exiting."""
+
+
+class Cleaner(Enum):
+    """A helper process that frees a program's shared memory and named semaphores, and exits, once the program is gone."""
+
+    RESOURCE_TRACKER = auto()
+    """That of multiprocessing or joblib. It acts at once, on names that the next start may use again."""
+    SHM_MANAGER = auto()
+    """That of torch's ``file_system`` sharing strategy. It acts two seconds later, on unique names."""
 
 
 class ProcessStat(NamedTuple):
@@ -49,6 +64,14 @@ def stat_of(pid: int) -> ProcessStat | None:
 def state_of(pid: int) -> str:
     """Return a process's state letter, or "" if the process no longer exists."""
     return stat.state if (stat := stat_of(pid)) else ""
+
+
+def cleaner_of(pid: int) -> Cleaner | None:
+    """Return the kind of ``Cleaner`` that a process is, or None for any other process."""
+    program, *words = read_proc(Path(f"/proc/{pid}/cmdline")).split(b"\0")
+    if os.path.basename(program) == b"torch_shm_manager":
+        return Cleaner.SHM_MANAGER
+    return Cleaner.RESOURCE_TRACKER if any(map(_TRACKER_CODE.match, words)) else None
 
 
 def all_stats() -> Iterator[tuple[int, ProcessStat]]:

@@ -52,9 +52,10 @@ def choose_parent(wanted: str) -> str:
 
 def remove(directory: Path) -> None:
     """Kill the processes that were started for a directory, and delete it."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while kill_marked(directory, LAUNCHER) and time.monotonic() < deadline_s:
+    began_s, waited_s = time.monotonic(), 0.0
+    while kill_marked(directory, LAUNCHER, waited_s) and waited_s < TIMEOUT_S:
         time.sleep(POLL_S)
+        waited_s = time.monotonic() - began_s
     shutil.rmtree(directory, ignore_errors=True)
 
 

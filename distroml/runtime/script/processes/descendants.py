@@ -16,7 +16,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from distroml.common.host.process_tree import descendants_of, read_proc, stat_of, state_of
+from distroml.common.host.process_tree import (
+    CLEANER_GRACE_S,
+    Cleaner,
+    cleaner_of,
+    descendants_of,
+    read_proc,
+    stat_of,
+    state_of,
+)
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -80,21 +88,28 @@ def reap(pids: Iterable[int]) -> None:
 def end_all(but_for: Iterable[int] = ()) -> None:
     """Kill all descendants except ``but_for`` and theirs, and wait until they are gone.
 
+    Those that free shared memory are left to do so. Torch's is not even waited for, since that would delay a restart.
+
     Raises:
         KillFailed: some are still running after ``END_TIMEOUT_S``.
     """
     spared = tuple(but_for)
-    deadline_s = time.monotonic() + END_TIMEOUT_S
-    while pids := descendants(spared):
-        send(pids, signal.SIGKILL)
-        while pids := [pid for pid in pids if os.path.exists(f"/proc/{pid}")]:
-            if time.monotonic() >= deadline_s:
-                named = ", ".join(map(str, pids[:8]))
-                raise KillFailed(
-                    f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
-                )
-            time.sleep(POLL_S)
-            reap(pids)
+    began_s = time.monotonic()
+    while True:
+        kinds = {pid: cleaner_of(pid) for pid in descendants(spared)}
+        waited_s = time.monotonic() - began_s
+        for pid, kind in kinds.items():
+            is_spared = kind is Cleaner.SHM_MANAGER or (kind and waited_s < CLEANER_GRACE_S)
+            send([pid], signal.SIGCONT if is_spared else signal.SIGKILL)
+        if not (pids := [pid for pid, kind in kinds.items() if kind is not Cleaner.SHM_MANAGER]):
+            return
+        if waited_s >= END_TIMEOUT_S:
+            named = ", ".join(map(str, pids[:8]))
+            raise KillFailed(
+                f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
+            )
+        time.sleep(POLL_S)
+        reap(pids)
 
 
 def cpu_time_s(pids: Iterable[int]) -> float:

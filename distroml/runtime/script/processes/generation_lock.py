@@ -57,11 +57,11 @@ def await_earlier_processes(root: Path, generation: int, check: Callable[[], Non
     Raises:
         KillFailed: some have not ended within ``END_TIMEOUT_S``.
     """
-    deadline_s = time.monotonic() + END_TIMEOUT_S
+    began_s = time.monotonic()
     for directory in root.glob("[!.]*"):
-        while _is_occupied(directory, generation):
+        while _is_occupied(directory, generation, time.monotonic() - began_s):
             check()
-            if time.monotonic() >= deadline_s:
+            if time.monotonic() - began_s >= END_TIMEOUT_S:
                 raise KillFailed(
                     f"a process of an earlier generation still runs on this node {END_TIMEOUT_S:g} s after it was ended; "
                     f"it has {directory} in its environment"
@@ -69,12 +69,12 @@ def await_earlier_processes(root: Path, generation: int, check: Callable[[], Non
             time.sleep(POLL_S)
 
 
-def _is_occupied(directory: Path, generation: int) -> bool:
+def _is_occupied(directory: Path, generation: int, waited_s: float) -> bool:
     with contextlib.suppress(FileNotFoundError):
         if _is_locked(directory):
             markers = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
             return any(int(name.removeprefix(_AT_WORK)) < generation for name in markers)
-        if kill_marked(directory):
+        if kill_marked(directory, waited_s=waited_s):
             return True
         shutil.rmtree(directory, ignore_errors=True)
     return False
