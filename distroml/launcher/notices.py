@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from distroml.model.reports import GROWS
+
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView
 
@@ -94,7 +96,10 @@ class Notices:
 def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tuple[object, str]]:
     for incident in incidents:
         if incident["next_generation"] is not None or job["finished_at"] is None:
-            yield ("failed", incident["number"]), f"recovering from {incident['reason']}"
+            reason = incident["reason"]
+            growth = reason.partition(": ")[2]
+            text = growth if growth.startswith(GROWS) else f"recovering from {reason}"
+            yield ("failed", incident["number"]), text
         if incident["first_step_at"] is not None:
             step = incident["resume_step"]
             where = "" if step is None else f" from step {step}" if step else " from the beginning"

@@ -29,6 +29,8 @@ GIVEN_UP = "recovery in place is given up, and all ranks restart: "
 """The prefix of the error with which a script exits when in-place recovery is abandoned. The reason follows it."""
 HOST_LEAVES = "its distroml-run has received a signal"
 """The error of a script whose host is about to leave the run."""
+GROWS = "the run grows"
+"""The beginning of the error of an incident that only restarts a script on more hosts."""
 STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one after a restart"
 """The error of a script that has sent a query which its worker's store does not know."""
 

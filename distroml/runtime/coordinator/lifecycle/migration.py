@@ -14,6 +14,8 @@ so a crash during migration is safe.
 
 A script that recovers in place needs no checkpoint: its ranks are replaced as after a failure, while the others hold
 the state.
+
+A script on whole nodes, as under ``distroml-run --nnodes MIN:MAX``, also grows this way, right after a save of its own.
 """
 
 from __future__ import annotations
@@ -23,32 +25,39 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from distroml.model import FailureKind, Member
+from distroml.model import Cause, FailureKind, Member
 from distroml.model.commands import VacateGeneration
-from distroml.model.reports import WorkerOutcome
+from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact
+from distroml.model.reports import GROWS, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
-from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
+from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
 from distroml.runtime.coordinator.lifecycle.resizing import (
     is_settled,
     room_elsewhere,
     unusable_gpus,
 )
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
+from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
+from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.runtime.coordinator.scheduling.topology.holders import hold_all_pieces
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.versions import by_version, free_slots
+from distroml.runtime.coordinator.scheduling.topology.whole_nodes import line_up
 from distroml.runtime.coordinator.scheduling.topology.wishes import (
     free_room,
     most_ranks,
     outside,
     topology_request_of,
 )
+
+FRESH_S, FRESH_STEPS = 2.0, 2
+"""The training, in either unit, for which a save still counts as just made. It is reported only after the next step."""
 
 
 def has_no_successor(turn: Turn, run: RunView) -> bool:
@@ -132,9 +141,11 @@ def _room(turn: Turn, run: RunView, staying: Sequence[Member]) -> int:
 
 
 def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
-    """Request that the ranks save a checkpoint and exit, if they must move and have not been asked."""
-    if run.generation.vacated or not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
+    """Request that the ranks save a checkpoint and exit, if they must move or can grow, and have not been asked."""
+    if run.generation.vacated:
         return []
+    if not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
+        return _grow(turn, run) if _is_short(turn, run) else []
     if going := _to_replace(turn, run):
         return _replace(turn, run, going)
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
@@ -200,6 +211,10 @@ def end_when_vacated(
 ) -> list[Decision]:
     """End a generation whose ranks have exited to migrate, once their checkpoint is committed or has failed."""
     outcome = outcomes[min(outcomes)]
+    if _is_short(turn, run) and turn.survey.evicting.isdisjoint(
+        m.node for m in run.generation.members
+    ):
+        return fail_generation(turn, run, _for_growth(turn, run, _growth(turn, run) or GROWS), [])
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"
         verdict = verdict_against(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
@@ -222,3 +237,83 @@ def _left(turn: Turn, run: RunView, some: Sequence[Member] = ()) -> str:
     return (
         f"{ranks} leave{'s'[: len(members) == 1]} node{'s'[: len(nodes) != 1]} {', '.join(nodes)}"
     )
+
+
+# --- growth ----------------------------------------------------------------------------------------------------
+
+
+def _is_short(turn: Turn, run: RunView) -> bool:
+    """Return whether a script on whole nodes has fewer ranks than it wants."""
+    spec = run.job.spec
+    is_script = turn.settings.whole_nodes and spec.script is not None
+    return is_script and len(run.generation.members) < spec.resources.workers
+
+
+def _grow(turn: Turn, run: RunView) -> list[Decision]:
+    """End a script's generation if more nodes are available and a restart on them would lose no work."""
+    job, members = run.job, run.generation.members
+    if not job.spec.max_restarts or job.should_stop or turn.survey.suspects(members):
+        return []
+    since_s = sighting_of(job, turn.facts).generation_since_s
+    if turn.now.monotonic_s - since_s < turn.settings.grow_pause_s:
+        return []
+    facts = [run.ranks[member.rank] for member in members if member.rank in run.ranks]
+    scripts = [fact.script for fact in facts if fact.script and fact.phase is WorkerPhase.TRAINING]
+    if len(scripts) < len(members) or not (reason := _growth(turn, run)):
+        return []
+    if job.incidents and job.incidents[-1].cause.error == reason:
+        return []  # that was tried, and the placement did not take those nodes
+    # Only distroml.elastic carries its state into a larger world; memory snapshots do not fit one.
+    if all(script.recovery is Recovery.SURVIVORS for script in scripts):
+        has_state = all(fact.marks.stepped_at is not None for fact in facts)
+        return fail_generation(turn, run, _for_growth(turn, run, reason), []) if has_state else []
+    if any(_ignores_saves(script, job.spec.on_restart) for script in scripts):
+        return []
+    if not any(_has_just_saved(turn, run, m.node, run.ranks[m.rank]) for m in members):
+        return []
+    number = run.generation.number
+    reason = f"generation {number}: {reason}; its script has saved, and starts again"
+    command = VacateGeneration(job_id=job.job_id, generation=number, reason=reason)
+    return [Decision(action=command, reason=reason)]
+
+
+def _growth(turn: Turn, run: RunView) -> str:
+    """Describe the nodes that the next generation would add, or return an empty string."""
+    members, wanted = run.generation.members, run.job.spec.resources
+    own, hosts = Counter(member.node for member in members), _open_to(turn, run, members)
+    free = {host.node: host.slots for host in hosts if not host.closed and host.free >= host.slots}
+    nodes = line_up({**free, **own}, list(own), wanted.workers, wanted.nodes)
+    joining = [node for node in nodes if node not in own]
+    return (
+        f"{GROWS} from {len(own)} to {len(nodes)} hosts, with {named(joining)}" if joining else ""
+    )
+
+
+def _for_growth(turn: Turn, run: RunView, reason: str) -> Blame:
+    """Return the verdict that ends a generation in order to grow. It blames nobody, so all workers stay."""
+    return Blame(
+        cause=Cause(kind=FailureKind.NODE_LEFT, error=reason),
+        collateral=tuple(member.rank for member in run.generation.members),
+        culprits=(),
+        observed_at=turn.now.wall_s,
+        reason=reason,
+        echoes_only=False,
+    )
+
+
+def _ignores_saves(script: ScriptFact, on_restart: str) -> bool:
+    lacks_argument = script.resumption is Resumption.NEEDS_ARGUMENT and not on_restart
+    return lacks_argument or script.resumption is Resumption.IGNORED_SAVE
+
+
+def _has_just_saved(turn: Turn, run: RunView, node: str, fact: WorkerFact) -> bool:
+    save = fact.script.save if fact.script else None
+    if save is None:
+        return False
+    saved_at = save.modified_ns / 1e9 + turn.facts.nodes[node].behind_s
+    if saved_at <= run.generation.formed_at:
+        return False
+    if save.step is None or fact.timing is None:
+        return turn.now.wall_s - saved_at <= FRESH_S
+    steps = fact.step - save.step  # an evaluation since the save is no loss
+    return steps <= FRESH_STEPS or steps * fact.timing.step_s <= FRESH_S

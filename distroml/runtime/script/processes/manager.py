@@ -25,6 +25,7 @@ from distroml.runtime.script.processes.program import Launch, Program
 from distroml.runtime.script.processes.same_path import SamePath, View
 from distroml.runtime.script.processes.standby import Activity, StandbySlot
 from distroml.runtime.script.progress.kept_saves import KeptSaves
+from distroml.runtime.workspace.external.between_saves import Votes
 from distroml.runtime.workspace.external.folder import ExternalFolder
 from distroml.runtime.workspace.provisioning import stack_for
 from distroml.runtime.workspace.secrets import secrets_of
@@ -54,6 +55,9 @@ class ProcessManager:
         self._python = ""
         self._variables: dict[str, str] = {}
         self._terminated_all = False
+        self._is_short = False
+        self._votes: Votes | None = None
+        """The search for a moment between saves, while a script waits to be terminated."""
         self._gpu_lock: tuple[int, ...] = ()
         self._gpu_note = ""
         self.launcher = LauncherLink.connect()
@@ -123,6 +127,7 @@ class ProcessManager:
             InvalidSpec: there is no such command or file.
         """
         self.launch = launch = self._launch(join)
+        self._is_short = join.world_size < self._plan.spec.resources.workers
         if self.program is not None:
             self.program.generation_lock.begin(join.generation)
             return self.program
@@ -132,7 +137,8 @@ class ProcessManager:
         spec, restarts = self._plan.spec, join.generation > 1
         may_resume = (restarts or spec.continues is not None) and not joins
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
-        resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
+        has_save = self.folder.may_have_saved(lacked_save=lacked_save) or "*" in spec.on_restart
+        resumes = may_resume and not lacked_save and has_save
         added = restart_arguments(
             spec.on_restart if resumes else "",
             launch.folder,
@@ -169,8 +175,20 @@ class ProcessManager:
     def terminate(self) -> None:
         """Send SIGTERM to a Python script alone, or to all processes of any other command.
 
-        A shell would not forward the signal, while Python needs its data loader processes in order to save.
+        A shell would not forward the signal, while Python needs its data loader processes in order to save. A run
+        that may be ending only to grow gets the signal once no rank is in the middle of a save.
         """
+        folder = self.folder
+        if self._is_short and self.launcher is not None and isinstance(folder, ExternalFolder):
+            self._votes = Votes(
+                self._link.meetings,
+                lambda is_strict: folder.is_saving(descendants(self.standby.pids), is_strict),
+                lambda number: send(descendants(self.standby.pids), number),
+            )
+        else:
+            self._terminate()
+
+    def _terminate(self) -> None:
         if self.program is not None and self.program.exit_code() is None:
             if self.program.can_be_fenced:
                 send([self.program.pid], signal.SIGTERM)
@@ -181,6 +199,8 @@ class ProcessManager:
         """Return whether the script has exited. If SIGTERM killed it, its children are signaled and must exit too."""
         exit_code = self.program.exit_code() if self.program is not None else 0
         if exit_code is None:
+            if self._votes is not None and self._votes.end_if_between_saves(self._terminate):
+                self._votes = None
             return False
         if exit_code == -signal.SIGTERM and not self._terminated_all:
             self._terminate_all()
@@ -201,6 +221,7 @@ class ProcessManager:
         self.await_shutdown()
         end_all(but_for=self.standby.pids)
         program, self.program, self._terminated_all = self.program, None, False
+        self._votes = None
         if program is not None:
             if self._kept_saves is not None:
                 self._kept_saves.end(program.pipe)

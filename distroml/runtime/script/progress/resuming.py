@@ -13,6 +13,8 @@ def resumption_shown(progress: ScriptProgress, *, had_save: bool, had_files: boo
         had_save: whether a stored checkpoint existed when the script started.
         had_files: whether its working directory had any file that might be a checkpoint.
     """
+    if progress.has_ignored_saves:
+        return Resumption.IGNORED_SAVE
     if progress.resume_step:
         return Resumption.RESUMED if had_files else Resumption.FROM_ELSEWHERE
     has_ignored = progress.resume_step == 0 and had_save and not progress.has_loaded

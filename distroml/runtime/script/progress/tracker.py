@@ -30,6 +30,8 @@ from distroml.runtime.script.progress.pipe import (
     Meets,
     Met,
     News,
+    Notice,
+    NoticeIsDue,
     SaveBegins,
     Saved,
     SaveEnds,
@@ -73,6 +75,8 @@ class ScriptProgress:
         """The step from which the script resumed, or None if that is unknown."""
         self.has_loaded = False
         """Whether the script loaded a file with torch before its first step."""
+        self.has_ignored_saves = False
+        """Whether the script has begun to replace saves that it had not read."""
         self.stepped_s: float | None = None
         """The monotonic time of the script's first step."""
         self.last_step_s: float | None = None
@@ -158,6 +162,8 @@ class ScriptProgress:
                     if step and not self.fallback:  # the loop's last report may be steps behind
                         self.follow(step, now_s)
                     self.fallback = self.fallback or reason
+                case Notice(is_due=True) | NoticeIsDue(is_due=True):
+                    self.has_ignored_saves = True
                 case Meets():
                     self.has_process_group, self.meets_since_s = True, now_s
                 case Met():

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import time
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from distroml.common.files import replacing
@@ -12,8 +15,9 @@ from distroml.errors import InvalidSpec
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
-from distroml.runtime.workspace.external import journals
+from distroml.runtime.workspace.external import between_saves, journals
 from distroml.runtime.workspace.external.history import History
+from distroml.runtime.workspace.external.open_files import open_for_writing
 from distroml.runtime.workspace.external.unfinished import unfinished_saves
 from distroml.runtime.workspace.workdir.backup.stored import StoredFile
 from distroml.runtime.workspace.workdir.detection import names
@@ -38,6 +42,9 @@ class ExternalFolder(WorkingDirectory):
         super().__init__(link, path, originals)
         self._stored: list[StoredFile] = []
         self.history = History()
+        self._hosts: tuple[int, frozenset[str]] = 0, frozenset()
+        """The last generation that this worker took part in, and its nodes."""
+        self._presumes_save = False
         for directory in (self._run.files, self._run.journals, self._run.reads):
             directory.mkdir(parents=True, exist_ok=True)
         settings = {"folder": os.path.realpath(path), "originals": os.path.realpath(originals)}
@@ -53,14 +60,21 @@ class ExternalFolder(WorkingDirectory):
             NotMet: the generation is over.
         """
         self._check_job()
+        (before, nodes), self._hosts = self._hosts, (join.generation, frozenset(join.nodes))
         if join.generation == 1:
             self.history.begin_run()
             return
         # The folder may be shared. All nodes must stop writing before any inspects it, and all inspections must finish
         # before any script starts.
-        known = self.history.offer(join.generation)
-        saved, *agreed = self._meet(check, quiet=int(bool(self.stored_files())), **known)
-        self.saved = bool(saved)
+        is_witness = before == join.generation - 1
+        saved, witnessed, lost, *agreed = self._meet(
+            check,
+            quiet=int(self.saved or bool(self.stored_files())),
+            witnessed=int(is_witness),
+            lost=int(self._presumes_save or (is_witness and not nodes <= set(join.nodes))),
+            **self.history.offer(join.generation),
+        )
+        self.saved, self._presumes_save = bool(saved), bool(lost or not witnessed)
         self.history.adopt(join.generation, *agreed)
         if join.local_rank == 0:
             if not restart.survivors:  # survivors finish the save when they repeat its step
@@ -79,15 +93,33 @@ class ExternalFolder(WorkingDirectory):
 
         They survive the loss of the node only if the user's directory does.
         """
+        written = journals.read(self._run.journals)
         files = [
             StoredFile(modified_ns, names.suggests_state(path))
-            for path, modified_ns in journals.read(self._run.journals).files.items()
+            for path, modified_ns in written.files.items()
             if modified_ns and names.may_be_save(path)
         ]
         # Journals hold only recent writes and are reset on restart, so remember the last save here.
         last_save = [file for file in self._stored if file.is_named_like_a_save][:1]
         self._stored = sorted({*files, *last_save}, reverse=True)
-        return self._stored
+        if self._stored or self.history.trained_ns:
+            return self._stored
+        return [StoredFile(at_ns, True) for at_ns in _modified_ns(written.early)[:1]]
+
+    def may_have_saved(self, *, lacked_save: bool) -> bool:
+        """Return whether there is a save, or may be one that only a lost host knew of."""
+        if lacked_save:
+            self.saved = self._presumes_save = False
+        return self.saved or self._presumes_save
+
+    def is_saving(self, pids: Sequence[int], is_strict: bool) -> bool:
+        """Return whether this node's scripts are in the middle of a save. ``pids`` are this worker's processes."""
+        written = journals.read(self._run.journals)
+        open_paths = {path for pid in pids for path in open_for_writing(pid)}
+        paths = (*written.files, *written.early)
+        open_files = {path for path in paths if os.path.realpath(self.path / path) in open_paths}
+        quiet_ns = abs(time.time_ns() - max(_modified_ns(written.early), default=0))
+        return between_saves.is_saving(written, open_files, quiet_ns, is_strict=is_strict)
 
     def event_files(self) -> list[str]:
         return journals.read(self._run.journals).event_files
@@ -115,3 +147,13 @@ class ExternalFolder(WorkingDirectory):
             if not os.path.lexists(self.path / target):  # otherwise another node has moved it
                 return f"It cannot be moved to {target}: {error.strerror}."
         return f"It was moved to {target}."
+
+
+def _modified_ns(paths: Sequence[str]) -> list[int]:
+    """Return the modification times of the files that exist and are not empty, the newest first."""
+    times_ns = []
+    for path in paths:
+        with contextlib.suppress(OSError):
+            if (status := os.stat(path)).st_size:
+                times_ns.append(status.st_mtime_ns)
+    return sorted(times_ns, reverse=True)

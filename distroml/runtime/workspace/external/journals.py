@@ -23,6 +23,10 @@ class Written(Struct, array_like=True):
     """The numbered directories that were made since the last step, each with whether it was the first of its series."""
     event_files: list[str] = []
     """The absolute paths of TensorBoard's files."""
+    early: list[str] = []
+    """The last files named like saves of a script under ``distroml-run`` that has made no step, and may never show one."""
+    running: int = 0
+    """The number of calls that are writing a save, perhaps in the background."""
 
 
 def read(journals: Path) -> Written:
@@ -34,4 +38,6 @@ def read(journals: Path) -> Written:
             merged.files |= journal.files
             merged.directories |= journal.directories
             merged.event_files += journal.event_files
+            merged.early += journal.early
+            merged.running += journal.running
     return merged

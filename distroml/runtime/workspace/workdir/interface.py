@@ -36,6 +36,10 @@ class WorkingDirectory(ABC):
     def stored_files(self) -> list[StoredFile]:
         """Return the files that a restart would find and that may be saves, the newest first."""
 
+    def may_have_saved(self, *, lacked_save: bool) -> bool:
+        """Return whether a restarted script should be told to resume, given whether the last one found no save."""
+        return self.saved
+
     def event_files(self) -> list[str] | None:
         """Return the paths of the job's TensorBoard files, or None if all in the directory are the job's."""
         return None

@@ -67,6 +67,13 @@ def test_the_journal_dates_finished_files_and_names_tensorboards(folder) -> None
 
 
 @pytest.mark.integration
+def test_a_step_does_not_finish_a_save_that_is_still_open(folder) -> None:
+    join(folder, CATCHES_UP, SAVES, "held = open('a.pt', 'w'); open('b.pt', 'w').close(); step()")
+    written = journals.read(folder.parent / "keeping/journals")
+    assert [path for path, modified_ns in written.files.items() if modified_ns] == ["b.pt"]
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "beginning",
     [

@@ -90,6 +90,11 @@ class Boundaries:
         if self._threads is not None:
             self._threads.note(path)
 
+    def is_writing(self, call: object, is_writing: bool) -> None:
+        """Record the start or the end of a call that writes a save, for an external working directory."""
+        if self._journal is not None:
+            self._journal.is_running(call, is_writing)
+
     def has_written(self, file: Any) -> None:
         """Ensure that the next step is timestamped after this write, which marks the file as complete.
 

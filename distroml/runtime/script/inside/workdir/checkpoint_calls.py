@@ -121,12 +121,14 @@ class CheckpointCalls:
         if path is not None and self._is_joint(folder, named):
             self._joint.remember(path)
         saves.begin(folder, path, began_at)
+        self._boundaries.is_writing(folder, True)
 
         def end(has_succeeded: bool) -> None:
             if has_succeeded:
                 steps_ago = 0 if step is not None else self._boundaries.steps - began_at
                 self._tell("Saved", folder, step, max(0, steps_ago))
             saves.end(folder, has_succeeded)
+            self._boundaries.is_writing(folder, False)
 
         try:
             yield end

@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import sys
+import time
 
 from .. import line
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 MAX_PATHS = 64
 """The journal's limit on files, on directories and on TensorBoard files. The oldest are dropped."""
+RECHECK_S = 0.5
+"""How often a save that is written in the background is looked at again."""
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
@@ -52,13 +55,16 @@ class Journal:
     def __init__(self, directory: str, folder: str) -> None:
         self._folder, self._pid = os.path.join(folder, ""), os.getpid()
         self._path = os.path.abspath(os.path.join(directory, line.JOURNALS, f"{self._pid}.json"))
-        self._run = os.path.dirname(os.path.abspath(os.path.join(directory, line.FILES))) + os.sep
-        # ``workspace.external.journals.Written`` explains these three.
+        self._own_files = os.path.abspath(os.path.join(directory, line.FILES))
+        # ``workspace.external.journals.Written`` explains these five.
         self._files: dict[str, int] = {}
         self._directories: dict[str, bool] = {}
         self._event_files: dict[str, None] = {}
+        self._early: dict[str, None] = {}
+        self._running: set[object] = set()
         self._has_stepped = self._has_news = False
-        self._outside: SaveFiles | None = None
+        self._due_s = 0.0
+        self._rules: SaveFiles | None = None
 
     def install(self) -> None:
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -79,17 +85,32 @@ class Journal:
                 self._add(self._event_files, path, None)
         elif not appends and self._may_be_save(path):
             self._add(self._files, path[len(self._folder) :], 0)
-        elif not appends and self._is_save_outside(path):
+        elif not appends and self._has_stepped and self._is_named_like_a_save(path):
             self._add(self._files, path, 0)
+        elif not appends and line.LAUNCHER in os.environ and self._is_named_like_a_save(path):
+            self._add(self._early, path, None)
+
+    def is_running(self, call: object, is_running: bool) -> None:
+        """Record whether ``call`` is writing a save. Until all have ended, a step does not finish their files."""
+        (self._running.add if is_running else self._running.discard)(call)
+        if os.getpid() == self._pid:
+            self._store()
 
     def end_save(self) -> None:
         """Record that what was written so far is finished: the script has made a step, or has declared a save."""
         self._has_stepped = True
-        if not self._has_news or os.getpid() != self._pid:
+        if not self._has_news or self._running or os.getpid() != self._pid:
             return
-        self._has_news = False
+        if time.monotonic() < self._due_s:
+            return
+        still_open = self._open_saves()
+        self._has_news = bool(still_open)
+        self._due_s = time.monotonic() + RECHECK_S if still_open else 0.0
+        self._early.clear()
         self._directories.clear()
         for path, modified_ns in self._files.copy().items():
+            if path in still_open:
+                continue
             try:
                 self._files[path] = (
                     modified_ns or os.stat(os.path.join(self._folder, path)).st_mtime_ns
@@ -97,6 +118,20 @@ class Journal:
             except (OSError, ValueError):
                 self._files.pop(path, None)
         self._store()
+
+    def _open_saves(self) -> set[str]:
+        """Return the unfinished saves that this process is still writing, as a thread in the background does."""
+        unfinished = (path for path, at_ns in self._files.copy().items() if not at_ns)
+        saves = {
+            os.path.realpath(absolute): path
+            for path in unfinished
+            if self._is_named_like_a_save(absolute := os.path.join(self._folder, path))
+        }
+        if not saves:
+            return set()
+        from .save_files import open_for_writing
+
+        return {saves[path] for path in open_for_writing("self") if path in saves}
 
     def _makes(self, target: Any) -> None:
         path = self._absolute(target)
@@ -121,17 +156,17 @@ class Journal:
         is_inside = path.startswith(self._folder) and not path.startswith(self._path)
         return self._has_stepped and is_inside and "/__pycache__" not in path
 
-    def _is_save_outside(self, path: str) -> bool:
-        """Return whether a file outside of the folder is itself named like a save. Much else is written there."""
-        is_own = path.startswith((self._folder, self._run)) or "/__pycache__" in path
-        if not (self._has_stepped and path) or is_own:
+    def _is_named_like_a_save(self, path: str) -> bool:
+        """Return whether a file is itself named like a save. Much else is written outside of the folder, or before a step."""
+        is_cache = "/__pycache__" in path or "/.cache/" in path
+        if not path or is_cache or path.startswith(self._path):
             return False
-        if self._outside is None:
+        if self._rules is None:
             from .save_files import SaveFiles
 
-            self._outside = SaveFiles(self._folder, self._run)
-        name = os.path.join(self._folder, os.path.basename(path))
-        return self._outside.may_be_save(path) and self._outside.is_named_like_one(name)
+            self._rules = SaveFiles(self._folder, self._own_files)
+        inside = path if path.startswith(self._folder) else self._folder + os.path.basename(path)
+        return self._rules.may_be_save(path) and self._rules.is_named_like_one(inside)
 
     def _add(self, table: dict[str, Any], path: str, value: object) -> None:
         if not path.isprintable():  # such as bytes that are not UTF-8
@@ -140,13 +175,14 @@ class Journal:
         table[path] = value
         for oldest in list(table)[:-MAX_PATHS]:
             table.pop(oldest, None)
-        self._has_news = True
+        self._has_news, self._due_s = True, 0.0
         self._store()
 
     def _store(self) -> None:
         # No lock: a signal handler may save while its own thread is in here.
         temporary = f"{self._path}.{_thread.get_ident()}"
-        written = [self._files.copy(), self._directories.copy(), list(self._event_files)]
+        tables = self._files.copy(), self._directories.copy(), list(self._event_files)
+        written = [*tables, list(self._early), len(self._running)]
         with contextlib.suppress(OSError):
             with open(temporary, "w") as file:
                 file.write(json.dumps(written))

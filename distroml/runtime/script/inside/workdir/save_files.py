@@ -21,6 +21,7 @@ _PARTS_OUTSIDE = 3
 
 _names = callers.load_alone("workspace", "workdir", "detection", "names.py")
 _formats = callers.load_alone("workspace", "workdir", "detection", "formats.py")
+open_for_writing = callers.load_alone("workspace", "external", "open_files.py").open_for_writing
 SET_ASIDE: str = _names.SET_ASIDE
 
 
