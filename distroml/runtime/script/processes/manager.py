@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from distroml.common.host.process_tree import cleaner_of
 from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
@@ -231,7 +232,7 @@ class ProcessManager:
 
     def _terminate_all(self) -> None:
         self._terminated_all = True
-        send(descendants(self.standby.pids), signal.SIGTERM)
+        send([pid for pid in descendants(self.standby.pids) if not cleaner_of(pid)], signal.SIGTERM)
 
     def _launch_of(self, launcher: LauncherLink, join: Join) -> Launch:
         own = launcher.greeting.ranks[join.local_rank]
