@@ -31,6 +31,8 @@ HOST_LEAVES = "its distroml-run has received a signal"
 """The error of a script whose host is about to leave the run."""
 GROWS = "the run grows"
 """The beginning of the error of an incident that only restarts a script on more hosts."""
+NO_SAVE_YET = "it was told to resume but has no save yet, so it starts again without --on-restart"
+"""The error of a script that failed on a missing save after it got the ``on_restart`` arguments."""
 STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one after a restart"
 """The error of a script that has sent a query which its worker's store does not know."""
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 
-from distroml.runtime.workspace.workdir.detection.names import may_be_save
+from distroml.runtime.workspace.workdir.detection.names import may_be_save, suggests_state
 from distroml.spec.scripts import command_of
 
 MAX_DATED_FILES = 1000
@@ -61,9 +61,12 @@ def restart_arguments(
 
 
 def lacked_save(error: str, folder: Path) -> bool:
-    """Return whether an error message reports a missing file in the working directory."""
+    """Return whether an error message reports a missing file in the working directory, or a missing save elsewhere."""
     match = re.match(r"FileNotFoundError.*?No such file or directory: '?([^']+)", error)
-    return match is not None and Path(os.path.normpath(folder / match[1])).is_relative_to(folder)
+    if match is None:
+        return False
+    path = Path(os.path.normpath(folder / match[1]))
+    return path.is_relative_to(folder) or suggests_state(path.name)
 
 
 def _is_option(word: str) -> bool:
