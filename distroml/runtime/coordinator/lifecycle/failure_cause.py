@@ -16,7 +16,9 @@ from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
+    GIVEN_UP,
     INSTALLED_OVER,
+    STORE_OUTDATED,
     WorkerFact,
     WorkerFailure,
     WorkerPhase,
@@ -74,7 +76,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     of_device: bool = False
     """Whether the rank failed with a device error, even if the job was assigned no GPU."""
     of_network: bool = False
-    """Whether a script's echo shows a fault of the network, unless another rank's failure explains it."""
+    """Whether a script's error shows a fault of the network, unless another rank's failure explains it."""
 
 
 class Blame(Struct, frozen=True, kw_only=True):
@@ -308,7 +310,9 @@ def _classified(job: Job, evidence: Evidence) -> Evidence:
     """
     fact, is_script = evidence.fact, job.spec.script is not None
     assert fact is not None
-    gpu, output = gpu_of(job, evidence.rank, fact.generation), _error_output(fact)
+    gpu, end = gpu_of(job, evidence.rank, fact.generation), fact.program_end
+    # A worker has searched its script's output, and its own last lines may be those of an earlier start.
+    output = "" if end and not (end.error or gpu) else _error_output(fact)
     if (gpu or is_script) and (error := device_error_in(output)):
         return replace(
             evidence,
@@ -318,11 +322,12 @@ def _classified(job: Job, evidence: Evidence) -> Evidence:
             echo=False,
             culprit=Culprit(evidence.node, fact.worker) if gpu else evidence.culprit,
         )
-    if fact.program_end is not None:
-        is_of_network = network_error_in(output) is not None
-    else:  # a script that recovers in place waits instead of failing
-        is_of_network = is_script and evidence.echo
-    return replace(evidence, echo=True, of_network=True) if is_of_network else evidence
+    if end is None:  # a script that recovers in place waits instead of failing
+        return replace(evidence, of_network=is_script and evidence.echo)
+    if not end.error or network_error_in(output) is None:
+        return evidence
+    is_decision = end.error.startswith((GIVEN_UP, STORE_OUTDATED))  # the recovery must follow it
+    return replace(evidence, echo=not is_decision, of_network=True)
 
 
 def gpu_of(job: Job, rank: int, number: int) -> str:

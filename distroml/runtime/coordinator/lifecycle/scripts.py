@@ -184,10 +184,14 @@ def refused_restart(
             return None
         return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
     is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
-    is_network = verdict.echoes_only and all(sign.of_network for sign in evidence)
-    return (
-        verdict.reason if is_own and not (is_network or any(map(_is_external, evidence))) else None
-    )
+    is_excused = verdict.cause.error != _LEFT_EARLY and _is_infrastructure(evidence)
+    return verdict.reason if is_own and not is_excused else None
+
+
+def _is_infrastructure(evidence: Sequence[Evidence]) -> bool:
+    """Return whether a rank failed for a reason from outside, or all failed ranks blame the network."""
+    is_network = bool(evidence) and all(sign.of_network for sign in evidence)
+    return is_network or any(map(_is_external, evidence))
 
 
 def _is_external(evidence: Evidence) -> bool:
@@ -217,9 +221,8 @@ def may_count_saves(turn: Turn, job: Job, evidence: Sequence[Evidence]) -> bool:
 
     They do not after a script's own error, since it may write a file and fail at once in every start.
     """
-    is_outside = any(map(_is_external, evidence)) or all(sign.of_network for sign in evidence)
     is_known = turn.level >= Feature.SAVES_AS_PROGRESS
-    return is_known and is_outside and job.restarts < MAX_SAVED_RESTARTS
+    return is_known and _is_infrastructure(evidence) and job.restarts < MAX_SAVED_RESTARTS
 
 
 def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:

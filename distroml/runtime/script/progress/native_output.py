@@ -11,12 +11,9 @@ import contextlib
 import os
 import stat
 from pathlib import Path
-from typing import Final
 
+from distroml.runtime.script.inside.streams import BUFFER_SUFFIX
 from distroml.runtime.script.progress.failure import READ_BYTES, NativeText, end_of_file
-
-BUFFER_SUFFIX: Final = ".stderr"
-"""The suffix that turns the path of a worker's log into that of the link to its buffer."""
 
 
 class NativeOutput:

@@ -113,6 +113,20 @@ def test_a_bug_ends_the_run_although_its_peers_report_the_network(bug, is_first)
     assert bug in scene.job().reason
 
 
+def test_a_crash_is_not_excused_by_the_output_of_an_earlier_start():
+    scene = training(RestartPolicy.EXTERNAL)
+    exits(scene, 1, -6)
+    scene.change(1, last_lines=(ECC, NCCL))
+    assert decision(scene) == ENDS
+
+
+def test_a_rank_that_left_early_is_the_cause_of_its_peers_network_error():
+    scene = training(RestartPolicy.EXTERNAL)
+    scene.finish(0)
+    exits(scene, 1, 1, NCCL)
+    assert decision(scene) == ENDS
+
+
 def test_ranks_that_wait_in_place_after_a_failed_link_recover():
     scene = training(RestartPolicy.EXTERNAL)
     for rank in range(2):
