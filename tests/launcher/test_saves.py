@@ -88,3 +88,14 @@ def test_a_spare_that_saw_no_save_being_written_is_told_to_resume(host):
     (spare,) = (one for one in hosts if not one.out)
     spare.prints("2 ranks begin at")
     assert "begin at 0" not in spare.out
+
+
+def test_a_script_that_is_told_to_resume_before_its_first_save_starts_again_without(launch):
+    script = """
+        if "--resume" in sys.argv: open("last.pt")
+        Path("initial_weights.pt").write_text("0")
+        attempt() or os.kill(os.getpid(), signal.SIGKILL)
+    """
+    run = launch("--on-restart=--resume script.py", script)
+    run.exits(0)
+    assert "has no save yet" in run.err

@@ -17,6 +17,7 @@ from distroml.model.reports import (
     GIVEN_UP,
     HOST_LEAVES,
     MISCONFIGURED_EXIT,
+    NO_SAVE_YET,
     STORE_OUTDATED,
     ProgramEnd,
     WorkerOutcome,
@@ -492,6 +493,8 @@ class Membership:
             by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
             if by_itself and not reason and not device_error_in(end.error):
                 self._note_failure(error)
+                if self._manager.launcher and self._manager.last_start.lacked_save:
+                    end = replace(end, error=NO_SAVE_YET)
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
             self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
         elif self._may_end_the_job(exit_code):
