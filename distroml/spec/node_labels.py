@@ -13,6 +13,8 @@ from distroml.errors import ConfigError, InvalidSpec
 
 NAME_LABEL: Final = "node"
 """The label that every node has, with the node's name as its value."""
+NODE_RANK_LABEL: Final = "distroml-run/node-rank"
+"""The label with a launcher's ``--node-rank``. A generation never has two nodes with the same one."""
 MAX_LABELS: Final = 32
 MAX_SELECTOR_CHARACTERS: Final = 4096
 

@@ -57,6 +57,7 @@ from distroml.runtime.coordinator.decisions import (
 )
 from distroml.runtime.coordinator.health.hosts import readmissions
 from distroml.runtime.coordinator.health.recording import recorded_first, reported, unrecorded
+from distroml.runtime.coordinator.health.silence import is_worth_waiting
 from distroml.runtime.coordinator.lifecycle.completion import (
     conclude,
     have_diverged,
@@ -284,6 +285,8 @@ def _only_joining(evidence: list[Evidence]) -> bool:
 def _on_starting(turn: Turn, job: Job) -> list[Decision]:
     run = running(job, turn.facts)
     evidence = evidence_of(turn, run)
+    if evidence and is_worth_waiting(turn, job, evidence):
+        return []
     if evidence:
         failing = fail_when_known(turn, run, evidence)
         return failing + _still_written(turn, run, progress(turn, run), failing)
@@ -300,6 +303,8 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
     leaves = run.generation.vacated or has_no_successor(turn, run)
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes
     evidence = evidence_of(turn, run, may_move=may_move)
+    if evidence and is_worth_waiting(turn, job, evidence):
+        evidence = []
     if evidence and _only_joining(evidence) and _nobody_changed_over(run):
         why = f"worker {evidence[0].rank} {evidence[0].description}"
         return suspect_gpus(run, evidence) + undo(turn, run, why)

@@ -191,6 +191,7 @@ class Scene:
                 else self.log.state.nodes[name].incarnation,
                 report=report,
                 connected=name not in self.cut_off,
+                may_be_cut_off=reason.startswith("silent"),
                 heard_at=self.heard_at.get(name),
                 behind_s=self.behind_s.get(name, 0.0),
             )

@@ -1,1 +1,1 @@
-"""The leader's response to anomalies: recording them, and avoiding faulty and slow hosts."""
+"""The leader's response to anomalies: recording them, avoiding faulty and slow hosts, and waiting for silent ones."""

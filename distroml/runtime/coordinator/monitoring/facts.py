@@ -118,6 +118,8 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
     """The node's newest report, retained even after the node is lost."""
     connected: bool = True
     """Whether the node's connection is open; it closes if the process exits or the network fails."""
+    may_be_cut_off: bool = False
+    """Whether a silent node may still run. It does not if it closed its connection, as a process that exits does."""
     heard_at: float | None = None
     """The arrival time of the last report, in Unix seconds on this leader's clock."""
     behind_s: float = 0.0

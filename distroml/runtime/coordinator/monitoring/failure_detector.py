@@ -89,6 +89,13 @@ def judge(
     return Verdict(node=seen.node, incarnation=seen.incarnation, health=health, reason=reason)
 
 
+def has_hung_up(seen: NodeObservation, settings: DetectorSettings) -> bool:
+    """Return whether a node's connection was closed before it could have timed out."""
+    if seen.last_heard_s is None or seen.down_since_s is None:
+        return False
+    return seen.down_since_s - seen.last_heard_s < settings.silence_s / 2
+
+
 _Opinion = tuple[Health, str]
 
 

@@ -18,6 +18,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
     DetectorSettings,
     Listening,
     NodeObservation,
+    has_hung_up,
     judge,
 )
 from distroml.runtime.coordinator.monitoring.node_clocks import AGREE_S, zero_of
@@ -214,6 +215,7 @@ class Observations:
                 incarnation=seen.incarnation,
                 report=heard.report if heard else None,
                 connected=seen.connected,
+                may_be_cut_off=not has_hung_up(seen, settings),
                 heard_at=now.wall_s - (now.monotonic_s - heard.at_s if heard else 0.0),
                 behind_s=behind_s if abs(behind_s) > AGREE_S else 0.0,
                 revision=heard.revision if heard else 0,

@@ -44,6 +44,7 @@ from distroml.runtime.coordinator.scheduling.occupancy import (
     possible_workers,
 )
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.spec.node_labels import NODE_RANK_LABEL
 
 _SHUTS_DOWN, _HEARD_AGAIN = "it is shutting down", "heard again"
 
@@ -450,6 +451,7 @@ def _host(view: NodeView, report: NodeReport, location: Location, assigned: Assi
         worker_protocol=report.worker_protocol,
         apart=report.reach.apart,
         location=location,
+        node_rank=report.inventory.labels.get(NODE_RANK_LABEL, ""),
         gpus=gpu_pool(node.gpus, assigned.gpu_ranks.get(name, ()), report, jobs, places),
     )
 

@@ -34,7 +34,7 @@ from distroml.runtime.coordinator.scheduling.topology.free_slots import FreeSlot
 from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, Limits, grouped
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order, into_gaps
-from distroml.runtime.coordinator.scheduling.topology.whole_nodes import line_up
+from distroml.runtime.coordinator.scheduling.topology.whole_nodes import line_up, one_per_node_rank
 from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, outside, room
 from distroml.spec.names import DEFAULT_PROJECT
 
@@ -318,12 +318,10 @@ def _on_whole_nodes(
     The survivors in ``kept`` retain their ranks unless their node's range of ranks has changed.
     """
     own = Counter(member.node for member in kept)
-    slots = {
-        node: host.slots
-        for node, host in hosts.items()
-        if (own[node] if host.closed else host.free) >= host.slots
-    }
-    nodes = line_up(slots, request.whole_nodes or (), request.workers, request.nodes or len(slots))
+    former = request.whole_nodes or ()
+    free = (h for h in hosts.values() if (own[h.node] if h.closed else h.free) >= h.slots)
+    slots = {host.node: host.slots for host in one_per_node_rank(free, former)}
+    nodes = line_up(slots, former, request.workers, request.nodes or len(slots))
     members = _ranked([node for node in nodes for _ in range(slots[node])], hosts)
     if len(members) < request.least:
         return None

@@ -12,6 +12,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
     Listening,
     NodeObservation,
     Verdict,
+    has_hung_up,
     judge,
 )
 
@@ -107,3 +108,13 @@ def test_every_silent_node_is_lost_in_bounded_time(observation: NodeObservation)
 @given(_observations)
 def test_every_verdict_has_a_reason(observation: NodeObservation) -> None:
     assert verdict(observation).reason
+
+
+@pytest.mark.parametrize(
+    ("observation", "expected"),
+    [(seen(9, closed_ago_s=8.8), True), (seen(9, closed_ago_s=6), False), (seen(9), False)],
+)
+def test_a_connection_that_timed_out_is_no_hang_up(
+    observation: NodeObservation, expected: bool
+) -> None:
+    assert has_hung_up(observation, DetectorSettings()) is expected

@@ -28,6 +28,8 @@ class Host(Struct, frozen=True, kw_only=True, gc=False):
     gpus: GpuPool | None = None
     """The node's GPUs; None if they are unknown, in which case each slot is assumed to have one."""
     location: Location = NOWHERE
+    node_rank: str = ""
+    """The ``--node-rank`` of the node's launcher, if it has one."""
 
     def with_gpus(self, need: GpuNeed | None) -> Host:
         """Return the host limited to the slots that have a GPU matching ``need``."""

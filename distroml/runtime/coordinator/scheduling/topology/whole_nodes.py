@@ -4,6 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+
+
+def one_per_node_rank(hosts: Iterable[Host], former: Sequence[str]) -> list[Host]:
+    """Return the hosts without those that share a node rank with one of ``former``, or with an earlier one."""
+    chosen: dict[tuple[str, str], Host] = {}
+    for host in sorted(hosts, key=lambda host: host.node not in former):
+        chosen.setdefault((host.node_rank, "" if host.node_rank else host.node), host)
+    return list(chosen.values())
+
 
 def line_up(slots: Mapping[str, int], former: Sequence[str], workers: int, most: int) -> list[str]:
     """Return up to ``most`` nodes with at most ``workers`` slots in total, in rank order.

@@ -68,3 +68,12 @@ def test_a_failed_rank_starts_again_on_its_host_although_there_is_a_spare(slots)
     for _ in range(5):
         scene.step(1.0)
     assert (scene.job().generation.number, nodes_of(scene.job().generation)) == (2, where)
+
+
+def test_two_hosts_with_one_node_rank_never_train_together():
+    hosts = [
+        Host(node=name, incarnation=1, slots=1, free=1, node_rank=rank)
+        for name, rank in zip("abc", "112", strict=True)
+    ]
+    request = Request(job_id="job-1", workers=2, priority=0, submit_index=1, whole_nodes=("z", "b"))
+    assert nodes_of(place(request, hosts)) == "cb"
