@@ -68,6 +68,10 @@ class PrivateNode:
             ) from None
         self.token_file.touch(0o600)
         self.token_file.write_text(f"{token}\n")
+        self.run_with(settings)
+
+    def run_with(self, settings: Mapping[str, Any]) -> None:
+        """Replace the node by one with these settings, which keeps its workers and its API's address."""
         defaults = {
             "data_dir": self.directory / "node",
             "http": self.url.removeprefix("http://"),

@@ -1,6 +1,7 @@
 """The process between a launcher and its node. It restarts a node that has crashed, and cleans up when the launcher is gone.
 
-Its stdin is a pipe from the launcher: the first line has the node's arguments, and the pipe closes however the launcher ends.
+Its stdin is a pipe from the launcher: each line has the arguments with which the node is to run from then on, and the
+pipe closes however the launcher ends.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ import sys
 import time
 import traceback
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from distroml.errors import ConfigError
 from distroml.launcher.private_node import directory
+from distroml.launcher.private_node.carry_over import carry_over
 from distroml.node import process
+from distroml.node.config.checked import load
 from distroml.runtime.script.inside.line import LAUNCHER
 from distroml.runtime.script.processes.descendants import (
     KillFailed,
@@ -44,26 +47,36 @@ def main(private: Path) -> None:
     adopt_orphans()
     os.environ[LAUNCHER] = str(private)
     try:
-        if arguments := sys.stdin.readline():
-            _keep_running(json.loads(arguments))
+        with open(
+            0, "rb", buffering=0, closefd=False
+        ) as launcher:  # a buffer would hide lines from poll
+            while line := launcher.readline():
+                if not _keep_running(json.loads(line), launcher):
+                    break
     finally:
         with contextlib.suppress(KillFailed):
             end_all()
         directory.remove(private)
 
 
-def _keep_running(arguments: list[str]) -> None:
-    """Run the node and restart it after crashes, until the launcher exits or the node cannot run."""
-    launcher = select.poll()
-    launcher.register(sys.stdin, select.POLLHUP)
+def _keep_running(arguments: list[str], launcher: BinaryIO) -> bool:
+    """Run the node and restart it after crashes, until the launcher has news. Return False if the node cannot run.
+
+    The node's workers outlive it for long enough that the next node can adopt them.
+    """
+    news = select.poll()
+    news.register(launcher, select.POLLIN)
     node, crashes_s = _fork_node(arguments), list[float]()
-    while not launcher.poll(POLL_MS):
+    while not news.poll(POLL_MS):
         if (exit_code := _reap().get(node)) is not None:
             now_s = time.monotonic()
             crashes_s = [at_s for at_s in (*crashes_s, now_s) if now_s - at_s < CRASH_WINDOW_S]
             if exit_code == ConfigError.exit_code or len(crashes_s) >= MAX_CRASHES:
-                return
+                return False
             node = _fork_node(arguments)
+    os.kill(node, signal.SIGKILL)
+    os.waitpid(node, 0)
+    return True
 
 
 def _reap() -> dict[int, int]:
@@ -80,6 +93,8 @@ def _fork_node(arguments: list[str]) -> int:
         return pid
     try:
         die_with_parent()
+        with contextlib.suppress(ConfigError):  # the node reports it
+            carry_over(load(arguments, os.environ))
         process.main(arguments)
     except SystemExit as end:
         os._exit(end.code if isinstance(end.code, int) else 1)

@@ -71,6 +71,13 @@ def read_record(directory: Path) -> Record | None:
         ) from None
 
 
+def move_to_cluster(directory: Path, cluster_id: str) -> None:
+    """Let the data directory of a stopped node belong to another cluster. The node keeps its name and incarnation."""
+    if record := read_record(directory):
+        moved = msgspec.structs.replace(record, cluster_id=cluster_id)
+        _write(directory / _FILE, msgspec.json.encode(moved))
+
+
 def original_of(directory: Path) -> str:
     """Return a fingerprint of a data directory that survives renaming and remounting, but not copying.
 
