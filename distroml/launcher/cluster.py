@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from distroml.errors import Unavailable
+from distroml.errors import ConfigError, Unavailable
 from distroml.security.tokens import new_token
 
 if TYPE_CHECKING:
@@ -21,16 +22,26 @@ KEY_VARIABLE: Final = "DISTROML_RUN_KEY"
 """The environment variable that holds the hosts' shared key. Ranks do not inherit it."""
 
 
+class NoRendezvous(ConfigError):
+    """The options, the key or the endpoint allow no rendezvous. A run on a single host can do without one."""
+
+
 class RendezvousRestart(Exception):
     """This host has lost its cluster, and must return to the rendezvous with a new node."""
 
 
 class Ended(Exception):
-    """The run is over according to the launchers, although this host's node has not seen the job finish."""
+    """The run is over according to the launchers, although this host's node has not seen the job finish.
 
-    def __init__(self, exit_code: int, reason: str) -> None:
+    Args:
+        number: the signal that this host's ranks get.
+    """
+
+    def __init__(
+        self, exit_code: int, reason: str, number: signal.Signals = signal.SIGTERM
+    ) -> None:
         super().__init__(reason)
-        self.exit_code = exit_code
+        self.exit_code, self.number = exit_code, number
 
 
 @dataclass(frozen=True)
@@ -43,6 +54,19 @@ class Host:
     environ: Mapping[str, str]
     cpus: Sequence[tuple[int, ...]] = ()
     """The CPUs of each local rank, if the ranks are bound."""
+
+
+class LocalHost(Protocol):
+    """What a cluster of several hosts can ask of the local one."""
+
+    def wake(self) -> None:
+        """Have the cluster checked soon. Any thread may call this."""
+
+    def restart_node(self, settings: Mapping[str, Any]) -> None:
+        """Replace the node by one with these cluster settings, which keeps its workers."""
+
+    def suspend_ranks(self, is_suspended: bool) -> None:
+        """Suspend the ranks, or resume those that were suspended."""
 
 
 @dataclass(kw_only=True)
@@ -60,6 +84,9 @@ class Cluster:
     store: tuple[str, int] | None = None
     """``MASTER_ADDR`` and ``MASTER_PORT`` while rank 0 is on this host; None leaves both to the node."""
 
+    def attach(self, local: LocalHost) -> None:
+        """Take the handle on this host's node and ranks. It is called before ``submit``."""
+
     def submit(self, client: Client, document: dict[str, Any]) -> str:
         """Submit the job idempotently, and return its id."""
         for _ in range(SUBMIT_RETRIES):
@@ -72,6 +99,9 @@ class Cluster:
 
         ``job`` is ``None`` if the node did not respond.
         """
+
+    def signalled(self, number: signal.Signals) -> None:
+        """Tell the other hosts of a signal, before this host's ranks get it."""
 
     def leave(self, client: Client, job: JobView | None, exit_code: int) -> None:
         """Block until this host's node can safely be killed. ``job`` is ``None`` if the job has not finished."""

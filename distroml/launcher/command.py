@@ -9,7 +9,7 @@ from contextlib import closing
 
 from distroml.errors import DistroMLError
 from distroml.launcher import console, one_host, options, signals
-from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
+from distroml.launcher.cluster import Cluster, Ended, Host, NoRendezvous, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, USAGE_EXIT, say
 from distroml.launcher.help_text import HELP
 from distroml.launcher.private_node.handle import PrivateNode
@@ -30,8 +30,9 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     try:
         signals.raise_on(line.signals_to_handle)
+        signals.leave_to_ranks(set(signals.WARNINGS) - set(line.signals_to_handle))
         options.check_program(line)
-        for notice in options.without_effect(line, os.environ):
+        for notice in (*options.without_effect(line, os.environ), *options.unprotected(line)):
             say(notice)
         _share_ranks_within_a_job(line)
         return _launch_until_ended(line)
@@ -83,13 +84,17 @@ def _launch(line: Line, environ: Mapping[str, str], after: RendezvousRestart | N
 
 
 def _cluster_for(line: Line, host: Host, after: RendezvousRestart | None) -> Cluster:
-    fewest, most = line.nnodes
-    cannot_be_found = line.standalone or line.rdzv_endpoint.endswith(":0")
-    if most == 1 or (fewest == 1 and cannot_be_found):
+    if one_host.is_alone(line, host.environ):
         return one_host.cluster_for(line)
     from distroml.launcher.rendezvous import meet  # imported late: not needed on one host
 
-    return meet(line, host, after)
+    try:
+        return meet(line, host, after)
+    except NoRendezvous as error:
+        if line.nnodes[1] > 1 or one_host.is_spare(line) or after:
+            raise
+        say(f"this host runs without spares. {error.detail}")
+        return one_host.cluster_for(line)
 
 
 def _open_standard_streams() -> None:

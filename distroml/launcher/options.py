@@ -40,7 +40,6 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
 
 def _limits(line: Line) -> dict[str, tuple[bool, str]]:
     """Map each partly supported option to whether its value is unsupported, and the error message's suffix."""
-    is_alone = line.nnodes[1] == 1 and line.rdzv_backend == "static" and not line.standalone
     return {
         "logs_specs": (
             line.logs_specs not in (None, "default"),
@@ -51,7 +50,6 @@ def _limits(line: Line) -> dict[str, tuple[bool, str]]:
             f" with --run-path and {line.start_method}; each rank gets a new interpreter, as with spawn",
         ),
         "print_completion": (line.print_completion is not None, "; --help lists the options"),
-        "node_rank": (is_alone and line.node_rank != 0, " above 0 on one host; give --nnodes too"),
     }
 
 
@@ -64,6 +62,14 @@ def without_effect(line: Line, environ: Mapping[str, str]) -> list[str]:
     if environ.get(torchrun.FILE_TIMER) == "1":
         notices.append(f"{torchrun.FILE_TIMER} has no effect; --hang-limit ends a run that hangs")
     return notices
+
+
+def unprotected(line: Line) -> list[str]:
+    """Return a notice if the command line turns recovery off, as copied launch lines often do by accident."""
+    if "max_restarts" not in line.given or line.max_restarts > 0:
+        return []
+    option = line.given["max_restarts"]
+    return [f"{option} 0 turns recovery off; without it, the run survives lost ranks and hosts"]
 
 
 def check_program(line: Line) -> None:

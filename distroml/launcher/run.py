@@ -7,20 +7,22 @@ import json
 import signal
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
-from distroml.errors import TooManyRequests, Unavailable
+from distroml.errors import NotFound, TooManyRequests, Unauthorized, Unavailable
 from distroml.launcher import options
-from distroml.launcher.cluster import Cluster, Host, RendezvousRestart
+from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.notices import Notices
 from distroml.launcher.private_node.handle import PrivateNode
 from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
+from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
 from distroml.spec.frameworks.torchrun import Line
 
@@ -43,10 +45,12 @@ class Run:
         self._logs = Logs(line, host, cluster.run_id)
         self._ranks = RankServer(host.directory, greeting, self._logs, are_wrapped=line.no_python)
         # Start the node last: if another host has already submitted the job, its workers connect at once.
-        settings = options.node_settings(line, host.ranks) | cluster.settings
-        node.start(settings, cluster.token, line.extra.get("dashboard_port", 0))
+        self._settings = options.node_settings(line, host.ranks)
+        port = line.extra.get("dashboard_port", 0)
+        node.start(self._settings | cluster.settings, cluster.token, port)
         self._client = Client(node.url, token=cluster.token, timeout_s=CALL_TIMEOUT_S)
-        self._notices = Notices()
+        self._notices, self._suspension = Notices(), Suspension()
+        cluster.attach(self)
 
     def complete(self) -> int:
         """Run the job until it finishes or a signal arrives, and return the launcher's exit code.
@@ -60,6 +64,11 @@ class Run:
         except Signalled as received:
             number = received.number
             say(f"received {number.name}, and passes it on to the ranks")
+            with contextlib.suppress(Signalled):
+                self._cluster.signalled(number)
+        except Ended as end:
+            number = end.number
+            raise
         except RendezvousRestart:
             number = signal.SIGKILL  # a final save could overwrite that of hosts that continued
             raise
@@ -70,6 +79,15 @@ class Run:
             self._report_failure(job)
         self._cluster.leave(self._client, job, exit_code)
         return exit_code
+
+    def wake(self) -> None:
+        self._ranks.has_news.set()
+
+    def restart_node(self, settings: Mapping[str, Any]) -> None:
+        self._node.run_with({**self._settings, **settings})
+
+    def suspend_ranks(self, is_suspended: bool) -> None:
+        self._suspension.apply(self._ranks.running(), is_suspended=is_suspended)
 
     def close(self) -> None:
         self._ranks.close()
@@ -98,7 +116,8 @@ class Run:
             self._node.check()
             self._cluster.check(self._client, job)
             # This also forgets the pids of ended scripts before they can be reused.
-            suspended = [pid for pid in self._ranks.running() if state_of(pid) == "T"]
+            others = set(self._ranks.running()) - self._suspension.pids
+            suspended = [pid for pid in sorted(others) if state_of(pid) == "T"]
             for text in self._notices.about_suspended(suspended, time.monotonic()):
                 say(text)
             is_urgent = time.monotonic() < urgent_until_s
@@ -108,12 +127,15 @@ class Run:
         return job
 
     def _poll(self, job_id: str) -> JobView | None:
-        """Fetch and return the job, printing any new notices. Returns ``None`` if the node does not respond."""
+        """Fetch and return the job, printing any new notices.
+
+        Return ``None`` if the node does not respond, or has yet to receive the state of a revived cluster.
+        """
         try:
             job = self._client.job(job_id)
             is_due = self._notices.needs_incidents(job)
             incidents = self._client.incidents(job_id)["incidents"] if is_due else []
-        except (Unavailable, TooManyRequests):
+        except (Unavailable, TooManyRequests, NotFound, Unauthorized):
             return None
         for text in self._notices.about(job, incidents, time.monotonic()):
             say(text)
@@ -122,6 +144,8 @@ class Run:
     def _shut_down(self, number: signal.Signals) -> None:
         given_s = self._line.shutdown_timeout
         timeout_s = SHUTDOWN_TIMEOUT_S if given_s is None else given_s
+        if self._suspension.pids:
+            number = signal.SIGKILL  # they may have been replaced, and must not save any more
         try:
             self._ranks.shut_down(number, timeout_s)
         except Signalled:  # like torchrun: a second signal sends SIGTERM, and a third exits

@@ -1,4 +1,4 @@
-"""Turns the signals that end a launcher into an exception of its main thread."""
+"""The launcher's signal handlers. A signal that ends it becomes an exception of its main thread."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from distroml.launcher.console import say
 
 ECHO_S = 0.5
 """Signals within this time count as one: ``timeout`` and ``uv run`` repeat what the whole process group has received."""
+WARNINGS = ("SIGUSR1", "SIGUSR2")
+"""The signals with which schedulers ask all processes of a job to save."""
 
 
 class Signalled(BaseException):
@@ -35,3 +37,14 @@ def raise_on(names: Iterable[str]) -> None:
             signal.signal(signal.Signals[name], handle)
         except (KeyError, OSError):
             say(f"--signals-to-handle: {name} is not a signal that can be handled")
+
+
+def leave_to_ranks(names: Iterable[str]) -> None:
+    """Survive the named signals, since the ranks would be killed with the launcher while they save."""
+
+    def handle(number: int, frame: object) -> None:
+        name = signal.Signals(number).name
+        say(f"received {name} and goes on; it passes on only the --signals-to-handle")
+
+    for name in names:
+        signal.signal(signal.Signals[name], handle)

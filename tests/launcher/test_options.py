@@ -34,7 +34,6 @@ def test_the_help_has_every_option_of_the_installed_torchrun():
         "--logs-specs mine",
         "--start-method fork --run-path",
         "--print-completion zsh",
-        "--node-rank 1",
         "--hang-limit soon",
         "--nproc-per-node 0",
     ],

@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any
 
 from msgspec.structs import replace
 
-from distroml.launcher.rendezvous.gathering import Gathering
+from distroml.launcher.console import FAILED_EXIT
+from distroml.launcher.rendezvous import revival
+from distroml.launcher.rendezvous.gathering import Gathering, another_job
 from distroml.launcher.rendezvous.messages import Doubt, End, Peer, Run, Status
 from distroml.launcher.rendezvous.options import RUN_ID, Options, difference
+from distroml.launcher.rendezvous.roster import Heard, Roster
+from distroml.launcher.rendezvous.uniqueness import Claim, claim_of, misfit, must_yield
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
 
-FORGET_S: Final = 600.0
+
+@dataclass(frozen=True, kw_only=True)
+class Quorum:
+    """The cluster as seen by a node that has a leader."""
+
+    voters: Collection[str]
+    size: int
+    """The number of hosts that are alive or still have ranks."""
+    alive: int
 
 
 class RendezvousState:
@@ -26,29 +40,52 @@ class RendezvousState:
     def __init__(self, options: Options, status: Status, former: Run | None) -> None:
         self.options = options
         self.status = status
-        self.gathering: Gathering | None = None
-        """The waiting launchers if this launcher listens at the endpoint, otherwise ``None``."""
         self.waits_for = f"the rendezvous at {options.endpoint}"
+        """What this launcher needs in order to join a run or, as a member, to have a quorum again."""
         self.error = ""
-        """The reason this launcher cannot join, or an empty string."""
+        """The reason this launcher cannot join or stay, or an empty string."""
+        self.is_endpoint_taken = False
+        """Whether the error is that the endpoint belongs to another job or program."""
         self._former = former
-        self._peers: dict[str, tuple[Peer, float]] = {}
+        self._roster = Roster(options.expiry_s)
+        self._opened_s = math.inf
         self._gone: set[str] = set()
-        """The voters known to have left the current run or, if there is none yet, the former run."""
+        """The launchers known to have exited, or to have left the cluster for which they were called."""
         self._uninformed: dict[str, float] = {}
-        """The time of last contact with each member that does not know that the run has finished."""
+        """The time of last contact with each launcher that does not know that the run has finished."""
+        self._quorum_s = self._short_since_s = math.inf
+        self._was_cut_off = False
         self._renew_doubt()
 
-    @property
-    def contacts(self) -> list[Peer]:
-        """The other voters of the current or former run, which this launcher polls."""
+    def contacts(self, now_s: float) -> list[Peer]:
+        """Return the launchers that this one has to call, apart from the endpoint."""
         run = self.status.run or self._former
-        return [peer for peer in run.voters if peer.name != self.status.peer.name] if run else []
+        peers = list(run.voters if run else ())
+        if run and self.votes:
+            peers += [peer for peer in run.abandoned if peer.name not in self._gone]
+        if not self.status.has_quorum:
+            peers += filter(None, (heard.status.heir for heard in self._present(now_s)))
+        if self.status.end:
+            known = self._roster.peers()
+            peers += [known[name] for name in self.uninformed(now_s) if name in known]
+        others = {peer.name: peer for peer in peers if peer.name != self.status.peer.name}
+        return list(others.values())
+
+    @property
+    def calls_endpoint(self) -> bool:
+        """Whether this launcher has to call the endpoint.
+
+        Voters do, so that a restarted endpoint learns of the run. So does the launcher that listens, since the
+        endpoint's name may have been given to another host.
+        """
+        status = self.status
+        return status.listens or self.votes or bool(status.end) or not status.has_quorum
 
     @property
     def gone(self) -> list[str]:
-        """The host names of the other voters that are known to have left the run."""
-        return [peer.host for peer in self.contacts if peer.name in self._gone]
+        """The host names of the voters that are known to have left the run."""
+        voters = self.status.run.voters if self.status.run else ()
+        return [voter.host for voter in voters if voter.name in self._gone]
 
     @property
     def votes(self) -> bool:
@@ -57,17 +94,38 @@ class RendezvousState:
 
     @property
     def is_majority_gone(self) -> bool:
-        """Whether so many voters have left for good that the run can never have a quorum again."""
+        """Whether so many voters have left for good that the cluster can never have a quorum again."""
         run = self.status.run
         return run is not None and run.voter_count - len(self.gone) < run.majority
 
+    def others_have_quorum(self, now_s: float) -> bool:
+        """Return whether another member's node has a leader."""
+        return any(other.has_quorum for other in self._other_members(now_s))
+
+    def may_be_replaced(self, now_s: float) -> bool:
+        """Return whether other hosts could be training without this one, so that its ranks must not run."""
+        run = self.status.run
+        if run is None or run.size - 1 - len(self.gone) < self.options.fewest:
+            return False
+        generations = (other.generation or 0 for other in self._other_members(now_s))
+        is_behind = self._was_cut_off and max(generations, default=0) > (
+            self.status.generation or 0
+        )
+        return is_behind or self._is_cut_off(now_s)
+
     def uninformed(self, now_s: float) -> list[str]:
-        """Return the names of the live members that do not yet know that the run has finished."""
+        """Return the names of the live launchers that do not yet know that the run has finished."""
         timeout_s = max(self.options.node_timeout_s, self.options.expiry_s)
         return sorted(name for name, at in self._uninformed.items() if now_s - at < timeout_s)
 
-    def peer(self, name: str) -> Peer:
-        return self._peers[name][0]
+    def host_of(self, name: str) -> str:
+        status = self._roster.status_of(name)
+        return status.peer.host if status else name
+
+    def listen(self, now_s: float) -> None:
+        """Record that this launcher listens at the endpoint."""
+        self._opened_s = now_s
+        self.update(listens=True)
 
     def reached_at(self, address: str) -> None:
         """Adopt a connection's local address as this host's address, unless it has one or this is loopback.
@@ -75,31 +133,57 @@ class RendezvousState:
         The host name is not used, since it may be unknown elsewhere or resolve to 127.0.1.1.
         """
         if not self.status.peer.address and not is_loopback(address):
-            self._update(peer=replace(self.status.peer, address=address))
+            self.update(peer=replace(self.status.peer, address=address))
 
     def answer(self, caller: Status, now_s: float) -> Status:
         """Process the status of a calling launcher, and return the reply."""
-        self._hear(caller, now_s)
-        if self.gathering is None or self.status.run or caller.terms != self.status.terms:
-            return self.status
-        refusal = self.gathering.record_call(caller, now_s)
-        return replace(self.status, waits_for=self.waits_for, refusal=refusal)
+        heard, own = self._hear(caller, now_s), self.status
+        if heard is None or own.end or caller.end or caller.terms != own.terms:
+            return own
+        if caller.run:
+            claim = self._claim_of(heard, now_s) if caller.is_in(own.run) else Claim()
+            return replace(own, refusal=claim.refusal)
+        if own.run and (why := misfit(caller, own)):
+            return replace(own, waits_for=another_job(own, why))
+        claim = self._claim_of(heard, now_s)
+        if claim.refusal:
+            self._roster.drop(caller.peer.name)
+        is_founder = own.run is not None and _among(caller.peer, own.run.founders)
+        if own.has_quorum and (is_founder or not any(claim)):
+            self._uninformed[caller.peer.name] = now_s
+            return replace(own, admits=True)
+        return replace(own, refusal=claim.refusal, waits_for=claim.waits_for or self.waits_for)
 
     def endpoint_replied(self, reply: Status, now_s: float) -> None:
         endpoint = self.options.endpoint
-        self._hear(reply, now_s)
+        self._hear_reply(reply, now_s)
+        if self.status.run or self.status.listens:
+            return
         if reply.end:
             self.waits_for = f"the previous run at {endpoint} to end"
         elif differs := difference(self.status.terms, reply.terms):
             self.error = f"This host does not fit the rendezvous at {endpoint}: {differs}."
+            self.is_endpoint_taken = reply.terms.get(RUN_ID) != self.status.terms[RUN_ID]
         else:
-            self.error = self.error or reply.refusal
             self.waits_for = reply.waits_for or f"the run at {endpoint} to have a quorum"
 
+    def endpoint_failed(self, why: str, now_s: float, *, is_taken: bool = False) -> None:
+        """Record why the endpoint cannot be reached. ``is_taken`` means that another local program has its port."""
+        endpoint = self.options.endpoint
+        own = self.status
+        if own.run or own.listens or any(heard.status.run for heard in self._present(now_s)):
+            return  # there is a better reason to wait
+        self.waits_for = f"the rendezvous at {endpoint} ({why})"
+        if is_taken and self.options.most == 1:
+            self.error, self.is_endpoint_taken = f"Another program listens at {endpoint}.", True
+
     def peer_replied(self, peer: Peer, reply: Status | None, now_s: float) -> None:
-        """Process the result of calling a peer. ``reply`` is ``None`` if the connection was refused."""
+        """Process the result of calling a peer. ``reply`` is ``None`` if its process has certainly exited."""
+        self._was_cut_off |= self._is_cut_off(now_s)
         if reply is not None:
-            self._hear(reply, now_s)
+            self._hear_reply(reply, now_s)
+        if reply is None or reply.peer.name != peer.name:
+            self._roster.drop(peer.name)
         if reply is None or reply.peer.name != peer.name or reply.end:
             self._gone.add(peer.name)
             self._uninformed.pop(peer.name, None)
@@ -107,85 +191,233 @@ class RendezvousState:
             self._gone.discard(peer.name)
         self._renew_doubt()
 
-    def try_to_found(self, cluster_id: str, now_s: float) -> None:
-        """Create the run if this launcher listens at the endpoint and nothing remains to wait for."""
-        if self.gathering is None or self.status.run or self.status.end or self.error:
+    def advance(self, cluster_id: str, now_s: float, wall_s: float) -> None:
+        """Create or revive a run as the cluster ``cluster_id``, if that is up to this launcher and nothing is missing."""
+        own = self.status
+        if own.end or own.is_leaving or self.error:
             return
-        self.gathering.record_call(self.status, now_s)
-        self.waits_for = self.gathering.waits_for(now_s)
+        self._was_cut_off |= self._is_cut_off(now_s)
+        self._roster.forget_old(now_s)
+        self._uninformed = {name: self._uninformed[name] for name in self.uninformed(now_s)}
+        self._gone &= {peer.name for peer in self._known_voters()}
+        self._roster.record(own, now_s)
+        if own.run is None:
+            self.update(heir=revival.heir_among(heard.status for heard in self._present(now_s)))
+            if own.listens:
+                self._try_to_found(cluster_id, now_s, wall_s)
+        elif own.has_quorum:
+            self.update(heir=None)
+        else:
+            self._try_to_revive(cluster_id, now_s)
+
+    def observe(self, quorum: Quorum | None, now_s: float) -> None:
+        """Update the run from the local node's view of the cluster, which is ``None`` if the node has no leader."""
+        own, run = self.status, self.status.run
+        assert run is not None
+        if quorum is not None:
+            known = self._roster.peers() | {peer.name: peer for peer in (*run.voters, own.peer)}
+            voters = tuple(known[name] for name in sorted(quorum.voters) if name in known)
+            endpoint = own.peer.name if own.listens else run.endpoint
+            count, size = len(quorum.voters), quorum.size
+            self.update(
+                run=replace(run, voters=voters, voter_count=count, size=size, endpoint=endpoint)
+            )
+        self.update(has_quorum=quorum is not None and not self.is_majority_gone)
+        if quorum is not None and self.status.has_quorum:
+            self._quorum_s = now_s
+            self._was_cut_off &= self.may_be_replaced(now_s)
+            self._note_shortage(quorum.alive < self.options.fewest, now_s)
+
+    def end(self, end: End) -> None:
+        self.update(end=self.status.end or end)
+
+    def update(self, **changes: Any) -> None:
+        self.status = replace(self.status, **changes)
+
+    def _present(self, now_s: float) -> list[Heard]:
+        """Return the other launchers that are present."""
+        name = self.status.peer.name
+        return [heard for heard in self._roster.present(now_s) if heard.status.peer.name != name]
+
+    def _other_members(self, now_s: float) -> list[Status]:
+        statuses = (heard.status for heard in self._present(now_s))
+        return [status for status in statuses if status.is_in(self.status.run)]
+
+    def _known_voters(self) -> tuple[Peer, ...]:
+        run = self.status.run or self._former
+        return (*run.voters, *run.abandoned) if run else ()
+
+    def _candidates(self, now_s: float) -> list[Heard]:
+        """Return the launchers that belong to this one's run or could join it, including this one."""
+        own = self.status
+        return [
+            Heard(own, now_s, now_s),
+            *(
+                heard
+                for heard in self._present(now_s)
+                if heard.status.is_in(own.run)
+                or not (heard.status.run or (own.run and misfit(heard.status, own)))
+            ),
+        ]
+
+    def _claim_of(self, caller: Heard, now_s: float) -> Claim:
+        if caller.status.peer.node_rank is None:
+            return Claim()
+        return claim_of(caller, self._candidates(now_s), self.options.most)
+
+    def _survivors(self, now_s: float) -> revival.Survivors:
+        assert self.status.run is not None
+        candidates = self._candidates(now_s)
+        outsiders = [heard for heard in candidates if not heard.status.run]
+        return revival.Survivors(
+            run=self.status.run,
+            members=[heard.status for heard in candidates if heard.status.run],
+            newcomers=[
+                heard.status
+                for heard in outsiders
+                if not any(claim_of(heard, candidates, self.options.most))
+            ],
+            gone=self._gone,
+        )
+
+    def _is_cut_off(self, now_s: float) -> bool:
+        """Return whether the lease has expired, so that a leader elsewhere may soon give this host up."""
+        if not self.status.run or now_s - self._quorum_s < self.options.lease_s:
+            return False
+        return self._survivors(now_s).others_may_lead
+
+    def _note_shortage(self, lacks_hosts: bool, now_s: float) -> None:
+        is_short = lacks_hosts and self.status.generation is not None
+        self._short_since_s = min(self._short_since_s, now_s) if is_short else math.inf
+        self.update(is_short=is_short)
+
+    def _try_to_found(self, cluster_id: str, now_s: float, wall_s: float) -> None:
+        gathering = Gathering(self.status, self._roster.present(now_s), self.options)
+        self.waits_for = gathering.waits_for(self._opened_s, now_s)
         if not self.waits_for:
             host = self.options.endpoint.host
             host = "127.0.0.1" if host == "localhost" or is_wildcard(host) else host
-            self._join(
-                self.gathering.create_run(cluster_id, self.status.peer.address or host), host
-            )
-            # The others have to join before there can be a leader.
-            self._update(has_quorum=True)
+            run = gathering.create_run(cluster_id, self.status.peer.address or host, wall_s)
+            self._join(run, host, now_s)
+            self.update(has_quorum=True)  # the others have to join before there can be a leader
 
-    def observe(self, voters: Collection[str] | None, now_s: float) -> None:
-        """Update the run's voters and quorum from the local node. ``voters`` is ``None`` if it has no leader."""
-        if (run := self.status.run) and voters:
-            known = {peer.name: peer for peer in (*run.voters, self.status.peer)}
-            known |= {name: self.peer(name) for name in voters if name in self._peers}
-            listed = tuple(known[name] for name in sorted(voters) if name in known)
-            self._update(run=replace(run, voters=listed, voter_count=len(voters)))
-        self._update(has_quorum=voters is not None and not self.is_majority_gone)
-        for name in [name for name, (_, at) in self._peers.items() if now_s - at > FORGET_S]:
-            del self._peers[name]
-            self._uninformed.pop(name, None)
+    def _try_to_revive(self, cluster_id: str, now_s: float) -> None:
+        survivors, lost_s = self._survivors(now_s), now_s - self._quorum_s
+        self._note_shortage(self.is_majority_gone or lost_s >= self.options.lease_s, now_s)
+        heir = revival.heir_among(survivors.members)
+        self.update(heir=heir)
+        waits_for = revival.revival_waits_for(
+            survivors, self.options, lost_s=lost_s, was_cut_off=self._was_cut_off
+        )
+        if heir == self.status.peer and not waits_for:
+            self._join(revival.revived(survivors, self.status, cluster_id), "", now_s)
+        self.waits_for = waits_for or "the run to be revived"
 
-    def end(self, end: End) -> None:
-        self._update(end=self.status.end or end)
-
-    def _hear(self, other: Status, now_s: float) -> None:
-        """Update this state from another launcher's status, unless its ``--rdzv-id`` differs."""
-        own = self.status
-        if other.terms.get(RUN_ID) != own.terms[RUN_ID]:
+    def _hear_reply(self, reply: Status, now_s: float) -> None:
+        if self._hear(reply, now_s) is None:
             return
-        if own.run is None:
-            self._hear_as_outsider(other)
-        elif _same(own.run, other.run):
-            self._hear_member(other, now_s)
-        elif other.run is None and own.has_quorum and not own.end and other.terms == own.terms:
-            # The other launcher will join when it receives this launcher's status.
-            peer = replace(other.peer, address=other.peer.address or own.peer.address)
-            self._hear_member(replace(other, peer=peer), now_s)
+        self.error = self.error or reply.refusal
+        if self.status.run is None and reply.run is not None:
+            self.waits_for = reply.waits_for or self.waits_for
+            if reply.admits:
+                self._join(reply.run, reply.peer.address, now_s)
 
-    def _hear_as_outsider(self, other: Status) -> None:
-        if other.end:
+    def _hear(self, other: Status, now_s: float) -> Heard | None:
+        """Update this state from another launcher's status. Return ``None`` if it is of no concern."""
+        own = self.status
+        if other.terms.get(RUN_ID) != own.terms[RUN_ID] or other.peer.name == own.peer.name:
+            return None
+        self._was_cut_off |= self._is_cut_off(now_s)
+        before = self._roster.status_of(other.peer.name)
+        heard = self._roster.record(other, now_s)
+        if own.run is None and other.run is None:
+            self._hear_companion(other, before, now_s)
+        elif own.run is None:
+            self._hear_of_run(other)
+        elif other.run is None:
+            self._hear_newcomer(heard, now_s)
+        elif other.is_in(own.run):
+            self._hear_member(other, now_s)
+        elif not other.end:
+            self._hear_other_run(other, now_s)
+        return heard
+
+    def _hear_companion(self, other: Status, before: Status | None, now_s: float) -> None:
+        """Hear a launcher that waits for a run, as this one does. Only Ctrl-C ends a run at this stage."""
+        if not other.end:
+            self._uninformed[other.peer.name] = now_s
+            return
+        self._uninformed.pop(other.peer.name, None)
+        if other.end.is_interrupt and before and not before.end:
+            self.end(other.end)
+
+    def _hear_of_run(self, member: Status) -> None:
+        own, run = self.status, member.run
+        assert run is not None
+        self._uninformed.pop(member.peer.name, None)
+        if member.end:
             # A freshly started launcher ignores the finished run, which belongs to an earlier command.
-            if self.status.has_lost_run and _same(self._former, other.run):
-                self.end(other.end)
-        elif other.run and other.run.voters and other.has_quorum:
-            if differs := difference(self.status.terms, other.terms):
-                self.error = f"This host does not fit the run on {other.peer.host}: {differs}."
-            else:
-                self._join(other.run, other.peer.address)
+            if own.lost_job == run.job_key and not member.end.successor:
+                self.end(member.end)
+        elif member.has_quorum and (differs := difference(own.terms, member.terms)):
+            self.error = f"This host does not fit the run on {member.peer.host}: {differs}."
+        elif run.voters and (member.has_quorum or not member.is_in(self._former)):
+            self._former = run
+            self._renew_doubt()
+
+    def _hear_newcomer(self, newcomer: Heard, now_s: float) -> None:
+        """End a run that waits for a lost host, if its remaining hosts are being started with another command."""
+        own, peer = self.status, newcomer.status.peer
+        if (
+            newcomer.status.end
+            or newcomer.first_s < self._short_since_s - self.options.node_timeout_s
+        ):
+            return
+        places = {member.peer.place for member in (own, *self._other_members(now_s))}
+        if peer.place in places and (why := misfit(newcomer.status, own)):
+            reason = f"the job was started again on {peer.host} with another command: {why}"
+            self.end(End(FAILED_EXIT, reason))
 
     def _hear_member(self, other: Status, now_s: float) -> None:
-        for peer in (*(other.run.voters if other.run else ()), other.peer):
-            self._peers[peer.name] = peer, now_s
+        assert self.status.run is not None
+        if other.listens:
+            self.update(run=replace(self.status.run, endpoint=other.peer.name))
         if other.end:
             self.end(other.end)
             self._uninformed.pop(other.peer.name, None)
         else:
             self._uninformed[other.peer.name] = now_s
 
-    def _join(self, run: Run, neighbour: str) -> None:
+    def _hear_other_run(self, other: Status, now_s: float) -> None:
+        own, run = self.status, other.run
+        assert run is not None
+        if own.end or not must_yield(own, other):
+            return
+        if revival.may_follow(own, run):
+            if run.voters:
+                self._join(run, "", now_s)
+        elif why := misfit(own, other):
+            reason = (
+                f"the run on {other.peer.host} has the same --rdzv-id but another command: {why}"
+            )
+            self.end(End(FAILED_EXIT, reason))
+        else:
+            self.end(End(FAILED_EXIT, f"This job also runs on {other.peer.host}.", successor=run))
+
+    def _join(self, run: Run, neighbour: str, now_s: float) -> None:
         """Join ``run``. A launcher that has communicated only over loopback adopts the address ``neighbour``."""
         peer = replace(self.status.peer, address=self.status.peer.address or neighbour)
         peer = next((founder for founder in run.founders if founder.name == peer.name), peer)
-        self._update(run=run, peer=peer, doubt=None)
+        self.update(run=run, peer=peer, doubt=None, heir=None, has_quorum=False)
+        self._quorum_s, self._was_cut_off = now_s, False
+        self._uninformed.clear()
 
     def _renew_doubt(self) -> None:
         """Record in the status which voters of the former run may still be alive, until a run is joined."""
         if self._former and not self.status.run:
-            hosts = tuple(peer.host for peer in self.contacts if peer.name not in self._gone)
-            self._update(doubt=Doubt(hosts, self._former.majority))
-
-    def _update(self, **changes: Any) -> None:
-        self.status = replace(self.status, **changes)
+            voters = tuple(peer for peer in self._former.voters if peer.name not in self._gone)
+            self.update(doubt=Doubt(voters, self._former.majority))
 
 
-def _same(run: Run | None, other: Run | None) -> bool:
-    return run is not None and other is not None and run.cluster_id == other.cluster_id
+def _among(peer: Peer, peers: Collection[Peer]) -> bool:
+    return any(other.name == peer.name for other in peers)

@@ -5,28 +5,30 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
+import signal
 import time
-from typing import Any, Final
+from typing import Any
 
 from distroml.common.files import write_durably
 from distroml.consensus.transport.frames import Address
 from distroml.errors import ConfigError, Unavailable
-from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
+from distroml.launcher import one_host
+from distroml.launcher.cluster import Cluster, Ended, Host, NoRendezvous, RendezvousRestart
 from distroml.launcher.console import say
 from distroml.launcher.rendezvous import network
-from distroml.launcher.rendezvous.calls import StatusExchange
-from distroml.launcher.rendezvous.keys import Access, access_of
 from distroml.launcher.rendezvous.knowledge import RendezvousState
-from distroml.launcher.rendezvous.member import POLL_S, Member, QuorumLost
+from distroml.launcher.rendezvous.member import POLL_S, Displaced, Member
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.notes import VoterCache, cache_directory
 from distroml.launcher.rendezvous.options import Options, options_of
+from distroml.launcher.rendezvous.transport.calls import StatusExchange
+from distroml.launcher.rendezvous.transport.keys import Access, access_of
+from distroml.launcher.rendezvous.uniqueness import command_of
 from distroml.launcher.rendezvous.waits import Wait
+from distroml.launcher.signals import Signalled
 from distroml.node.config.own_name import host_name
 from distroml.spec.frameworks.torchrun import Line
-
-NODE_TIMEOUTS_MS: Final = (3000, 600_000)
-"""The range to which the timeout for an unresponsive node is clamped."""
+from distroml.spec.node_labels import NODE_RANK_LABEL
 
 
 def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Cluster:
@@ -36,16 +38,20 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
         after: the reason this launcher left its previous cluster, if any.
 
     Raises:
-        ConfigError: the key or the options are invalid, or differ from those of the other hosts.
+        NoRendezvous: the key or the options are invalid, or the endpoint serves another job.
+        ConfigError: the key or the options differ from those of the other hosts.
         Unavailable: the other hosts did not arrive in time.
         Ended: the run that this launcher was cut off from has finished.
     """
-    options = options_of(line)
-    access = access_of(line, host, options.endpoint.host)
+    try:
+        options = options_of(line)
+        access = access_of(line, host, options.endpoint.host)
+    except ConfigError as error:
+        raise NoRendezvous(error.detail) from None
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
     voter_cache = VoterCache(cache_directory(host.environ), options)
-    lost = after if isinstance(after, QuorumLost) else None
+    lost = after if isinstance(after, Displaced) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
             stack.enter_context(network.bound(access.only_at, 0)) for _ in range(2)
@@ -55,42 +61,61 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             host=host_name(),
             ranks=host.ranks,
             node_rank=options.node_rank,
+            started_at=time.time(),
             address=access.only_at or options.local_addr,
             port=contact.getsockname()[1],
             node_port=for_node.getsockname()[1],
         )
-        status = Status(peer=peer, terms=options.terms, has_lost_run=bool(lost and lost.had_job))
+        status = Status(
+            peer=peer,
+            terms=options.terms,
+            command=command_of([line.script, *line.script_args], peer.host, access.key),
+            lost_job=lost.lost_job if lost else "",
+        )
         knowledge = RendezvousState(options, status, lost.run if lost else voter_cache.read())
         calls = stack.enter_context(
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
-        peer, run = _admitted(calls, options)
-        settings = _node_settings(peer, run, options, access) | _link_security(access, host)
-        return Member(
-            settings,
-            access.admin_token(run.cluster_id),
+        run = _admitted(calls, options)
+        security = _link_security(access, host)
+        member = Member(
+            lambda status: _node_settings(status, options, access) | security,
+            access.admin_token(run.job_key),
             options,
             calls,
             voter_cache,
             stack.pop_all(),
         )
+    if options.most > 1:
+        member.variables = network.gloo_variables(calls.status.peer.address)
+    else:  # all ranks are on this host, and meet as they do without spares
+        member.store = one_host.store_address(line)[0], 0
+    return member
 
 
-def _admitted(calls: StatusExchange, options: Options) -> tuple[Peer, Run]:
-    """Wait until this launcher has joined a run, and return its own ``Peer`` and the run."""
+def _admitted(calls: StatusExchange, options: Options) -> Run:
+    """Wait until this launcher has joined a run, and return it."""
     wait = Wait(options.join_timeout_s, "join_timeout")
-    while True:
-        with calls.knowledge() as state:
-            status, error, what = state.status, state.error, state.waits_for
-        if status.run:
-            return status.peer, status.run
-        if status.end:
-            raise Ended(status.end.exit_code, status.end.reason)
-        if error:
-            raise ConfigError(error)
-        if why := wait.overdue(what):
-            raise Unavailable(why)
-        time.sleep(POLL_S)
+    try:
+        while True:
+            with calls.knowledge() as state:
+                status, error, what = state.status, state.error, state.waits_for
+                is_endpoint_taken = state.is_endpoint_taken
+            if status.run:
+                return status.run
+            if status.end:
+                if status.end.is_interrupt:
+                    calls.interrupt()  # the endpoint passes it on
+                raise Ended(status.end.exit_code, status.end.reason)
+            if error:
+                raise NoRendezvous(error) if is_endpoint_taken else ConfigError(error)
+            if why := wait.overdue(what):
+                raise Unavailable(why)
+            time.sleep(POLL_S)
+    except Signalled as received:
+        if received.number == signal.SIGINT:
+            calls.interrupt()
+        raise
 
 
 def _node_name(node_rank: int | None) -> str:
@@ -100,10 +125,11 @@ def _node_name(node_rank: int | None) -> str:
     return f"{prefix}{host}-{secrets.token_hex(3)}"
 
 
-def _node_settings(peer: Peer, run: Run, options: Options, access: Access) -> dict[str, Any]:
+def _node_settings(member: Status, options: Options, access: Access) -> dict[str, Any]:
+    peer, run = member.peer, member.run
+    assert run is not None
     everywhere = "::" if network.is_ipv6(peer.address) else "0.0.0.0"
-    shortest_ms, longest_ms = NODE_TIMEOUTS_MS
-    silence_ms = min(max(round(options.node_timeout_s * 1000), shortest_ms), longest_ms)
+    silence_ms = round(options.node_timeout_s * 1000)
     settings = {
         "name": peer.name,
         "cluster_id": run.cluster_id,
@@ -112,6 +138,8 @@ def _node_settings(peer: Peer, run: Run, options: Options, access: Access) -> di
         "node_timeout_ms": silence_ms,
         "link_timeout_ms": silence_ms,
     }
+    if peer.node_rank is not None:
+        settings["labels"] = f"{NODE_RANK_LABEL}={peer.node_rank}"
     if peer in run.founders:
         return settings | {"peers": _listed(run.founders)}
     return settings | {"join": _listed(run.voters), "advertise": str(peer.link)}

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from distroml.errors import DistroMLError, KeyReused, Unauthorized, Unavailable
-from distroml.launcher.cluster import Cluster, Ended, RendezvousRestart
+from distroml.launcher.cluster import Cluster, Ended, LocalHost, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
-from distroml.launcher.rendezvous.calls import StatusExchange
-from distroml.launcher.rendezvous.gathering import named
-from distroml.launcher.rendezvous.messages import End, Run
-from distroml.launcher.rendezvous.network import gloo_variables
+from distroml.launcher.rendezvous.knowledge import Quorum
+from distroml.launcher.rendezvous.messages import End, Run, Status
 from distroml.launcher.rendezvous.notes import VoterCache
 from distroml.launcher.rendezvous.options import RUN_ID, Options
+from distroml.launcher.rendezvous.revival import shortage
+from distroml.launcher.rendezvous.roster import named
+from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.voters import Change, before_leaving, next_change
 from distroml.launcher.rendezvous.waits import Wait
-from distroml.runtime.script.inside.line import ENDPOINT_PORT
 
 if TYPE_CHECKING:
     from distroml.client.blocking import Client
@@ -27,46 +29,54 @@ POLL_S: Final = 0.05
 CATCH_UP_S: Final = 3.0
 """Time for the local node to confirm other launchers' reports that the job has finished or voters have left."""
 HAND_OVER_S: Final = 5.0
+_WAITING: Final = ("QUEUED", "RECOVERING")
+_DROPPED_OUT: Final = ("FAILED", "EXITED", "PARKED")
 
 
-class QuorumLost(RendezvousRestart):
-    """This host cannot reach a majority of the voters of ``run``."""
+class Displaced(RendezvousRestart):
+    """This host's node cannot stay in its cluster, so the launcher looks for ``run`` with a new node."""
 
-    def __init__(self, why: str, run: Run, *, had_job: bool) -> None:
+    def __init__(self, why: str, run: Run, *, lost_job: str) -> None:
         super().__init__(f"{why} This host ends its ranks and returns to the rendezvous.")
-        self.run, self.had_job = run, had_job
+        self.run, self.lost_job = run, lost_job
 
 
 class Member(Cluster):
-    """One launcher's membership in a multi-host cluster. ``close`` releases the resources in ``held``."""
+    """One launcher's membership in a multi-host cluster. ``close`` releases the resources in ``held``.
+
+    Args:
+        settings_for: returns the settings of this host's node in the cluster of a run.
+    """
 
     def __init__(
         self,
-        settings: dict[str, Any],
+        settings_for: Callable[[Status], dict[str, Any]],
         token: str,
         options: Options,
         calls: StatusExchange,
         note: VoterCache,
         held: contextlib.ExitStack,
     ) -> None:
-        super().__init__(run_id=options.terms[RUN_ID], settings=settings, token=token)
-        self._name: str = settings["name"]
+        status = calls.status
+        super().__init__(run_id=options.terms[RUN_ID], settings=settings_for(status), token=token)
+        self._name, self._settings_for = status.peer.name, settings_for
         self._options, self._calls, self._note, self._held = options, calls, note, held
         self._nodes: list[NodeView] = []
         """The cluster's nodes, or an empty list while the local node has no leader."""
         self._voters: set[str] = set()
+        self._job: JobView | None = None
+        """The job as the local node last showed it."""
         self._may_fail = 0
         self._next_look_s = 0.0
-        self._had_quorum = self._is_spare = self._is_safe = False
-        with calls.knowledge() as state:
-            self._had_job = state.status.has_lost_run
-            address = state.status.peer.address
-        self.variables = gloo_variables(address)
-        if options.node_rank is not None:
-            self.variables[ENDPOINT_PORT] = str(options.endpoint.port)
+        self._had_quorum = self._is_spare = self._is_safe = self._is_suspended = False
         self._for_quorum = Wait(options.quorum_timeout_s, "read_timeout")
         self._for_hosts = Wait(options.join_timeout_s, "join_timeout")
         self._for_node = Wait(CATCH_UP_S)
+        self._for_revival = Wait(options.expiry_s + CATCH_UP_S)
+
+    def attach(self, local: LocalHost) -> None:
+        self._local = local
+        self._calls.on_news = local.wake
 
     def submit(self, client: Client, document: dict[str, Any]) -> str:
         """Return the id of the run's job, submitting the job if it does not exist yet.
@@ -91,111 +101,199 @@ class Member(Cluster):
                 what = f"the nodes of all hosts: {up} of {run.hosts} are up"
                 if self._nodes and (up >= run.hosts or wait.overdue(what)):
                     spec = document | {"resources": resources}
-                    return client.submit(spec, key=run.cluster_id)["job_id"]
+                    return client.submit(spec, key=run.job_key)["job_id"]
             time.sleep(self._options.pause_s / 2)
 
     def check(self, client: Client, job: JobView | None) -> None:
-        """Maintain the set of voters, and enforce the timeouts for a missing quorum and missing hosts."""
-        self._had_job |= job is not None
+        """Act on the other launchers' news, maintain the voters, and bound the waits for a quorum and for hosts."""
+        if job is not None:
+            self._job = job
+            with self._calls.knowledge() as state:
+                state.update(generation=job["generation"], has_ranks=self._name in self._working())
+        self._check_other_launchers()
         if time.monotonic() < self._next_look_s:
             return
         self._next_look_s = time.monotonic() + self._options.pause_s * (2 if job else 0.5)
         self._refresh(client)
-        self._check_other_launchers()
+        self._check_lease()
+        self._note.keep(self._calls.status)
         if not self._nodes:
             self._wait_for_quorum()
             return
         self._for_quorum.reset()
-        self._note.keep(self._run())
+        self._for_revival.reset()
         if job is not None:
             self._check_hosts(job)
             if any(node["leader"] and node["self"] for node in self._nodes):
-                _apply(client, next_change(self._voters, self._alive(), self._name))
+                alive, endpoint = self._alive(), self._run().endpoint
+                change = next_change(self._voters, alive, self._working(), endpoint, self._name)
+                _apply(client, change)
+
+    def signalled(self, number: signal.Signals) -> None:
+        """Let Ctrl-C end the run on all hosts. After any other signal, and on a spare, only this host leaves."""
+        if number == signal.SIGINT and not (self._is_spare and self._nodes):
+            self._calls.interrupt()
+        with self._calls.knowledge() as state:
+            state.update(is_leaving=True)
 
     def leave(self, client: Client, job: JobView | None, exit_code: int) -> None:
-        """Notify the other launchers that the job has finished or, if leaving early, ensure that they keep a quorum."""
-        with self._calls.knowledge() as state:
-            if job is not None:
+        """Record that the job has finished or, if leaving early, ensure that the others keep a quorum."""
+        if job is not None:
+            with self._calls.knowledge() as state:
                 state.end(End(exit_code, job["reason"]))
-            has_ended = state.status.end is not None
-        if has_ended:
-            self._announce_end()
-        else:
+        if not self._calls.status.end:
             self._hand_over(client)
 
     def close(self) -> None:
-        self._held.close()
+        with self._held:
+            if end := self._calls.status.end:
+                self._announce(end)
 
     def _run(self) -> Run:
-        with self._calls.knowledge() as state:
-            assert state.status.run is not None  # it was admitted
-            return state.status.run
+        run = self._calls.status.run
+        assert run is not None  # it was admitted
+        return run
 
     def _alive(self) -> set[str]:
         return {node["name"] for node in self._nodes if node["status"] in ("ALIVE", "DRAINING")}
 
+    def _working(self) -> set[str]:
+        """Return the nodes that have ranks in the job's current generation."""
+        is_placed = self._job is not None and self._job["status"] not in _WAITING
+        return (
+            {worker["node"] for worker in self._job["workers"]}
+            if self._job and is_placed
+            else set()
+        )
+
+    def _may_restart(self) -> bool:
+        limit = self._options.max_restarts
+        return limit is None or (self._job["restarts"] if self._job else 0) < limit
+
     def _refresh(self, client: Client) -> None:
         """Query the local node for voters and nodes, and update the status that other launchers receive."""
-        self._nodes = []
+        self._nodes, asked_s = [], time.monotonic()
         with contextlib.suppress(DistroMLError):
             listed = client.voters()
             voters, self._may_fail = listed["voters"], listed["may_fail"]
             if any(voter["leads"] for voter in voters):
                 self._voters = {voter["name"] for voter in voters}
                 self._nodes, self._had_quorum = client.nodes()["nodes"], True
-        if self._had_quorum:
-            with self._calls.knowledge() as state:
-                state.observe(self._voters if self._nodes else None, time.monotonic())
+        alive = self._alive()
+        size = len(alive | self._working() | self._voters)
+        quorum = Quorum(voters=self._voters, size=size, alive=len(alive)) if self._nodes else None
+        with self._calls.knowledge() as state:
+            # The answer of a node that is about to be replaced says nothing about the new cluster.
+            is_current = (
+                state.status.run and state.status.run.cluster_id == self.settings["cluster_id"]
+            )
+            if self._had_quorum and is_current:
+                state.observe(quorum, asked_s)
 
     def _check_other_launchers(self) -> None:
         with self._calls.knowledge() as state:
-            end, is_majority_gone, gone = state.status.end, state.is_majority_gone, state.gone
-        if not (end or is_majority_gone):
+            status, error, is_majority_gone, gone = (
+                state.status,
+                state.error,
+                state.is_majority_gone,
+                state.gone,
+            )
+        end, run = status.end, self._run()
+        if end and end.successor:
+            is_same_job = end.successor.job_key == run.job_key and status.generation is not None
+            raise Displaced(end.reason, end.successor, lost_job=run.job_key if is_same_job else "")
+        if end and end.is_interrupt:
+            raise Ended(end.exit_code, end.reason, signal.SIGINT)
+        if error:
+            raise Ended(FAILED_EXIT, error, signal.SIGKILL)
+        if run.cluster_id != self.settings["cluster_id"]:
+            say(
+                f"the run has lost its quorum, and goes on from the state on {run.founders[0].host}"
+            )
+            self.settings, self._nodes = self._settings_for(self._calls.status), []
+            self._local.restart_node(self.settings)
+            for wait in (self._for_quorum, self._for_hosts, self._for_revival):
+                wait.reset()
+        if not (end or (is_majority_gone and self._job is None)):
             self._for_node.reset()
         elif self._for_node.overdue("this host's node"):
             if end:
-                self._announce_end()
                 raise Ended(end.exit_code, end.reason)
-            why = f"The run has lost its quorum with {named(gone)}."
-            self._give_up_cluster(why)
+            self._displace(f"The run has lost its quorum with {named(gone)}.")
+
+    def _check_lease(self) -> None:
+        """Suspend this host's ranks before the others replace them, and resume them if they are still needed."""
+        with self._calls.knowledge() as state:
+            must_suspend = state.may_be_replaced(time.monotonic()) and self._may_restart()
+        is_replaced = bool(self._working() - {self._name}) and self._name not in self._working()
+        if must_suspend and not self._is_suspended and self._name in self._working():
+            say("this host is cut off, and suspends its ranks because the others may replace them")
+            self._is_suspended = True
+        elif not must_suspend and not is_replaced:
+            self._is_suspended = False
+        self._local.suspend_ranks(self._is_suspended)
 
     def _wait_for_quorum(self) -> None:
-        run = self._run()
-        voters = named([f"{voter.host} at {voter.link}" for voter in run.voters])
+        with self._calls.knowledge() as state:
+            what, gone, is_majority_gone = state.waits_for, state.gone, state.is_majority_gone
+            is_left_out = state.others_have_quorum(time.monotonic())
+            is_founder = (
+                state.status.peer in state.status.run.founders if state.status.run else False
+            )
+        if self._job is None or is_left_out:
+            self._wait_for_node(lacks_founder=bool(gone) and is_founder)
+            return
+        self._for_quorum.reset()
+        own = [worker for worker in self._job["workers"] if worker["node"] == self._name]
+        is_over = is_majority_gone or any(worker["phase"] in _DROPPED_OUT for worker in own)
+        if is_over and not self._may_restart() and self._for_revival.overdue(what, quietly=True):
+            limit = self._options.max_restarts
+            why = f"The run has lost a host, and --max-restarts {limit} allows no further restart."
+            raise Ended(FAILED_EXIT, why)
+        if why := self._for_hosts.overdue(what):
+            raise Ended(FAILED_EXIT, why)
+
+    def _wait_for_node(self, *, lacks_founder: bool) -> None:
+        """Wait for this host's node to reach a cluster that is new, or that has a quorum without it."""
+        voters = named([f"{voter.host} at {voter.link}" for voter in self._run().voters])
         if not (why := self._for_quorum.overdue(f"a quorum of {voters}")):
             return
-        with self._calls.knowledge() as state:
-            lacks_founder = bool(state.gone) and state.status.peer in run.founders
         if self._had_quorum or lacks_founder:
-            self._give_up_cluster(why)
+            self._displace(why)
         raise Unavailable(
             f"{why} The hosts must reach each other on all TCP ports; --local-addr chooses a host's address."
         )
 
-    def _give_up_cluster(self, why: str) -> NoReturn:
-        if self._had_job and not self._options.may_restart:
-            raise Unavailable(f"{why} With --max-restarts 0 it does not begin again.")
-        raise QuorumLost(why, self._run(), had_job=self._had_job)
+    def _displace(self, why: str) -> NoReturn:
+        run = self._run()
+        raise Displaced(
+            why, run, lost_job=run.job_key if self._job else self._calls.status.lost_job
+        )
 
     def _check_hosts(self, job: JobView) -> None:
-        if job["status"] not in ("QUEUED", "RECOVERING"):
+        alive, fewest = self._alive(), self._options.fewest
+        is_waiting = job["status"] in _WAITING
+        if silent := sorted(self._working() - alive):
+            with self._calls.knowledge() as state:
+                hosts = named([state.host_of(name) for name in silent])
+            what = f"an answer from {hosts}, or for a replacement"
+        elif is_waiting and len(alive) < fewest:
+            what = shortage(len(alive), self._options)
+        elif is_waiting:
+            what = f"the job to be placed: {job['reason']}"
+        else:
             self._for_hosts.reset()
             self._announce_role(job)
             return
-        alive, fewest = len(self._alive()), self._options.fewest
-        what = f"the job to be placed: {job['reason']}"
-        if alive < fewest:
-            what = f"another host: {alive} of the {fewest} needed are left, and there is no spare"
-        if why := self._for_hosts.overdue(what, quietly=alive >= fewest):
+        if why := self._for_hosts.overdue(what, quietly=is_waiting and len(alive) >= fewest):
             with self._calls.knowledge() as state:
                 state.end(End(FAILED_EXIT, why))
-            self._announce_end()
             raise Ended(FAILED_EXIT, why)
 
     def _announce_role(self, job: JobView) -> None:
         if job["status"] != "RUNNING" or not job["workers"]:
             return
-        is_spare = all(worker["node"] != self._name for worker in job["workers"])
+        is_spare = self._name not in self._working()
         if is_spare and not self._is_spare:
             say("this host is a spare: it gets ranks when another is lost")
         alive = self._alive()
@@ -204,18 +302,19 @@ class Member(Cluster):
         run = self._run()
         # Launchers learn each other's addresses through the first voters, and need them once these are lost.
         can_lose_voter = self._may_fail > 0 and len(run.voters) == run.voter_count
-        is_safe = has_reserve and can_lose_voter and self._options.may_restart
+        is_safe = has_reserve and can_lose_voter and self._may_restart()
         if is_safe and not self._is_safe:
             say(f"{len(alive)} hosts take part, and the run can lose any one host")
         self._is_spare, self._is_safe = is_spare, is_safe
 
-    def _announce_end(self) -> None:
+    def _announce(self, end: End) -> None:
         """Wait, up to ``close_timeout``, until the launchers that rely on this one know that the run has finished."""
-        self._note.remove()
+        if not end.successor:
+            self._note.remove()
         wait = Wait(self._options.close_timeout_s, "close_timeout")
         while True:
             with self._calls.knowledge() as state:
-                hosts = [state.peer(name).host for name in state.uninformed(time.monotonic())]
+                hosts = [state.host_of(name) for name in state.uninformed(time.monotonic())]
             if not hosts and self._calls.has_told_end.is_set():
                 return
             if why := wait.overdue(f"{named(hosts) or 'the rendezvous'} to learn of the job's end"):

@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from distroml.common.files import make_directory, write_durably
 from distroml.errors import UNDECODABLE
-from distroml.launcher.rendezvous.messages import Run
+from distroml.launcher.rendezvous.messages import Run, Status
 from distroml.launcher.rendezvous.options import RUN_ID, Options
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
@@ -55,8 +56,16 @@ class VoterCache:
         except (OSError, *UNDECODABLE):
             return None
 
-    def keep(self, run: Run) -> None:
-        """Write ``run`` to the cache if it has changed or the file is due for renewal."""
+    def keep(self, member: Status) -> None:
+        """Write a member's run to the cache if it has changed or the file is due for renewal.
+
+        Without a quorum only the heir writes. It adds itself to the voters, so that a replacement finds it.
+        """
+        run = member.run
+        if run is None or not (member.has_quorum or member.heir == member.peer):
+            return
+        if not member.has_quorum and member.peer not in run.voters:
+            run = replace(run, voters=(*run.voters, member.peer))
         if run == self._written and time.monotonic() < self._written_s + RENEW_S:
             return
         self._written, self._written_s = run, time.monotonic()

@@ -10,11 +10,11 @@ from distroml import __version__
 from distroml.consensus.transport.frames import Address
 from distroml.errors import ConfigError
 from distroml.node.config.addresses import parse_address
-from distroml.spec.frameworks.torchrun import Line
+from distroml.spec.frameworks.torchrun import C10D_PORT, STATIC_PORT, Line
 
-STATIC_PORT: Final = 29500
-C10D_PORT: Final = 29400
 RUN_ID: Final = "--rdzv-id"
+NODE_TIMEOUTS_S: Final = (3.0, 600.0)
+"""The range to which the timeout for an unresponsive host is clamped."""
 _YES: Final = ("1", "true", "t", "yes", "y")
 _NO: Final = ("0", "false", "f", "no", "n")
 
@@ -31,7 +31,8 @@ class Options:
     is_host: bool | None
     """Whether this launcher listens at the endpoint. If None, it does so if the endpoint's address is local."""
     local_addr: str
-    may_restart: bool
+    max_restarts: int | None
+    """The value of ``--max-restarts``, or ``None`` if it is not given."""
     terms: dict[str, str]
     """The settings that must match on all hosts, keyed by their user-facing names."""
     join_timeout_s: float
@@ -52,6 +53,11 @@ class Options:
     def expiry_s(self) -> float:
         """The time after which a launcher that has not called again counts as gone."""
         return 2.0 + 3 * self.pause_s
+
+    @property
+    def lease_s(self) -> float:
+        """The time for which a host without a quorum can be sure that the others have not given it up."""
+        return self.node_timeout_s / 2
 
 
 def options_of(line: Line) -> Options:
@@ -78,6 +84,8 @@ def options_of(line: Line) -> Options:
         raise ConfigError(f"--node-rank must be 0 or more, not {line.node_rank}.")
     fewest, most = line.nnodes
     usual_timeout_s = _take_number(conf, "timeout", 900 if is_static else 600)
+    silence_s = _take_number(conf, "keep_alive_interval", 5)
+    silence_s *= _take_number(conf, "keep_alive_max_attempt", 3)
     return Options(
         endpoint=_endpoint(line, is_static),
         fewest=fewest,
@@ -85,15 +93,14 @@ def options_of(line: Line) -> Options:
         node_rank=line.node_rank if is_static else None,
         is_host=line.node_rank == 0 if is_static else _take_flag(conf, "is_host"),
         local_addr=_with_port(line.local_addr, 1, "--local-addr").host if line.local_addr else "",
-        may_restart=line.max_restarts > 0 or "max_restarts" not in line.given,
+        max_restarts=line.max_restarts if "max_restarts" in line.given else None,
         terms=_terms(line),
         join_timeout_s=_take_number(conf, "join_timeout", usual_timeout_s),
         last_call_s=_take_number(conf, "last_call_timeout", 30),
         close_timeout_s=_take_number(conf, "close_timeout", 30),
         quorum_timeout_s=_take_number(conf, "read_timeout", 60),
         exchange_timeout_s=_take_number(conf, "heartbeat_timeout", 5),
-        node_timeout_s=_take_number(conf, "keep_alive_interval", 5)
-        * _take_number(conf, "keep_alive_max_attempt", 3),
+        node_timeout_s=min(max(silence_s, NODE_TIMEOUTS_S[0]), NODE_TIMEOUTS_S[1]),
         unknown=tuple(conf),
     )
 
@@ -115,7 +122,6 @@ def _terms(line: Line) -> dict[str, str]:
         "--rdzv-backend": line.rdzv_backend,
         "--nnodes": str(most) if fewest == most else f"{fewest}:{most}",
         "--max-restarts": str(line.max_restarts) if "max_restarts" in line.given else "not given",
-        "--role": line.role,
         "--in-place": "given" if line.extra.get("in_place") else "not given",
         "--no-standby": "given" if line.extra.get("no_standby") else "not given",
         "--on-restart": line.extra.get("on_restart", "not given"),

@@ -16,17 +16,26 @@ class Change(NamedTuple):
     votes: bool
 
 
-def next_change(voters: Set[str], alive: Set[str], leader: str) -> Change | None:
-    """Return the next change towards the largest useful number of live voters, or ``None``."""
+def next_change(
+    voters: Set[str], alive: Set[str], awaited: Set[str], endpoint: str, leader: str
+) -> Change | None:
+    """Return the next change towards the largest useful number of live voters, or ``None``.
+
+    A single vote belongs to the endpoint's host, which can then go on alone, as it can under torchrun.
+
+    Args:
+        awaited: the silent hosts that keep their ranks. Demoting a silent node would remove it from the cluster.
+    """
+    if lost := sorted(voters - alive - awaited):
+        return Change(lost[0], votes=False)
+    if voters - alive:
+        return None
     wanted = max((size for size in SIZES if size <= len(alive)), default=1)
-    lost, learners = sorted(voters - alive), sorted(alive - voters)
-    if lost:
-        # A lost voter may return, so it keeps its vote until a learner can replace it.
-        return Change(lost[0], votes=False) if learners else None
-    if len(voters) < wanted:
-        return Change(learners[0], votes=True)
+    first = endpoint if endpoint in alive else leader
+    if len(voters) < wanted or (wanted == 1 and first not in voters):
+        return Change(min(alive - voters, key=lambda node: (node != first, node)), votes=True)
     if len(voters) > wanted:
-        return Change(max(voters - {leader}), votes=False)
+        return Change(max(voters - {first}, key=lambda node: (node != leader, node)), votes=False)
     return None
 
 

@@ -1,13 +1,15 @@
 """When launchers found a run or join one, and who votes; in virtual time."""
 
+import functools
+
 import pytest
 
 from distroml.errors import ConfigError
-from distroml.launcher.rendezvous.gathering import Gathering
-from distroml.launcher.rendezvous.knowledge import RendezvousState
+from distroml.launcher.rendezvous.knowledge import Quorum, RendezvousState
 from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.notes import VoterCache
 from distroml.launcher.rendezvous.options import options_of
+from distroml.launcher.rendezvous.uniqueness import command_of, common_to, differing_word
 from distroml.launcher.rendezvous.voters import before_leaving, next_change
 from distroml.spec.frameworks.torchrun import parse
 
@@ -18,32 +20,53 @@ def options(words, **variables):
     return options_of(parse([*words.split(), "train.py"], variables))
 
 
-def launcher(name, words=f"{C10D} 2", former=None, has_lost_run=False, ranks=2):
+def launcher(name, words=f"{C10D} 2", former=None, lost_job="", ranks=2, command="train.py", at=0):
     """The first letter of its name is its host. That of ``a`` listens at the endpoint."""
     given = options(words)
-    peer = Peer(name=name, host=name[0], ranks=ranks, node_rank=given.node_rank)
-    known = RendezvousState(
-        given, Status(peer=peer, terms=given.terms, has_lost_run=has_lost_run), former
-    )
+    peer = Peer(name=name, host=name[0], ranks=ranks, node_rank=given.node_rank, started_at=at)
+    digests = command_of(command.split(), peer.host, b"")
+    status = Status(peer=peer, terms=given.terms, command=digests, lost_job=lost_job)
+    known = RendezvousState(given, status, former)
     if peer.host == "a":
-        known.gathering = Gathering(given, 0)
+        known.listen(at)
     return known
 
 
 def gather(first, *others, seconds=range(4)):
+    """Let the others call the first, and return the run that it has then."""
     for now in seconds:
         for other in others:
             other.endpoint_replied(first.answer(other.status, now), now)
-        first.try_to_found(f"run-of-{first.status.peer.name}", now)
+        first.advance(f"run-of-{first.status.peer.name}", now, now)
     return first.status.run
 
 
-def running(hosts="abc", words=f"{C10D} 2"):
-    members = [launcher(name, words) for name in hosts]
+def observe(member, voters, now, size=None):
+    size = size or len(voters)
+    member.observe(Quorum(voters=voters, size=size, alive=size), now)
+
+
+def running(hosts="abc", words=f"{C10D} 2", voters=None, command="train.py"):
+    """Return the members of a run that has had a quorum until second 4."""
+    is_static = "c10d" not in words
+    members = [
+        launcher(name, f"{words} --node-rank {rank}" if is_static else words, command=command)
+        for rank, name in enumerate(hosts)
+    ]
     gather(*members)
     for one in members:
-        one.observe(hosts, 4)
+        one.update(generation=1)
+        observe(one, voters or hosts, 4, len(hosts))
+    gather(*members, seconds=[4])
     return members
+
+
+def stranded(member, *newcomers, seconds, gone=()):
+    """Let a member lose its quorum and hear only newcomers. Return whether it has revived the run."""
+    member.observe(None, seconds[0])
+    for peer in gone:
+        member.peer_replied(peer.status.peer, None, seconds[0])
+    return gather(member, *newcomers, seconds=seconds).revivals == 1
 
 
 @pytest.mark.parametrize(
@@ -103,7 +126,9 @@ def test_a_static_run_waits_for_each_node_rank_and_sums_their_ranks():
 @pytest.mark.parametrize("both_live", [True, False])
 def test_a_node_rank_is_refused_only_while_another_launcher_has_it(both_live):
     first = launcher("a", "--nnodes 3")
-    earlier, later = (launcher(name, "--nnodes 3 --node-rank 1") for name in "bc")
+    earlier, later = (
+        launcher(name, "--nnodes 3 --node-rank 1", at=n) for n, name in enumerate("bc")
+    )
     gather(first, earlier)
     gather(first, later, *[earlier] * both_live, seconds=range(4, 9))
     assert ("--node-rank 1 was also given on b" in later.error) is both_live
@@ -114,7 +139,10 @@ def test_a_restarted_first_host_joins_the_living_run_although_it_could_found_one
     _, voter, _ = running()
     first, new = launcher("a2"), launcher("d")
     assert not gather(first, new, seconds=[0, 1])
-    assert gather(first, new, voter, seconds=[1.2, 2]).cluster_id == "run-of-a"
+    assert not gather(first, new, voter, seconds=[1.2, 2])
+    assert voter.status.peer in first.contacts(2)
+    first.peer_replied(voter.status.peer, voter.answer(first.status, 5), 5)
+    assert first.status.run.cluster_id == "run-of-a"
 
 
 def test_a_restarted_first_host_with_other_options_is_the_one_to_leave():
@@ -134,7 +162,7 @@ def test_no_run_is_founded_while_another_holds_an_election():
 )
 def test_a_voter_whose_address_is_not_known_yet_counts_for_the_quorum(voters, is_lost):
     first, second = running("ab")
-    second.observe(voters, 5)
+    observe(second, voters, 5)
     second.peer_replied(first.status.peer, None, 6)
     assert second.gone == ["a"]
     assert second.is_majority_gone is is_lost
@@ -142,7 +170,7 @@ def test_a_voter_whose_address_is_not_known_yet_counts_for_the_quorum(voters, is
 
 def test_a_host_that_was_cut_off_founds_no_run_until_the_others_are_known_to_be_gone():
     former = running()[0].status.run
-    first, new = launcher("a2", former=former, has_lost_run=True), launcher("d")
+    first, new = launcher("a2", former=former, lost_job="run-of-a"), launcher("d")
     assert not gather(first, new)
     assert first.waits_for.startswith("an answer from a, b, c")
     for voter in former.voters[:2]:
@@ -152,7 +180,7 @@ def test_a_host_that_was_cut_off_founds_no_run_until_the_others_are_known_to_be_
 
 def test_a_host_that_missed_the_end_does_not_run_the_job_again():
     former = running()[0].status.run
-    first = launcher("a2", f"{C10D} 1:3", former, has_lost_run=True)
+    first = launcher("a2", f"{C10D} 1:3", former, lost_job="run-of-a")
     for voter in former.voters:
         first.peer_replied(voter, None, 0)
     assert not gather(first, seconds=range(60))
@@ -168,16 +196,16 @@ def test_a_note_holds_up_only_an_incomplete_set_of_hosts():
 def test_hosts_share_a_note_only_if_they_mean_the_same_endpoint(
     tmp_path, monkeypatch, endpoint, is_shared
 ):
-    given, run = options(f"--master-addr {endpoint}"), running()[0].status.run
-    VoterCache(tmp_path, given).keep(run)
+    given, member = options(f"--master-addr {endpoint}"), running()[0].status
+    VoterCache(tmp_path, given).keep(member)
     monkeypatch.setattr("socket.gethostname", lambda: "another-host")
-    assert VoterCache(tmp_path, given).read() == (run if is_shared else None)
+    assert VoterCache(tmp_path, given).read() == (member.run if is_shared else None)
 
 
 def test_the_end_reaches_members_but_not_the_next_command():
     first, second, third = running()
     first.end(End(3, "it failed"))
-    cut_off = launcher("d", former=first.status.run, has_lost_run=True)
+    cut_off = launcher("d", former=first.status.run, lost_job="run-of-a")
     following = launcher("b2", former=first.status.run)
     gather(first, second, cut_off, following, seconds=[4, 5])
     assert second.status.end == cut_off.status.end == End(3, "it failed")
@@ -186,10 +214,128 @@ def test_the_end_reaches_members_but_not_the_next_command():
     assert first.uninformed(60) == []
 
 
-def settled(decide, voters, alive, own):
+def test_ctrl_c_ends_the_wait_of_all_hosts_but_not_of_the_next_start():
+    first, second, third = (launcher(name, f"{C10D} 4") for name in "abc")
+    gather(first, second, third)
+    second.end(End(1, "Ctrl-C", is_interrupt=True))
+    again = launcher("b2", f"{C10D} 4")
+    gather(first, second, third, again, seconds=[4])
+    assert first.status.end == third.status.end == second.status.end
+    assert again.status.end is None
+
+
+@pytest.mark.parametrize(
+    ("founders", "late", "differs"),
+    [
+        (["t.py --lr 1", "t.py --lr 1"], "t.py --lr 1", ""),
+        (["t.py --lr 1", "t.py --lr 1"], "t.py --lr 2", "argument 2 of the script"),
+        (["t.py --lr 1", "t.py --lr 1"], "t.py --lr 1 --resume", "argument 3 of the script"),
+        (["t.py --lr 1", "t.py --lr 1"], "u.py --lr 1", "the script"),
+        (["t.py --machine 0 -x", "t.py --machine 1 -x"], "t.py --machine 2 -x", ""),
+        (
+            ["t.py --machine 0 -x", "t.py --machine 1 -x"],
+            "t.py --machine 2",
+            "argument 3 of the script",
+        ),
+        (["t.py --log gpu-0.txt"], "t.py --log gpu-9.txt", ""),
+        (["t.py -x --first", "t.py -x"], "t.py -x -y -z", ""),
+    ],
+)
+def test_a_late_host_may_differ_only_where_the_first_hosts_do(founders, late, differs):
+    commands = [command_of(one.split(), f"gpu-{n}.lan", b"") for n, one in enumerate(founders)]
+    assert differing_word(command_of(late.split(), "gpu-9", b""), common_to(commands)) == differs
+
+
+def test_another_command_waits_for_the_end_of_a_run_that_trains():
+    first = running()[0]
+    other = launcher("b2", command="other.py", at=5)
+    gather(first, other, seconds=range(5, 9))
+    assert (other.status.run, other.error, first.status.end) == (None, "", None)
+    assert other.waits_for.endswith("another command (the script differs)")
+
+
+@pytest.mark.parametrize(("name", "ends"), [("a2", True), ("b2", False)])
+def test_a_run_that_lacks_a_host_ends_only_if_its_remaining_one_is_started_anew(name, ends):
+    first = running("ab", voters="a")[0]
+    first.observe(Quorum(voters="a", size=1, alive=1), 20)
+    gather(first, launcher(name, command="other.py", at=20), seconds=[20])
+    assert bool(first.status.end) is ends
+
+
+def test_a_node_rank_that_a_member_has_is_refused_and_that_of_a_dead_one_is_not():
+    first, second = running("ab", "--nnodes 2", voters="a")
+    twin, heir = (launcher(name, "--nnodes 2 --node-rank 1", at=5) for name in "cd")
+    gather(first, twin, second, seconds=[5, 6, 7])
+    assert "--node-rank 1 was also given on b" in twin.error
+    gather(first, heir, seconds=[8])
+    assert not heir.status.run
+    gather(first, heir, seconds=[9, 10])
+    assert heir.status.is_in(first.status.run)
+
+
+def test_a_host_that_returns_leaves_its_node_rank_to_the_replacement():
+    first, second = running("ab", "--nnodes 2", voters="a")
+    second.observe(None, 5)
+    heir = launcher("c", "--nnodes 2 --node-rank 1", at=20)
+    gather(first, heir, seconds=[20])
+    heir.update(generation=2, has_ranks=True)
+    observe(heir, "a", 21, 2)
+    gather(first, second, heir, seconds=[22, 23, 24])
+    assert second.error == "A launcher on c has taken over --node-rank 1."
+    assert not heir.error
+
+
+def test_the_younger_of_two_runs_yields_whichever_calls():
+    older = running("abc", f"{C10D} 1:3")[1]
+    younger = launcher("a2", f"{C10D} 1:3", at=10)
+    assert gather(younger, seconds=range(10, 42))
+    gather(younger, older, seconds=[42])
+    assert younger.status.end.successor == older.status.run
+    assert older.status.end is None
+
+
+@pytest.mark.parametrize("words", ["--nnodes 2", f"{C10D} 2"])
+def test_the_survivor_of_two_hosts_revives_the_run_once_the_voter_is_replaced(words):
+    _, second = running("ab", words, voters="a")
+    assert not stranded(second, seconds=range(5, 100))
+    assert second.waits_for == "an answer from a, or for a replacement"
+    assert not second.may_be_replaced(100), "the other host cannot train alone"
+    assert stranded(second, launcher("c", words, at=100), seconds=[100])
+    assert second.status.run.job_key == "run-of-a"
+
+
+@pytest.mark.parametrize(
+    ("has_exited", "noticed_s", "goes_on"),
+    [(True, 5, True), (False, 5, False), (True, 30, False)],
+    ids=["exited", "silent", "exited-while-cut-off"],
+)
+def test_a_survivor_goes_on_alone_only_if_the_voter_can_have_done_nothing(
+    has_exited, noticed_s, goes_on
+):
+    first, second = running("ab", f"{C10D} 1:2", voters="a")
+    seconds = range(noticed_s, 100)
+    assert stranded(second, seconds=seconds, gone=[first] * has_exited) is goes_on
+    assert second.may_be_replaced(seconds[-1]) is not has_exited
+
+
+def test_a_member_follows_a_revival_unless_it_has_seen_a_later_generation():
+    members = running("abcde", f"{C10D} 1:5")
+    heir, follower = members[3:]
+    late = running("abcde", f"{C10D} 1:5")[2]
+    for one in (follower, late):
+        one.observe(None, 5)
+    late.update(generation=2)
+    new = launcher("a2", f"{C10D} 1:5", at=5)
+    assert stranded(heir, follower, new, seconds=range(5, 10), gone=members[:3])
+    gather(heir, follower, late, seconds=[10])
+    assert follower.status.is_in(heir.status.run)
+    assert late.status.end.successor == heir.status.run
+
+
+def settled(decide, voters, alive):
     voters, alive = set(voters), set(alive)
     for _ in range(10):
-        if not (change := decide(voters, alive, own)):
+        if not (change := decide(voters, alive)):
             return "".join(sorted(voters))
         voters = voters | {change.node} if change.votes else voters - {change.node}
         assert 2 * len(voters & alive) > len(voters)
@@ -197,18 +343,21 @@ def settled(decide, voters, alive, own):
 
 
 @pytest.mark.parametrize(
-    ("voters", "alive", "expected"),
+    ("voters", "alive", "awaited", "expected"),
     [
-        ("ab", "ab", "b"),
-        ("b", "abc", "abc"),
-        ("abc", "bc", "abc"),
-        ("abc", "bcd", "bcd"),
-        ("abc", "abcdefg", "abcde"),
-        ("abcde", "bcdf", "bcd"),
+        ("ab", "ab", "", "a"),
+        ("b", "ab", "", "a"),
+        ("b", "abc", "", "abc"),
+        ("abc", "bc", "", "b"),
+        ("abc", "bc", "a", "abc"),
+        ("abc", "bcd", "", "bcd"),
+        ("abc", "abcdefg", "", "abcde"),
+        ("abcde", "bcdf", "", "bcd"),
     ],
 )
-def test_voters_follow_the_living_hosts(voters, alive, expected):
-    assert settled(next_change, voters, alive, "b") == expected
+def test_voters_follow_the_living_hosts(voters, alive, awaited, expected):
+    decide = functools.partial(next_change, awaited=set(awaited), endpoint="a", leader="b")
+    assert settled(decide, voters, alive) == expected
 
 
 @pytest.mark.parametrize(
@@ -216,4 +365,4 @@ def test_voters_follow_the_living_hosts(voters, alive, expected):
     [("a", "ab", "b"), ("abc", "ab", "b"), ("abc", "abc", "abc"), ("a", "a", "a")],
 )
 def test_a_host_that_leaves_takes_no_quorum_with_it(voters, alive, expected):
-    assert settled(before_leaving, voters, alive, "a") == expected
+    assert settled(functools.partial(before_leaving, leaver="a"), voters, alive) == expected

@@ -97,7 +97,7 @@ async def test_a_first_host_that_is_cut_off_founds_no_run_and_rejoins(hosts, cop
         copies.says(name, SAFE)  # ranks can start before their launcher has seen the job
     await hosts.impair(1, [network.Impairment(node="a", inbound=True, outbound=True)])
     copies.says("b", "rank 0 of 2")
-    copies.says("a", "for a lost host to return")
+    copies.says("a", "suspends its ranks")
     await hosts.repair(1)
     copies.says("a", "this host is a spare")
     assert copies.finish(*"abc") == [0, 0, 0]
@@ -125,11 +125,11 @@ def test_two_hosts_outlive_a_signal_to_each_and_the_death_of_the_only_voter(copi
         assert copies.exit_codes(old) != [0]
         as_pod(new, rank)
         copies.says(new, f"rank {rank} of 2")
-    assert "returns to the rendezvous" not in copies.output("b") + copies.output("a2")
+    assert "lost its quorum" not in copies.output("b") + copies.output("a2")
     copies.kill("a2")
-    copies.says("b2", "returns to the rendezvous")
     as_pod("a3", 0)
-    copies.says("a3", "rank 0 of 2")
+    copies.says("b2", "goes on from the state on")
+    copies.says("a3", "rank 0 of 2 meets at 127.0.0.1 after 3 restarts")
     assert copies.finish("a3", "b2") == [0, 0]
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from distroml.errors import ConfigError, Unavailable
 from distroml.launcher.cluster import Host
-from distroml.launcher.rendezvous import gathering, meet, network, wire
+from distroml.launcher.rendezvous import gathering, meet, network
+from distroml.launcher.rendezvous.transport import wire
 from distroml.node.config.checked import detector_settings, link_limits
 from distroml.node.config.settings import NodeSettings
 from distroml.spec.frameworks.torchrun import OWN_OPTIONS, parse

@@ -1,4 +1,4 @@
-"""Exchanges one ``Status`` in each direction over a TCP connection.
+"""Exchanges statuses over a TCP connection.
 
 Both ends first send a greeting with a nonce. From the key and the greetings they derive proofs and frame tags, as the links between
 nodes do. So the key is never sent, and a recorded call is worthless in another connection.
@@ -7,6 +7,7 @@ nodes do. So the key is never sent, and a recorded call is worthless in another 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import struct
 from typing import Final
@@ -76,6 +77,13 @@ class Channel:
         header = _LENGTH.pack(len(body))
         self._writer.write(header + body + self._sent.next(header, body))
         await self._writer.drain()
+
+    async def pause(self, seconds: float) -> None:
+        """Wait between two exchanges, but raise ``EOFError`` as soon as the peer hangs up."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._reader.read(1)  # the callee speaks only when asked
+                raise EOFError
 
     async def receive(self) -> Status:
         header = await self._reader.readexactly(_LENGTH.size)

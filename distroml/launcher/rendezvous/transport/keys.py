@@ -32,9 +32,9 @@ class Access:
     only_at: str = ""
     """The loopback address to listen on, if other machines are kept out."""
 
-    def admin_token(self, cluster_id: str) -> str:
+    def admin_token(self, job_key: str) -> str:
         """Derive a run's admin token. All hosts need the same one, since idempotency keys are scoped per caller."""
-        return token_from(hmac.digest(self.key, f"admin token of {cluster_id}".encode(), "sha256"))
+        return token_from(hmac.digest(self.key, f"admin token of {job_key}".encode(), "sha256"))
 
 
 def access_of(line: Line, host: Host, endpoint_host: str) -> Access:
