@@ -1,0 +1,130 @@
+"""A model of the private nodes' cluster: a majority of voters decides, and nodes that reach it copy its state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from distroml.errors import Unavailable
+
+
+@dataclass(frozen=True)
+class Job:
+    key: str
+    generation: int = 0
+    working: tuple[str, ...] = ()
+    """The nodes with ranks, in rank order; empty while the job waits for hosts."""
+
+
+@dataclass
+class Cluster:
+    voters: set[str]
+    job: Job | None = None
+    heard_s: dict[str, float] = field(default_factory=dict)
+    alive: set[str] = field(default_factory=set)
+    leader: str = ""
+    led_s: float | None = None
+    """Since when the cluster has had a leader."""
+
+    def turn(self, world, cluster_id):
+        """Elect a leader if possible, and do what its coordinator would."""
+        nodes = [one for one in world.launchers() if one.cluster_id == cluster_id and one.is_awake]
+        sides = [[one for one in nodes if one.host.side == side] for side in world.SIDES]
+        led = next((side for side in sides if 2 * self._votes(side) > len(self.voters)), [])
+        for one in nodes:
+            one.has_leader = one in led
+        if not led:
+            self.led_s = None
+            return
+        self.led_s = world.now if self.led_s is None else self.led_s
+        names = {one.name for one in led}
+        if self.leader not in names & self.voters:
+            self.leader = min(names & self.voters)
+        self.heard_s |= dict.fromkeys(names, world.now)
+        timeout_s = world.options.node_timeout_s
+        self.alive = {
+            name
+            for name, at in self.heard_s.items()
+            if name not in world.hung_up
+            and (name in names or name in self.alive)
+            and world.now - max(at, self.led_s) < timeout_s
+        }
+        if self.job:
+            self._place(world, names)
+        for one in led:
+            one.job = self.job
+
+    def _votes(self, side):
+        return sum(one.name in self.voters for one in side)
+
+    def _place(self, world, reachable):
+        job, options = self.job, world.options
+        lost = set(job.working) - self.alive
+        if job.working and not lost:
+            return
+        staying = [name for name in job.working if name in reachable]
+        ranks = {}
+        for name in (*staying, *sorted(reachable - set(staying))):
+            node_rank = world.by_name[name].status.peer.node_rank
+            ranks.setdefault(name if node_rank is None else node_rank, name)
+        chosen = list(ranks.values())[: options.most]
+        if len(chosen) >= options.fewest:
+            self.job = replace(job, generation=job.generation + 1, working=tuple(chosen))
+        elif lost & world.hung_up:
+            self.job = replace(job, working=())
+
+
+class Api:
+    """The API of one launcher's node."""
+
+    def __init__(self, launcher):
+        self._launcher = launcher
+
+    @property
+    def _cluster(self):
+        if not self._launcher.has_leader:
+            raise Unavailable("no leader")
+        return self._launcher.world.clusters[self._launcher.cluster_id]
+
+    def voters(self):
+        cluster = self._cluster
+        listed = [{"name": name, "leads": name == cluster.leader} for name in cluster.voters]
+        return {"voters": listed, "may_fail": (len(listed) - 1) // 2}
+
+    def nodes(self):
+        cluster = self._cluster
+        return {
+            "nodes": [
+                {
+                    "name": name,
+                    "status": "ALIVE" if name in cluster.alive else "LOST",
+                    "leader": name == cluster.leader,
+                    "self": name == self._launcher.name,
+                    "slots": 1,
+                }
+                for name in cluster.heard_s
+            ]
+        }
+
+    def add_voter(self, name):
+        self._change(self._cluster.voters | {name}, needed=name)
+
+    def remove_voter(self, name):
+        self._change(self._cluster.voters - {name})
+
+    def _change(self, voters, needed=None):
+        cluster, now = self._cluster, self._launcher.world.now
+        working = {name for name, at in cluster.heard_s.items() if at == now}
+        if 2 * len(voters & working) <= len(voters) or (needed and needed not in working):
+            raise Unavailable("that would lose the quorum")
+        cluster.voters = voters
+
+    def job(self):
+        if (job := self._launcher.job) is None:
+            return None
+        return {
+            "status": "RUNNING" if job.working else "RECOVERING",
+            "generation": job.generation,
+            "restarts": max(0, job.generation - 1),
+            "reason": "",
+            "workers": [{"node": name, "phase": "TRAINING"} for name in job.working],
+        }

@@ -1,0 +1,32 @@
+"""The launchers keep their promises under random faults, and the simulator notices if a rule is missing."""
+
+import re
+
+import pytest
+
+from distroml.launcher.rendezvous import knowledge, revival
+from distroml.launcher.rendezvous.uniqueness import Claim
+from tests.sim.launchers.run import violation_of
+
+pytestmark = pytest.mark.integration
+
+SEEDS = range(400)
+MUTANTS = {
+    "no lease": (knowledge.RendezvousState, "may_be_replaced", False, "trains twice"),
+    "no run yields": (knowledge, "must_yield", False, "two runs go on|did not happen"),
+    "any command fits": (knowledge, "misfit", "", "two commands"),
+    "any node rank fits": (knowledge, "claim_of", Claim(), "did not happen"),
+    "no revival": (revival, "heir_among", None, "did not happen"),
+}
+
+
+def test_random_faults_break_no_promise():
+    assert not next(filter(None, map(violation_of, SEEDS)), "")
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_missing_rule_is_noticed(name, monkeypatch):
+    owner, function, result, violation = MUTANTS[name]
+    monkeypatch.setattr(owner, function, lambda *_: result)
+    story = next(filter(None, map(violation_of, SEEDS)), "")
+    assert re.search(violation, story.partition("\n")[0])

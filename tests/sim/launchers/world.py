@@ -1,0 +1,246 @@
+"""Hosts, their network and their launchers, advanced in ticks of virtual time."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from dataclasses import dataclass
+from types import SimpleNamespace
+from unittest import mock
+
+from distroml.errors import Unavailable
+from distroml.launcher.cluster import Ended
+from distroml.launcher.rendezvous import member, waits
+from distroml.launcher.rendezvous.knowledge import RendezvousState
+from distroml.launcher.rendezvous.member import Displaced, Member
+from distroml.launcher.rendezvous.messages import End, Peer, Status
+from distroml.launcher.rendezvous.options import options_of
+from distroml.launcher.rendezvous.uniqueness import command_of
+from distroml.spec.frameworks.torchrun import parse
+from tests.sim.launchers.cluster import Api, Cluster, Job
+
+TICK_S = 0.5
+CONF = "keep_alive_interval=2,last_call_timeout=3,read_timeout=15,join_timeout=1000"
+LOSS = 0.03
+"""The share of calls that lose their reply."""
+
+
+@dataclass
+class Host:
+    name: str
+    place: int
+    """The host's node rank. The endpoint's name belongs to the host in place 0."""
+    side: int = 0
+    is_on: bool = True
+    is_paused: bool = False
+    launcher: Launcher | None = None
+
+
+class Launcher:
+    """One ``distroml-run``. It plays the calls' thread, the voter cache and the local host for its ``Member``."""
+
+    def __init__(self, world, host, argument, after=None):
+        self.world, self.host, self.argument = world, host, argument
+        options = world.options_at(host.place)
+        self.name = f"{host.place}-{host.name}-{world.next_number()}"
+        peer = Peer(
+            name=self.name,
+            host=host.name,
+            ranks=1,
+            node_rank=options.node_rank,
+            started_at=world.now,
+            address=host.name,
+        )
+        status = Status(
+            peer=peer,
+            terms=options.terms,
+            command=command_of(["train.py", argument], host.name, b""),
+            lost_job=after.lost_job if after else "",
+        )
+        self.state = RendezvousState(options, status, after.run if after else None)
+        self.member = self.job = self.cluster_id = self.on_news = self.exits_s = None
+        self.has_leader = self.is_suspended = False
+        self._answered_s = {}
+        world.by_name[self.name] = self
+
+    @property
+    def status(self):
+        return self.state.status
+
+    @property
+    def is_running(self):
+        return self.host.launcher is self
+
+    @property
+    def is_awake(self):
+        return self.is_running and not self.host.is_paused
+
+    def knowledge(self):
+        return contextlib.nullcontext(self.state)
+
+    def keep(self, status):
+        """Keep no voter cache, as on hosts without a shared home."""
+
+    def wake(self):
+        """Do nothing, since the member is checked in every tick."""
+
+    def suspend_ranks(self, is_suspended):
+        self.is_suspended = is_suspended
+
+    def restart_node(self, settings):
+        run = self.status.run
+        self.cluster_id, self.has_leader = settings["cluster_id"], False
+        voters = {founder.name for founder in run.founders}
+        if self.name in voters:
+            self.world.clusters.setdefault(self.cluster_id, Cluster(voters, self.job))
+
+    def call_others(self):
+        world, state, now = self.world, self.state, self.world.now
+        if self.host.place == 0 and not self.status.listens and not self.status.end:
+            state.listen(now)
+        state.advance(f"run-{world.next_number()}", now, now)
+        if state.calls_endpoint:
+            callee = world.endpoint.launcher if world.reaches(self.host, world.endpoint) else None
+            if callee and callee.status.listens and (reply := self._call(callee)):
+                state.endpoint_replied(reply, now)
+            else:
+                state.endpoint_failed("no answer", now)
+        for peer in state.contacts(now):
+            callee = world.by_name[peer.name]
+            was_connected = now - self._answered_s.get(peer.name, -9) <= 2 * TICK_S
+            is_reached = world.reaches(self.host, callee.host)
+            if (is_reached and not callee.is_running) or (
+                was_connected and peer.name in world.hung_up
+            ):
+                state.peer_replied(peer, None, now)
+            elif is_reached and (reply := self._call(callee)):
+                self._answered_s[peer.name] = now
+                state.peer_replied(peer, reply, now)
+
+    def _call(self, callee):
+        reply = callee.state.answer(self.status, self.world.now)
+        return None if self.world.random.random() < LOSS else reply
+
+    def act(self):
+        """Do what the launcher's main thread would do in one tick."""
+        if self.exits_s is not None:
+            if not self.state.uninformed(self.world.now) or self.world.now > self.exits_s:
+                self._exit()
+        elif self.status.run is None:
+            if self.status.end or self.state.error:
+                self._stop(None)
+        else:
+            try:
+                self._act_as_member()
+            except (Displaced, Ended, Unavailable) as why:
+                self._stop(why)
+
+    def interrupt(self):
+        self.state.end(End(1, "Ctrl-C", is_interrupt=True))
+        self._stop(None)
+
+    def _act_as_member(self):
+        if self.member is None:
+            self.member = Member(
+                lambda status: {"cluster_id": status.run.cluster_id},
+                "",
+                self.state.options,
+                self,
+                self,
+                contextlib.ExitStack(),
+            )
+            self.member.attach(self)
+            self.restart_node(self.member.settings)
+        cluster = self.world.clusters.get(self.cluster_id)
+        if self.has_leader and cluster.job is None and len(cluster.alive) >= self.status.run.hosts:
+            cluster.job = Job(self.status.run.job_key)
+        self.member.check(Api(self), Api(self).job())
+
+    def _stop(self, why):
+        self.world.note(f"{self.name} stops: {why or self.state.error or self.status.end}")
+        self._why, self.is_suspended = why, True
+        self.exits_s = self.world.now + (
+            self.state.options.close_timeout_s if self.status.end else 0
+        )
+
+    def _exit(self):
+        self.world.kill(self.host)
+        if isinstance(self._why, Displaced):
+            self.host.launcher = Launcher(self.world, self.host, self.argument, self._why)
+
+
+class World:
+    """The hosts of one launch line."""
+
+    SIDES = (0, 1, 2)
+
+    def __init__(self, seed, backend, nnodes, count):
+        self.random, self.now, self.story = random.Random(seed), 0.0, []
+        self._words = (
+            f"--rdzv-backend {backend} --rdzv-endpoint first --nnodes {nnodes} --rdzv-conf {CONF}"
+        )
+        self._number, self._options = 0, {}
+        self.options = self.options_at(0)
+        self.hosts = [Host(f"h{place}", place) for place in range(count)]
+        self.endpoint = self.hosts[0]
+        """The host to which the endpoint's name resolves for the others."""
+        self.by_name, self.clusters, self.hung_up = {}, {}, set()
+
+    def options_at(self, place):
+        if place not in self._options:
+            words = [*self._words.split(), "--node-rank", str(place), "train.py"]
+            self._options[place] = options_of(parse(words, {}))
+        return self._options[place]
+
+    def next_number(self):
+        self._number += 1
+        return self._number
+
+    def note(self, text):
+        self.story.append(f"{self.now:6.1f} {text}")
+
+    def launchers(self):
+        return [host.launcher for host in self.hosts if host.launcher]
+
+    def reaches(self, caller, callee):
+        return callee.is_on and not callee.is_paused and caller.side == callee.side
+
+    def start(self, host, argument="old"):
+        host.launcher = Launcher(self, host, argument)
+        self.note(f"{host.launcher.name} starts with {argument}")
+
+    def kill(self, host, *, closes_connections=True):
+        """End a host's launcher. Only hosts that reach it see its connections close."""
+        if host.launcher and closes_connections and len({one.side for one in self.hosts}) == 1:
+            self.hung_up.add(host.launcher.name)
+        host.launcher = None
+
+    def tick(self):
+        self.now += TICK_S
+        awake = [one for one in self.launchers() if one.is_awake]
+        self.random.shuffle(awake)
+        for one in awake:
+            one.call_others()
+        for cluster_id in {
+            one.cluster_id: None for one in awake if one.cluster_id in self.clusters
+        }:
+            self.clusters[cluster_id].turn(self, cluster_id)
+        for one in awake:
+            one.act()
+
+    def training(self):
+        """Return the launchers of each generation whose ranks all run and reach each other."""
+        groups = {}
+        for one in self.launchers():
+            if one.job and one.name in one.job.working and one.is_awake and not one.is_suspended:
+                groups.setdefault((one.job, one.host.side), []).append(one)
+        return [group for (job, _), group in groups.items() if len(group) == len(job.working)]
+
+    @contextlib.contextmanager
+    def virtual_time(self):
+        """Let the product's waits use this world's clock, and its messages go into the story."""
+        clock = SimpleNamespace(monotonic=lambda: self.now)
+        with contextlib.ExitStack() as stack:
+            for module in (member, waits):
+                stack.enter_context(mock.patch.multiple(module, time=clock, say=self.note))
+            yield
