@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shutil
 import subprocess
 import sys
 import time
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from chaos.launcher.hosts import TEMPORARY, Machine
 from chaos.launcher.records import Exited, Launched, Record, Said, Saved, Searched
 from chaos.launcher.schedule import OURS, Kind, Schedule
-from chaos.launcher.scripts import rank
+from chaos.launcher.scripts import gpu_probe, rank
 from chaos.network import Network
 from chaos.processes import environ_of
 from chaos.scripts.witness import DIRECTORY
@@ -73,6 +74,12 @@ class Site:
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
         }
+        kinds = {fault.kind for fault in schedule.faults}
+        self._has_gpus = bool(kinds & {Kind.DEVICE_ERROR, Kind.DEVICE_LOST})
+        if self._has_gpus:
+            (mocks := folder / "mocks").mkdir()
+            shutil.copy(gpu_probe.__file__, mocks / "sitecustomize.py")
+            self._environ["PYTHONPATH"] += f":{mocks}"
         if product.exists():
             self._environ["PYTHONPATH"] = f"{product}:{self._environ['PYTHONPATH']}"
         self.history: list[Record] = []
@@ -99,7 +106,7 @@ class Site:
         self.machines[slot] = machine
         await machine.boot(self._environ)
         machine.resolve(self._addresses | _names(slot, machine))
-        if {Kind.DEVICE_ERROR, Kind.DEVICE_LOST} & {fault.kind for fault in self.schedule.faults}:
+        if self._has_gpus:
             machine.add_gpus(self.schedule.ranks_per_host, self.control / (rank.LOST + name))
         return machine
 

@@ -1,1 +1,1 @@
-"""The programs that run on the hosts: the training scripts, and a mock of ``nvidia-smi``."""
+"""The programs that run on the hosts: the training scripts, and the mocks of their GPUs."""
