@@ -42,7 +42,7 @@ class RecoveryEvidence:
     ) -> ScriptFact:
         """Return the script's current recovery mechanism, risk and newest checkpoint."""
         save = self._newest_save(progress)
-        if self._is_restart and progress.counted:
+        if self._is_restart and (progress.counted or progress.has_ignored_saves):
             self._resumption = resumption_shown(
                 progress, had_save=self._first_save is not None, had_files=self._folder.saved
             )
@@ -56,13 +56,14 @@ class RecoveryEvidence:
         risk = survival.risk(has_ended=has_ended)
         if (interval := program.snapshot_interval) is not None:
             # A restart from memory shows nothing about the script's own saves.
+            if not progress.has_ignored_saves:
+                is_trainer = program.needs_resume_argument
+                resumption = Resumption.NEEDS_ARGUMENT if is_trainer else Resumption.UNKNOWN
             return ScriptFact(
                 recovery=Recovery.MEMORY if interval else Recovery.UNKNOWN,
                 risk=program.risk,
                 save=save,
-                resumption=Resumption.NEEDS_ARGUMENT
-                if program.needs_resume_argument
-                else Resumption.UNKNOWN,
+                resumption=resumption,
                 copy_every_n_steps=interval or 1,
             )
         return ScriptFact(
