@@ -87,11 +87,13 @@ class SetAside:
                 self._remove_if_empty()
                 raise
 
-    def note(self, progress: Progress) -> None:
-        """Record how far the present start has got, if this run has kept anything here."""
-        if os.path.isdir(self._top):
+    def note(self, progress: Progress) -> bool:
+        """Record how far the present start has got, and return True, if this run has kept anything here."""
+        is_used = os.path.isdir(self._top)
+        if is_used:
             with contextlib.suppress(OSError), self._locked():
                 self._record(progress)
+        return is_used
 
     def folder_of(self, kept: str) -> str:
         """Return the ``start-N`` directory that holds a kept file."""
@@ -142,7 +144,7 @@ class SetAside:
         if start not in staying:
             return []
         added = self._add(path, self._target(start, path), old, may_copy)
-        for other in others:
+        for other in others if added else ():
             with contextlib.suppress(OSError):  # it is tried again when its own turn comes
                 added += _link(other, self._target(start, other))
         for worse in starts - staying:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 SAME_CLOCK_NS = 50_000_000
 """The difference up to which a file system's clock counts as this host's."""
+MAX_EXAMINED_READS = 1000
+"""The reads after which a process is taken for a data loader, and only files named like saves are examined."""
 MAX_SHOWN_CHARACTERS = 300
 _REMOVING = {"os.remove": (0, 1), "os.rename": (1, 3)}
 """Audit events that unlink a file, with the argument indices of its path and its dir_fd."""
@@ -65,7 +67,10 @@ class UnreadSaves:
         self._offsets_ns: dict[int, int] = {}
         self._own, self._lock = threading.local(), threading.RLock()
         self._has_resumed = self._continues = self._is_from_memory = self._has_warned = False
-        self._steps = self._writes = 0
+        self._steps = self._writes = self._examined = 0
+        self._is_past_setup = False
+        self._noted_steps: dict[str, int] = {}
+        """The step that each place's record last got, since all ranks of a large save would queue for its lock."""
         self._early: list[tuple[SetAside, list[str]]] = []
         """What was kept before the first step, when the script could still resume."""
         self._removed = ""
@@ -100,7 +105,15 @@ class UnreadSaves:
 
     def reads(self, given: Any) -> None:
         """Record that the script reads the file at the path ``given``."""
-        if self._steps or not self._files.may_be_save(path := _absolute(given)) or not path:
+        if (
+            self._is_past_setup
+            or not (path := _absolute(given))
+            or not self._files.may_be_save(path)
+        ):
+            return
+        self._examined += 1
+        is_loader = self._examined > MAX_EXAMINED_READS
+        if (is_loader and not self._files.is_named_like_one(path)) or self._has_stepped():
             return
         with self._busy():
             path = os.path.realpath(path)  # "latest" is often a link
@@ -112,8 +125,7 @@ class UnreadSaves:
             if not is_newer or callers.is_importing() or not self._is_old(path, status):
                 return
             self._reads[weight] = status.st_mtime_ns, path
-            if not self._has_stepped():
-                self._share(str(os.getpid()), self._reads)
+            self._share(str(os.getpid()), self._reads)
 
     def rewrites(self, given: Any, *, is_emptied: bool = True, is_save: bool = False) -> None:
         """Keep the file at the path ``given``, whose contents are about to change."""
@@ -121,6 +133,8 @@ class UnreadSaves:
             return
         with self._busy():
             path = os.path.realpath(path)
+            if os.path.lexists(path) and not os.access(path, os.W_OK):
+                return  # the script cannot change it either
             if old := self._keep(path, is_save=is_save):
                 set_aside.detach(path, old, is_emptied=is_emptied)
 
@@ -136,6 +150,7 @@ class UnreadSaves:
         self._steps += 1
         if self._steps > 1:
             return
+        self._is_past_setup = True
         with self._busy():
             self._share(_HAS_STEPPED, {})
             if not self._is_from_memory and self._orders["trained_ns"]:
@@ -175,7 +190,9 @@ class UnreadSaves:
             self._put_aside(path, old, places)
         self._writes += 1
         for place in {*places, self._folder}:
-            self._aside(place, path).note(self._progress(path))
+            is_news = not self._steps or self._noted_steps.get(place) != self._steps
+            if is_news and self._aside(place, path).note(self._progress(path)):
+                self._noted_steps[place] = self._steps
         return old
 
     def _is_unread(self, path: str, old: os.stat_result, weight: str) -> bool:
@@ -306,7 +323,9 @@ class UnreadSaves:
 
     def _has_stepped(self) -> bool:
         """Return whether any process of this host has made a step. A helper process never makes one itself."""
-        return bool(self._steps) or os.path.exists(os.path.join(self._shared, _HAS_STEPPED))
+        if not self._is_past_setup:
+            self._is_past_setup = os.path.exists(os.path.join(self._shared, _HAS_STEPPED))
+        return self._is_past_setup
 
     def _share(self, name: str, reads: dict[str, tuple[int, str]]) -> None:
         with contextlib.suppress(OSError), open(os.path.join(self._shared, name), "w") as file:
