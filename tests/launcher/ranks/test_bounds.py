@@ -74,3 +74,19 @@ def test_a_flood_of_lines_is_printed_and_not_kept(launch):
         assert (usage(run) - before)["MiB of memory"] < 64
         (run.folder / "end").touch()
         run.exits(0)
+
+
+def test_a_standby_process_that_only_prints_is_ended(launch):
+    script = """
+        while os.readlink("/proc/self/fd/1").endswith("/output"):  # only in a standby process
+            say("x" * 2**16)
+            time.sleep(0.005)
+        wait_for("end")
+    """
+    run = launch("script.py", script)
+    with run.client() as client:
+        job_id = client.jobs()["jobs"][0]["job_id"]
+        until(lambda: "prints too much" in str(client.logs(job_id)["lines"]))
+    assert not list(run.temporary.rglob("output"))
+    (run.folder / "end").touch()
+    run.exits(0)

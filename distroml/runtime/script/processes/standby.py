@@ -26,6 +26,8 @@ WHILE_STARTING_S = 15.0
 """The longer time without imports for a script that probably still needs the CPU for its startup."""
 MAX_STARTS = 3
 """The limit on starts per generation of a standby process that keeps being killed, as by the OOM killer."""
+MAX_HELD_BYTES = 8 * 2**20
+"""The limit on the output of a standby process, which is held in files until its release."""
 _NOT_READY = "its standby process was not ready yet"
 
 
@@ -121,6 +123,8 @@ class StandbySlot:
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.held_errors))
             self._give_up(f"its standby process exited on its own: {error or f'code {exit_code}'}")
+        elif _held_bytes(program) > MAX_HELD_BYTES:
+            self._give_up("its standby process prints too much before it has to wait")
         else:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
@@ -134,6 +138,14 @@ class StandbySlot:
         self.dismiss(reason)
         self._starts, self._why_none = MAX_STARTS, reason
         _log_line(f"this rank would start cold after a failure: {reason}")
+
+
+def _held_bytes(program: Program) -> int:
+    with contextlib.suppress(OSError):  # the folder may have been cleaned
+        return sum(
+            path.stat().st_size for path in {program.file(line.HELD_OUTPUT), program.held_errors}
+        )
+    return 0
 
 
 def _log_line(text: str) -> None:
