@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.common.host.marked_processes import LAUNCHER
 from distroml.common.host.reserve import Reserve
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.transport.peers import PeerLinks
@@ -30,6 +32,8 @@ MEASURE_S: Final = 0.5
 ROUND_TRIPS_S: Final = 5.0
 LOG_STALL_S: Final = 3.0
 """How long Raft log writes must stall before the node stops accepting new ranks. One slow sync is tolerated."""
+MEND_S: Final = 3.0
+"""The time that ``distroml-run`` gets to mend its node's directory, before the node stops accepting new ranks."""
 MAX_UNLINKED: Final = 16
 INSTALLATION_WAIT_S: Final = 0.05
 """How long the report of a failed worker may wait for a check of the installation."""
@@ -76,6 +80,8 @@ class SelfCheck:
         self._round_trips_due_s = 0.0
         self._too_far: TooFar | None = None
         self._log_fails_since_s: float | None = None
+        self._mend_s = MEND_S if LAUNCHER in os.environ else 0.0
+        self._disk_fails_since_s: float | None = None
         self._found = ("", Condition())
 
     @contextlib.contextmanager
@@ -108,8 +114,7 @@ class SelfCheck:
             self._installation.start_check(now_s)
             log_trouble = self._log_trouble(now_s)
             condition = self._condition(log_trouble)
-            troubles = (*(disk.trouble for disk in condition.disks), log_trouble)
-            broken = next(filter(None, troubles), "")
+            broken = self._disk_trouble(condition, now_s) or log_trouble
             if self._installation.expects_restart(now_s):
                 broken = INSTALLED_OVER
             if broken != self._found[0]:
@@ -131,6 +136,12 @@ class SelfCheck:
         if warning and not self._too_far:
             _log.warning("%s. %s", warning.problem, warning.advice)
         self._too_far = warning
+
+    def _disk_trouble(self, condition: Condition, now_s: float) -> str:
+        trouble = next((disk.trouble for disk in condition.disks if disk.trouble), "")
+        since_s = self._disk_fails_since_s or now_s
+        self._disk_fails_since_s = since_s if trouble else None
+        return trouble if now_s - since_s >= self._mend_s else ""
 
     def _log_trouble(self, now_s: float) -> str:
         trouble = self._raft.trouble

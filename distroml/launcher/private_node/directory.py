@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import tempfile
@@ -12,26 +13,88 @@ from typing import Final
 
 from distroml.common.files import try_lock
 from distroml.common.host.marked_processes import kill_marked
+from distroml.common.host.reserve import FULL
 from distroml.runtime.script.inside.line import LAUNCHER
 
 PREFIX: Final = "distroml-launcher-"
 MAX_PARENT_BYTES: Final = 40
 """Maximum length of the parent path. A longer one would make the Unix socket paths too long."""
 ENOUGH_BYTES: Final = 64 * 2**20
+LEAST_BYTES, LEAST_INODES = 4 * 2**20, 64
+"""The free space below which a disk counts as full. It is more than that at which a node starts no ranks."""
 OTHER_PARENTS: Final = ("/tmp", "/var/tmp", "/dev/shm")
 TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.01
 
 
-def make() -> tuple[Path, int]:
-    """Create a private directory, and return it with a locked descriptor that marks it as in use until closed."""
-    parent = choose_parent(os.path.realpath(tempfile.gettempdir()))
+def make(wanted: str = "") -> tuple[Path, int]:
+    """Create a private directory, and return it with a locked descriptor that marks it as in use until closed.
+
+    It is created in ``wanted`` or the usual temporary directory, unless ``choose_parent`` knows a better one.
+    """
+    parent = choose_parent(wanted or os.path.realpath(tempfile.gettempdir()))
     directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
     lock = os.open(directory, os.O_RDONLY)  # systemd-tmpfiles also skips locked directories
     with contextlib.suppress(OSError):  # without locks, it never looks abandoned
         if try_lock(lock):
             (directory / _mark_name()).touch()
     return directory, lock
+
+
+def make_again(directory: Path) -> int | None:
+    """Create a private directory that may have been deleted. Return a locked descriptor, unless it is still locked.
+
+    Raises:
+        OSError: it cannot be created, or another user has taken its name.
+    """
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    if not _is_own(directory):
+        raise PermissionError(errno.EPERM, "another user has taken its name")
+    directory.chmod(0o700)  # the node may have been faster, in creating a folder below it
+    lock = os.open(directory, os.O_RDONLY)
+    with contextlib.suppress(OSError):
+        if try_lock(lock):
+            return lock
+    os.close(lock)
+    return None
+
+
+def replace_by_link(directory: Path, target: Path) -> None:
+    """Delete a private directory if it exists, and let its path lead to ``target``."""
+    aside = directory.with_suffix(".old")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(
+        OSError
+    ):  # the path is missing only for an instant, if the disk has room for that
+        directory.rename(aside)
+        directory.symlink_to(target)
+    shutil.rmtree(aside, ignore_errors=True)
+    if not directory.is_symlink():
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.symlink_to(target)
+
+
+def is_full(directory: Path) -> bool:
+    """Return whether a directory's disk has too few bytes or inodes left, or its user's quota is used up."""
+    try:
+        space = os.statvfs(directory)
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(b"\n")
+    except OSError as error:
+        return error.errno in FULL
+    has_inodes = not space.f_files or space.f_favail >= LEAST_INODES
+    return not has_inodes or (space.f_blocks > 0 and space.f_bavail * space.f_frsize < LEAST_BYTES)
+
+
+def can_delete_open_files(directory: Path) -> bool:
+    """Return whether a deleted file leaves ``directory`` while it is still open. NFS renames it instead."""
+    with contextlib.suppress(OSError):
+        (trial := directory / "trial").mkdir()
+        with (trial / "file").open("wb"):
+            (trial / "file").unlink()
+            trial.rmdir()
+        return True
+    return False
 
 
 def choose_parent(wanted: str) -> str:
@@ -45,31 +108,42 @@ def choose_parent(wanted: str) -> str:
         for parent in (wanted, *OTHER_PARENTS)
         if len(os.fsencode(parent)) <= MAX_PARENT_BYTES and os.access(parent, os.W_OK)
     ]
-    return max(
-        usable, key=lambda parent: min(shutil.disk_usage(parent).free, ENOUGH_BYTES), default=wanted
-    )
+    return max(usable, key=_room_bytes, default=wanted)
+
+
+def _room_bytes(parent: str) -> int:
+    return 0 if is_full(Path(parent)) else min(shutil.disk_usage(parent).free, ENOUGH_BYTES)
 
 
 def remove(directory: Path) -> None:
-    """Kill the processes that were started for a directory, and delete it."""
+    """Kill the processes that were started for a directory, and delete it, also if it has moved."""
     began_s, waited_s = time.monotonic(), 0.0
     while kill_marked(directory, LAUNCHER, waited_s) and waited_s < TIMEOUT_S:
         time.sleep(POLL_S)
         waited_s = time.monotonic() - began_s
-    shutil.rmtree(directory, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        while directory.is_symlink() and _is_own(directory):
+            link, directory = directory, directory.readlink()
+            link.unlink()
+    if directory.name.startswith(PREFIX):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def remove_abandoned(parent: Path) -> None:
     """Remove the directories of this user's launchers that were killed together with their supervisors."""
     for directory in parent.glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
-            if directory.lstat().st_uid == os.geteuid() and (directory / _mark_name()).exists():
+            if _is_own(directory) and (directory / _mark_name()).exists():
                 lock = os.open(directory, os.O_RDONLY)
                 try:
                     if try_lock(lock):
                         remove(directory)
                 finally:
                     os.close(lock)
+
+
+def _is_own(path: Path) -> bool:
+    return path.lstat().st_uid == os.geteuid()
 
 
 def _mark_name() -> str:

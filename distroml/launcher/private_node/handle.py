@@ -16,6 +16,7 @@ from typing import Any, Final
 import distroml
 from distroml.errors import Unavailable
 from distroml.launcher.private_node import directory
+from distroml.launcher.private_node.keeper import Keeper
 
 LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 600.0
@@ -41,7 +42,7 @@ class PrivateNode:
         self._supervisor = subprocess.Popen(
             [sys.executable, "-P", "-m", f"{__package__}.supervisor", self.directory],
             env=_environment(environ),
-            cwd=self.directory,
+            cwd="/",  # a cleaner may delete any other
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=self._log,
@@ -49,6 +50,7 @@ class PrivateNode:
             start_new_session=True,
         )
         directory.remove_abandoned(self.directory.parent)
+        self.keeper = Keeper(self.directory)
 
     @property
     def url(self) -> str:
@@ -111,6 +113,8 @@ class PrivateNode:
         """Kill the node, its workers and their scripts, and remove the directory."""
         with self._log, self._port, contextlib.ExitStack() as stack:
             stack.callback(os.close, self._lock)
+            stack.callback(self.keeper.close)
+            self.keeper.stop()
             try:
                 self._supervisor.communicate(timeout=STOP_TIMEOUT_S)
             except subprocess.TimeoutExpired:

@@ -3,6 +3,9 @@
 Each start of a script has a directory, which its worker locks, and removes when all processes of that start are gone.
 An unlocked directory was therefore left by a dead worker: its processes are found by their environment, and killed. A
 locked directory of an earlier generation belongs to a worker that is still stopping its processes, and is waited for.
+
+The lock and the generation are also kept in a file. Unlike a directory or a name, it outlasts a deletion that
+``distroml-run`` undoes. Workers of older versions know only the directory and the names in it.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from distroml.runtime.script.processes.descendants import KillFailed
 
 END_TIMEOUT_S = 30.0
 POLL_S = 0.01
-_AT_WORK = "generation-"
+_AT_WORK, _LOCK = "generation-", "lock"
+_IDLE, _RECORD_BYTES = 0, 8
 
 
 class GenerationLock:
@@ -34,21 +38,31 @@ class GenerationLock:
         unnamed.mkdir(mode=0o700, parents=True)
         self._lock = os.open(unnamed, os.O_RDONLY)
         fcntl.flock(self._lock, fcntl.LOCK_EX)
+        self._file_lock = os.open(unnamed / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        fcntl.flock(self._file_lock, fcntl.LOCK_EX)
+        self._record(_IDLE)
         unnamed.rename(self.directory)
 
     def begin(self, generation: int) -> None:
         """Mark the script's processes as active in ``generation``."""
-        (self.directory / f"{_AT_WORK}{generation}").touch()
+        self._record(generation)
+        with contextlib.suppress(FileNotFoundError):
+            (self.directory / f"{_AT_WORK}{generation}").touch()
 
     def mark_idle(self) -> None:
         """Mark the script's processes as idle, waiting for the next generation."""
+        self._record(_IDLE)
         for marker in self.directory.glob(f"{_AT_WORK}*"):
-            marker.unlink()
+            marker.unlink(missing_ok=True)
 
     def end(self) -> None:
         """Remove the directory and release the lock, once the script's processes are gone."""
+        os.close(self._file_lock)  # first, since NFS deletes no open file
         shutil.rmtree(self.directory, ignore_errors=True)
         os.close(self._lock)
+
+    def _record(self, generation: int) -> None:
+        os.pwrite(self._file_lock, generation.to_bytes(_RECORD_BYTES), 0)
 
 
 def await_earlier_processes(root: Path, generation: int, check: Callable[[], None]) -> None:
@@ -71,6 +85,8 @@ def await_earlier_processes(root: Path, generation: int, check: Callable[[], Non
 
 def _is_occupied(directory: Path, generation: int, waited_s: float) -> bool:
     with contextlib.suppress(FileNotFoundError):
+        if (file := directory / _LOCK).exists() and _is_locked(file):
+            return _IDLE < int.from_bytes(file.read_bytes()) < generation
         if _is_locked(directory):
             markers = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
             return any(int(name.removeprefix(_AT_WORK)) < generation for name in markers)
@@ -80,8 +96,8 @@ def _is_occupied(directory: Path, generation: int, waited_s: float) -> bool:
     return False
 
 
-def _is_locked(directory: Path) -> bool:
-    descriptor = os.open(directory, os.O_RDONLY)
+def _is_locked(path: Path) -> bool:
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:

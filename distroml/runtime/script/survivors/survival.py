@@ -66,6 +66,8 @@ class Survival:
 
     def keeps_script(self) -> bool:
         """Return whether the previous generation's script process can continue in this generation."""
+        if self._manager.await_shutdown():  # a launcher also mends its directory before it answers
+            return False
         if not self.in_place:
             return self._relay.keeps(self._join)
         # A script without the state would be mistaken for a survivor, and all ranks would train from scratch.
