@@ -128,8 +128,8 @@ def _printed(exit_code: int, output: str, native: NativeText) -> tuple[str, str]
     error, traceback = last_traceback(text) if exit_code == 1 or has_aborted else ("", "")
     messages = []
     if has_aborted:
-        own = (_fatal_message(native.last_message), _fatal_message(text))
-        messages.append(next(filter(None, own), None) or _fatal_message(native.of_all_ranks))
+        own = _fatal_message(native.last_message) or _fatal_message(text)
+        messages.append(own or _fatal_message(native.of_all_ranks))
     last_lines = _message_lines(text)[-MESSAGE_LINES:]
     if (has_aborted or exit_code > 0) and exit_code != MISCONFIGURED_EXIT and not any(messages):
         if error not in last_lines:  # otherwise they are what followed the error
