@@ -95,7 +95,7 @@ class Notices:
 
 def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tuple[object, str]]:
     for incident in incidents:
-        if incident["next_generation"] is not None or job["finished_at"] is None:
+        if incident["next_generation"] is not None or job["status"] == "RECOVERING":
             reason = incident["reason"]
             growth = reason.partition(": ")[2]
             text = growth if growth.startswith(GROWS) else f"recovering from {reason}"

@@ -31,6 +31,15 @@ def test_a_recovery_is_reported_with_its_cause_and_its_outcome():
     assert not Notices().about(job, [incident], 2), "a late host repeats it"
 
 
+def test_neither_growth_nor_a_final_failure_is_called_a_recovery():
+    growth = "the run grows from 1 to 2 hosts, with b"
+    incidents = [
+        {"number": 1, "next_generation": 2, "reason": f"generation 1: {growth}"},
+        {"number": 2, "next_generation": None, "reason": "an error after the job was read"},
+    ]
+    assert Notices().about(JOB, [one | {"first_step_at": None} for one in incidents], 0) == [growth]
+
+
 def test_a_script_that_cannot_recover_in_place_is_reported():
     protection = {"loses": "everything", "reason": "it has its own loop", "advice": ""}
     notices, job = (

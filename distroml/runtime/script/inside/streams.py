@@ -120,7 +120,7 @@ class _PlainWrite:
 def _copy_plain_errors(log: int) -> None:
     wrapper = _PlainWrite()
     _copy_writes(wrapper, log)
-    os.write = wrapper  # type: ignore[assignment]
+    os.write = wrapper
 
 
 def _share_native_errors(path: str) -> None:

@@ -155,16 +155,16 @@ class ProcessManager:
             description = shlex.join(added) or "nothing, since the job's folder has no save for it"
             say(f"distroml: on_restart adds {description}")
         self.program = prepared or Program(launch, self._root)
-        joining = {line.JOINS: str(time.time_ns())} if joins else {}
+        own = {line.JOINS: str(time.time_ns())} if joins else {}
         if self._kept_saves is not None:
             self.program.pipe.listener = self._kept_saves.hear
             if restarts:
-                joining |= self._kept_saves.variables(self._plan.run_id, join.generation)
+                own |= self._kept_saves.variables(self._plan.run_id, join.generation)
         if self.launcher is not None:
             late = torchrun_env.as_under_torchrun(late)
             files = self.launcher.starting(join.rank, join.local_rank, join.generation - 1)
             self.program.redirect(files, self._plan.log_path)
-        self.program.start(join.generation, {**late, **joining}, added)
+        self.program.start(join.generation, {**late, **own}, added)
         if self.launcher is not None:
             self.launcher.started(self.program.pid)
         return self.program

@@ -67,6 +67,15 @@ def test_the_journal_dates_finished_files_and_names_tensorboards(folder) -> None
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(("then", "is_finished"), [("pass", False), ("writes('a', False)", True)])
+def test_a_save_in_the_background_is_finished_when_its_call_ends(folder, then, is_finished) -> None:
+    writes = "writes = sys.modules['_distroml_inside.rank'].current._boundaries.is_writing"
+    saves = "writes('a', True); open('a.pt', 'w').close(); step()"
+    join(folder, CATCHES_UP, SAVES, writes, saves, then)
+    assert bool(journals.read(folder.parent / "keeping/journals").files["a.pt"]) == is_finished
+
+
+@pytest.mark.integration
 def test_a_step_does_not_finish_a_save_that_is_still_open(folder) -> None:
     join(folder, CATCHES_UP, SAVES, "held = open('a.pt', 'w'); open('b.pt', 'w').close(); step()")
     written = journals.read(folder.parent / "keeping/journals")

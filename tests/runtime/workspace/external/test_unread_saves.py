@@ -242,6 +242,13 @@ def test_a_save_that_cannot_be_kept_on_a_full_disk_is_not_overwritten(run):
 
 
 @integration
+def test_the_message_warns_if_the_kept_save_takes_the_room_of_the_next(run):
+    run.start(SAVES)
+    full = "shutil.disk_usage = lambda path: types.SimpleNamespace(free=0); "
+    assert "no room for a second copy" in run.start(full + OVERWRITES)
+
+
+@integration
 @pytest.mark.parametrize("call", ["os.replace", "os.link", "os.unlink", "os.fchmod"])
 def test_a_kill_in_the_middle_of_keeping_loses_nothing(run, call):
     run.start(SAVES)

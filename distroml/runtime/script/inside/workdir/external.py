@@ -62,7 +62,7 @@ class Journal:
         self._event_files: dict[str, None] = {}
         self._early: dict[str, None] = {}
         self._running: set[object] = set()
-        self._has_stepped = self._has_news = False
+        self._has_stepped = self._has_news = self._is_overdue = False
         self._due_s = 0.0
         self._rules: SaveFiles | None = None
 
@@ -95,10 +95,12 @@ class Journal:
         (self._running.add if is_running else self._running.discard)(call)
         if os.getpid() == self._pid:
             self._store()
+        if self._is_overdue and not self._running:  # the next save may begin before the next step
+            self.end_save()
 
     def end_save(self) -> None:
         """Record that what was written so far is finished: the script has made a step, or has declared a save."""
-        self._has_stepped = True
+        self._has_stepped, self._is_overdue = True, bool(self._running)
         if not self._has_news or self._running or os.getpid() != self._pid:
             return
         if time.monotonic() < self._due_s:

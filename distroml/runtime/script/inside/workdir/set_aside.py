@@ -47,7 +47,8 @@ def places(path: str, folder: str, removed: str) -> list[str]:
     """
     removed = removed if is_within(path, removed) else path
     parent = os.path.dirname(removed)
-    device, above = os.stat(parent).st_dev, []
+    device = os.stat(parent).st_dev
+    above: list[str] = []
     while parent != os.sep and (status := os.stat(parent)).st_dev == device:
         if status.st_uid == os.geteuid() or not above:
             above.append(parent)
@@ -211,6 +212,12 @@ class SetAside:
             finally:
                 with contextlib.suppress(OSError):  # a process that was forked meanwhile has it too
                     fcntl.flock(lock, fcntl.LOCK_UN)
+
+
+def has_room_to_replace(kept: list[str]) -> bool:
+    with contextlib.suppress(OSError):
+        return shutil.disk_usage(kept[0]).free >= sum(map(os.path.getsize, kept))
+    return True
 
 
 def is_within(path: str, top: str) -> bool:

@@ -252,6 +252,8 @@ class UnreadSaves:
                 f"the restarted script has read none of its saves, and is replacing {save}. "
                 f"What it replaces or deletes is kept in {folder[-MAX_SHOWN_CHARACTERS:]}. {self._advise(save)}"
             )
+            if not set_aside.has_room_to_replace(added):
+                text += " The disk has no room for a second copy, so the script's save may fail."
             self._line.tell("Notice", text, not is_early)
 
     def _withdraw(self) -> None:
