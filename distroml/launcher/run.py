@@ -43,7 +43,13 @@ class Run:
         self._line, self._host, self._cluster, self._node = line, host, cluster, node
         greeting = greeting_for(line, host, cluster, sys.executable)
         self._logs = Logs(line, host, cluster.run_id)
-        self._ranks = RankServer(host.directory, greeting, self._logs, are_wrapped=line.no_python)
+        self._ranks = RankServer(
+            host.directory,
+            greeting,
+            self._logs,
+            are_wrapped=line.no_python,
+            on_end=node.keeper.mend,
+        )
         # Start the node last: if another host has already submitted the job, its workers connect at once.
         self._settings = options.node_settings(line, host.ranks)
         port = line.extra.get("dashboard_port", 0)

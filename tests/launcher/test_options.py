@@ -6,7 +6,7 @@ import pytest
 
 from distroml import launcher
 from distroml.errors import InvalidSpec
-from distroml.launcher import options
+from distroml.launcher import one_host, options
 from distroml.launcher.help_text import HELP
 from distroml.spec import convert_spec
 from distroml.spec.frameworks.torchrun import OPTIONS, OWN_OPTIONS
@@ -71,3 +71,21 @@ def test_in_place_with_one_rank_names_the_launchers_own_options():
     line = options.parse(["--in-place", "train.py"], {})
     with pytest.raises(InvalidSpec, match=r"--in-place needs two ranks.*--nproc-per-node"):
         options.job_document(line, ranks=1)
+
+
+@pytest.mark.parametrize(
+    ("words", "has_key", "is_alone"),
+    [
+        ("--rdzv-backend c10d --rdzv-endpoint gpu-1", True, False),
+        ("--master-addr gpu-1 --master-port 7", True, False),
+        ("--master-addr gpu-1 --master-port 7 --node-rank 1", False, False),
+        ("--rdzv-backend c10d --rdzv-endpoint gpu-1", False, True),
+        ("--rdzv-backend c10d --rdzv-endpoint localhost:0", True, True),
+        ("--standalone --rdzv-endpoint gpu-1", True, True),
+        ("--master-port 7", True, True),
+        ("--node-rank 1", True, True),
+    ],
+)
+def test_one_host_meets_others_only_if_they_can_find_it(words, has_key, is_alone):
+    line = options.parse([*words.split(), "train.py"], {})
+    assert one_host.is_alone(line, {"DISTROML_RUN_KEY": "0" * 64} if has_key else {}) is is_alone

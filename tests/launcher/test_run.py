@@ -153,3 +153,20 @@ def test_an_elastic_loop_keeps_its_survivor_and_its_stdout(launch):
     run.exits(0)
     assert sorted(run.out.splitlines()) == ["rank 0 of attempt 0", "rank 1 of attempt 1"]
     assert os.listdir(run.folder) == ["script.py"]
+
+
+def test_a_warning_to_all_processes_lets_the_ranks_save(launch):
+    script = """
+        signal.signal(signal.SIGUSR1, lambda *_: Path("warned").touch())
+        say("ready")
+        wait_for("warned")
+        wait_for("saved")
+    """
+    run = launch("--max-restarts 0 script.py", script)
+    run.prints("ready")
+    for pid in run.processes():
+        os.kill(pid, signal.SIGUSR1)
+    until(lambda: "received SIGUSR1" in run.err)
+    (run.folder / "saved").touch()
+    run.exits(0)
+    assert run.err.count("--max-restarts 0 turns recovery off") == 1

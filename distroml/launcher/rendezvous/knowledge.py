@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,13 +19,11 @@ from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
 
 
-@dataclass(frozen=True, kw_only=True)
-class Quorum:
-    """The cluster as seen by a node that has a leader."""
+class Quorum(NamedTuple):
+    """The hosts of a cluster, as seen by a node that has a leader."""
 
-    voters: Collection[str]
     size: int
-    """The number of hosts that are alive or still have ranks."""
+    """The number of hosts that are alive, vote or still have ranks."""
     alive: int
 
 
@@ -107,16 +104,16 @@ class RendezvousState:
         run = self.status.run
         if run is None or run.size - 1 - len(self.gone) < self.options.fewest:
             return False
-        generations = (other.generation or 0 for other in self._other_members(now_s))
-        is_behind = self._was_cut_off and max(generations, default=0) > (
-            self.status.generation or 0
-        )
-        return is_behind or self._is_cut_off(now_s)
+        return self._is_cut_off(now_s) or (self._was_cut_off and self._may_be_behind(now_s))
 
     def uninformed(self, now_s: float) -> list[str]:
         """Return the names of the live launchers that do not yet know that the run has finished."""
         timeout_s = max(self.options.node_timeout_s, self.options.expiry_s)
         return sorted(name for name, at in self._uninformed.items() if now_s - at < timeout_s)
+
+    def is_leaving(self, name: str) -> bool:
+        status = self._roster.status_of(name)
+        return status is not None and status.is_leaving
 
     def host_of(self, name: str) -> str:
         status = self._roster.status_of(name)
@@ -210,22 +207,26 @@ class RendezvousState:
         else:
             self._try_to_revive(cluster_id, now_s)
 
-    def observe(self, quorum: Quorum | None, now_s: float) -> None:
-        """Update the run from the local node's view of the cluster, which is ``None`` if the node has no leader."""
+    def observe(self, voters: Collection[str], quorum: Quorum | None, now_s: float) -> None:
+        """Update the run from the local node's view of the cluster.
+
+        Args:
+            voters: the voters in the node's log; empty if the node has not responded.
+            quorum: ``None`` if the node has no leader.
+        """
         own, run = self.status, self.status.run
         assert run is not None
-        if quorum is not None:
+        self._was_cut_off |= self._is_cut_off(now_s)
+        if voters:
             known = self._roster.peers() | {peer.name: peer for peer in (*run.voters, own.peer)}
-            voters = tuple(known[name] for name in sorted(quorum.voters) if name in known)
-            endpoint = own.peer.name if own.listens else run.endpoint
-            count, size = len(quorum.voters), quorum.size
-            self.update(
-                run=replace(run, voters=voters, voter_count=count, size=size, endpoint=endpoint)
-            )
+            listed = tuple(known[name] for name in sorted(voters) if name in known)
+            run = replace(run, voters=listed, voter_count=len(voters))
+        endpoint = own.peer.name if own.listens else run.endpoint
+        self.update(run=replace(run, size=quorum.size if quorum else run.size, endpoint=endpoint))
         self.update(has_quorum=quorum is not None and not self.is_majority_gone)
         if quorum is not None and self.status.has_quorum:
             self._quorum_s = now_s
-            self._was_cut_off &= self.may_be_replaced(now_s)
+            self._was_cut_off = self._was_cut_off and self._may_be_behind(now_s)
             self._note_shortage(quorum.alive < self.options.fewest, now_s)
 
     def end(self, end: End) -> None:
@@ -284,7 +285,13 @@ class RendezvousState:
         """Return whether the lease has expired, so that a leader elsewhere may soon give this host up."""
         if not self.status.run or now_s - self._quorum_s < self.options.lease_s:
             return False
-        return self._survivors(now_s).others_may_lead
+        return self._survivors(now_s).others_may_lead or self.others_have_quorum(now_s)
+
+    def _may_be_behind(self, now_s: float) -> bool:
+        """Return whether the job may have a newer generation, as when this host wakes from a pause with an old leader."""
+        survivors = self._survivors(now_s)
+        newest = max(member.generation or 0 for member in survivors.members)
+        return survivors.others_may_lead or newest > (self.status.generation or 0)
 
     def _note_shortage(self, lacks_hosts: bool, now_s: float) -> None:
         is_short = lacks_hosts and self.status.generation is not None

@@ -15,7 +15,7 @@ from distroml.launcher.rendezvous.knowledge import Quorum
 from distroml.launcher.rendezvous.messages import End, Run, Status
 from distroml.launcher.rendezvous.notes import VoterCache
 from distroml.launcher.rendezvous.options import RUN_ID, Options
-from distroml.launcher.rendezvous.revival import shortage
+from distroml.launcher.rendezvous.revival import shortage, silence
 from distroml.launcher.rendezvous.roster import named
 from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.voters import Change, before_leaving, next_change
@@ -29,6 +29,8 @@ POLL_S: Final = 0.05
 CATCH_UP_S: Final = 3.0
 """Time for the local node to confirm other launchers' reports that the job has finished or voters have left."""
 HAND_OVER_S: Final = 5.0
+PLACEMENT_S: Final = 600.0
+"""The least time for which a job with enough hosts may wait, as it does while a GPU is probed."""
 _WAITING: Final = ("QUEUED", "RECOVERING")
 _DROPPED_OUT: Final = ("FAILED", "EXITED", "PARKED")
 
@@ -61,6 +63,8 @@ class Member(Cluster):
         super().__init__(run_id=options.terms[RUN_ID], settings=settings_for(status), token=token)
         self._name, self._settings_for = status.peer.name, settings_for
         self._options, self._calls, self._note, self._held = options, calls, note, held
+        self._node_run = status.run
+        """The run whose cluster the local node belongs to."""
         self._nodes: list[NodeView] = []
         """The cluster's nodes, or an empty list while the local node has no leader."""
         self._voters: set[str] = set()
@@ -71,6 +75,7 @@ class Member(Cluster):
         self._had_quorum = self._is_spare = self._is_safe = self._is_suspended = False
         self._for_quorum = Wait(options.quorum_timeout_s, "read_timeout")
         self._for_hosts = Wait(options.join_timeout_s, "join_timeout")
+        self._for_placement = Wait(max(options.join_timeout_s, PLACEMENT_S), "join_timeout")
         self._for_node = Wait(CATCH_UP_S)
         self._for_revival = Wait(options.expiry_s + CATCH_UP_S)
 
@@ -125,13 +130,13 @@ class Member(Cluster):
         if job is not None:
             self._check_hosts(job)
             if any(node["leader"] and node["self"] for node in self._nodes):
-                alive, endpoint = self._alive(), self._run().endpoint
-                change = next_change(self._voters, alive, self._working(), endpoint, self._name)
-                _apply(client, change)
+                self._maintain_voters(client)
 
     def signalled(self, number: signal.Signals) -> None:
         """Let Ctrl-C end the run on all hosts. After any other signal, and on a spare, only this host leaves."""
-        if number == signal.SIGINT and not (self._is_spare and self._nodes):
+        if self._is_spare and not self._calls.status.is_short:
+            say("this spare leaves, and the run goes on")
+        elif number == signal.SIGINT:
             self._calls.interrupt()
         with self._calls.knowledge() as state:
             state.update(is_leaving=True)
@@ -172,23 +177,28 @@ class Member(Cluster):
 
     def _refresh(self, client: Client) -> None:
         """Query the local node for voters and nodes, and update the status that other launchers receive."""
-        self._nodes, asked_s = [], time.monotonic()
+        self._nodes, self._voters, asked_s = [], set(), time.monotonic()
         with contextlib.suppress(DistroMLError):
             listed = client.voters()
             voters, self._may_fail = listed["voters"], listed["may_fail"]
+            self._voters = {voter["name"] for voter in voters}
             if any(voter["leads"] for voter in voters):
-                self._voters = {voter["name"] for voter in voters}
                 self._nodes, self._had_quorum = client.nodes()["nodes"], True
         alive = self._alive()
         size = len(alive | self._working() | self._voters)
-        quorum = Quorum(voters=self._voters, size=size, alive=len(alive)) if self._nodes else None
+        quorum = Quorum(size, len(alive)) if self._nodes else None
         with self._calls.knowledge() as state:
             # The answer of a node that is about to be replaced says nothing about the new cluster.
-            is_current = (
-                state.status.run and state.status.run.cluster_id == self.settings["cluster_id"]
-            )
-            if self._had_quorum and is_current:
-                state.observe(quorum, asked_s)
+            if self._had_quorum and state.status.is_in(self._node_run):
+                state.observe(self._voters, quorum, asked_s)
+
+    def _maintain_voters(self, client: Client) -> None:
+        alive = self._alive()
+        with self._calls.knowledge() as state:
+            if any(map(state.is_leaving, alive)):
+                return  # that host hands its vote over, and must not get it back
+        endpoint = self._run().endpoint
+        _apply(client, next_change(self._voters, alive, self._working(), endpoint, self._name))
 
     def _check_other_launchers(self) -> None:
         with self._calls.knowledge() as state:
@@ -206,20 +216,23 @@ class Member(Cluster):
             raise Ended(end.exit_code, end.reason, signal.SIGINT)
         if error:
             raise Ended(FAILED_EXIT, error, signal.SIGKILL)
-        if run.cluster_id != self.settings["cluster_id"]:
-            say(
-                f"the run has lost its quorum, and goes on from the state on {run.founders[0].host}"
-            )
-            self.settings, self._nodes = self._settings_for(self._calls.status), []
-            self._local.restart_node(self.settings)
-            for wait in (self._for_quorum, self._for_hosts, self._for_revival):
-                wait.reset()
+        if not status.is_in(self._node_run):
+            self._follow_revival(status)
         if not (end or (is_majority_gone and self._job is None)):
             self._for_node.reset()
         elif self._for_node.overdue("this host's node"):
             if end:
                 raise Ended(end.exit_code, end.reason)
             self._displace(f"The run has lost its quorum with {named(gone)}.")
+
+    def _follow_revival(self, status: Status) -> None:
+        assert status.run is not None
+        heir = status.run.founders[0].host
+        say(f"the run has lost its quorum, and goes on from the state on {heir}")
+        self._node_run, self._nodes = status.run, []
+        self._local.restart_node(self._settings_for(status))
+        for wait in (self._for_quorum, self._for_hosts, self._for_revival):
+            wait.reset()
 
     def _check_lease(self) -> None:
         """Suspend this host's ranks before the others replace them, and resume them if they are still needed."""
@@ -271,24 +284,32 @@ class Member(Cluster):
         )
 
     def _check_hosts(self, job: JobView) -> None:
-        alive, fewest = self._alive(), self._options.fewest
-        is_waiting = job["status"] in _WAITING
-        if silent := sorted(self._working() - alive):
-            with self._calls.knowledge() as state:
-                hosts = named([state.host_of(name) for name in silent])
-            what = f"an answer from {hosts}, or for a replacement"
-        elif is_waiting and len(alive) < fewest:
-            what = shortage(len(alive), self._options)
-        elif is_waiting:
-            what = f"the job to be placed: {job['reason']}"
+        if missing := self._missing_hosts(job):
+            self._for_placement.reset()
+            why = self._for_hosts.overdue(missing)
+        elif job["status"] in _WAITING:
+            self._for_hosts.reset()
+            why = self._for_placement.overdue(
+                f"the job to be placed: {job['reason']}", quietly=True
+            )
         else:
             self._for_hosts.reset()
+            self._for_placement.reset()
             self._announce_role(job)
             return
-        if why := self._for_hosts.overdue(what, quietly=is_waiting and len(alive) >= fewest):
+        if why:
             with self._calls.knowledge() as state:
                 state.end(End(FAILED_EXIT, why))
             raise Ended(FAILED_EXIT, why)
+
+    def _missing_hosts(self, job: JobView) -> str:
+        """Describe the hosts without which the job cannot train, or return an empty string."""
+        alive = self._alive()
+        if silent := sorted(self._working() - alive):
+            with self._calls.knowledge() as state:
+                return silence([state.host_of(name) for name in silent])
+        is_short = job["status"] in _WAITING and len(alive) < self._options.fewest
+        return shortage(len(alive), self._options) if is_short else ""
 
     def _announce_role(self, job: JobView) -> None:
         if job["status"] != "RUNNING" or not job["workers"]:

@@ -66,9 +66,8 @@ class Survivors:
 
     @property
     def others_may_lead(self) -> bool:
-        """Whether the run may have a leader that this member's node does not hear."""
-        absent = self.run.voter_count - self.present_voters - self.gone_voters
-        return absent >= self.run.majority or any(member.has_quorum for member in self.members)
+        """Whether the voters that do not answer could have a quorum by themselves."""
+        return self.run.voter_count - self.present_voters - self.gone_voters >= self.run.majority
 
 
 def heir_among(statuses: Iterable[Status]) -> Peer | None:
@@ -92,11 +91,14 @@ def revival_waits_for(
     """
     run, members, newcomers = survivors.run, survivors.members, survivors.newcomers
     hosts = named([voter.host for voter in survivors.unheard]) or "the other hosts"
-    if survivors.present_voters >= run.majority or any(member.has_quorum for member in members):
+    # A new cluster helps voters that cannot agree on a leader, but not a single one that cannot lead.
+    is_stuck = run.voter_count > 1 and lost_s >= options.quorum_timeout_s
+    is_electing = survivors.present_voters >= run.majority and not is_stuck
+    if is_electing or any(member.has_quorum for member in members):
         return f"a quorum of {named([f'{voter.host} at {voter.link}' for voter in run.voters])}"
     if (count := len(members) + len(newcomers)) < options.fewest:
         if survivors.unheard:
-            return f"an answer from {hosts}, or for a replacement"
+            return silence([voter.host for voter in survivors.unheard])
         return shortage(count, options)
     lost = survivors.gone_voters + survivors.replaced_voters
     silent_voters = run.voter_count - survivors.present_voters - lost
@@ -116,6 +118,11 @@ def revival_waits_for(
     if lost_s < (options.node_timeout_s if may_recover else options.expiry_s):
         return f"an answer from {hosts}"
     return ""
+
+
+def silence(hosts: Sequence[str]) -> str:
+    """Describe the wait of a run that cannot do without these silent hosts."""
+    return f"an answer from {named(hosts)}, or for a replacement"
 
 
 def shortage(hosts: int, options: Options) -> str:

@@ -16,7 +16,7 @@ SCRIPT = """
 import os, pathlib, sys, time
 
 assert "DISTROML_RUN_KEY" not in os.environ
-assert os.environ["MASTER_ADDR"] == "127.0.0.1" or os.environ["GLOO_SOCKET_IFNAME"] == "eth0"
+assert os.environ["MASTER_ADDR"] == "127.0.0.1" or os.environ["WORLD_SIZE"] == "1" or os.environ["GLOO_SOCKET_IFNAME"] == "eth0"
 os.write(1, "rank {RANK} of {WORLD_SIZE} meets at {MASTER_ADDR} after {TORCHELASTIC_RESTART_COUNT} restarts\\n".format_map(os.environ).encode())
 while not pathlib.Path("finish").exists():
     time.sleep(0.1)

@@ -43,7 +43,7 @@ def gather(first, *others, seconds=range(4)):
 
 def observe(member, voters, now, size=None):
     size = size or len(voters)
-    member.observe(Quorum(voters=voters, size=size, alive=size), now)
+    member.observe(voters, Quorum(size, size), now)
 
 
 def running(hosts="abc", words=f"{C10D} 2", voters=None, command="train.py"):
@@ -63,7 +63,7 @@ def running(hosts="abc", words=f"{C10D} 2", voters=None, command="train.py"):
 
 def stranded(member, *newcomers, seconds, gone=()):
     """Let a member lose its quorum and hear only newcomers. Return whether it has revived the run."""
-    member.observe(None, seconds[0])
+    member.observe((), None, seconds[0])
     for peer in gone:
         member.peer_replied(peer.status.peer, None, seconds[0])
     return gather(member, *newcomers, seconds=seconds).revivals == 1
@@ -153,7 +153,7 @@ def test_a_restarted_first_host_with_other_options_is_the_one_to_leave():
 
 def test_no_run_is_founded_while_another_holds_an_election():
     _, voter, _ = running()
-    voter.observe(None, 4)
+    voter.observe((), None, 4)
     assert not gather(launcher("a2"), launcher("d"), voter)
 
 
@@ -257,7 +257,7 @@ def test_another_command_waits_for_the_end_of_a_run_that_trains():
 @pytest.mark.parametrize(("name", "ends"), [("a2", True), ("b2", False)])
 def test_a_run_that_lacks_a_host_ends_only_if_its_remaining_one_is_started_anew(name, ends):
     first = running("ab", voters="a")[0]
-    first.observe(Quorum(voters="a", size=1, alive=1), 20)
+    first.observe("a", Quorum(1, 1), 20)
     gather(first, launcher(name, command="other.py", at=20), seconds=[20])
     assert bool(first.status.end) is ends
 
@@ -275,7 +275,7 @@ def test_a_node_rank_that_a_member_has_is_refused_and_that_of_a_dead_one_is_not(
 
 def test_a_host_that_returns_leaves_its_node_rank_to_the_replacement():
     first, second = running("ab", "--nnodes 2", voters="a")
-    second.observe(None, 5)
+    second.observe((), None, 5)
     heir = launcher("c", "--nnodes 2 --node-rank 1", at=20)
     gather(first, heir, seconds=[20])
     heir.update(generation=2, has_ranks=True)
@@ -318,12 +318,18 @@ def test_a_survivor_goes_on_alone_only_if_the_voter_can_have_done_nothing(
     assert second.may_be_replaced(seconds[-1]) is not has_exited
 
 
+def test_a_last_change_of_the_voters_counts_although_the_node_has_no_leader():
+    first, second = running("ab", f"{C10D} 1:2", voters="b")
+    second.observe("ab", None, 5)
+    assert stranded(second, seconds=range(5, 10), gone=[first])
+
+
 def test_a_member_follows_a_revival_unless_it_has_seen_a_later_generation():
     members = running("abcde", f"{C10D} 1:5")
     heir, follower = members[3:]
     late = running("abcde", f"{C10D} 1:5")[2]
     for one in (follower, late):
-        one.observe(None, 5)
+        one.observe((), None, 5)
     late.update(generation=2)
     new = launcher("a2", f"{C10D} 1:5", at=5)
     assert stranded(heir, follower, new, seconds=range(5, 10), gone=members[:3])

@@ -1,6 +1,7 @@
 """Real copies of ``distroml-run`` form a cluster, and lose hosts."""
 
 import contextlib
+import signal
 
 import pytest
 
@@ -60,7 +61,7 @@ def as_pod(copies):
 
         def start(name, rank, words="", **variables):
             copies.start(
-                name, words, PET_NNODES="2", PET_NODE_RANK=str(rank), **common, **variables
+                name, words, **{"PET_NNODES": "2", "PET_NODE_RANK": str(rank)} | common | variables
             )
 
         yield start
@@ -155,3 +156,29 @@ def test_the_wait_for_a_spare_ends(copies, as_pod):
     copies.processes["a"].terminate()
     assert copies.exit_codes("b") == [1]
     assert "1 of the 2 needed are left, and there is no spare" in copies.output("b")
+
+
+@pytest.mark.slow
+def test_ctrl_c_on_one_host_ends_all_whatever_their_roles(copies, as_pod):
+    for rank, name in enumerate("abc"):
+        as_pod(name, rank, f"--role {name}: --max-restarts 5")
+    copies.says("b", "rank 1 of 2")
+    copies.says("c", "this host is a spare")
+    copies.processes["b"].send_signal(signal.SIGINT)
+    assert copies.exit_codes(*"abc") == [1, 1, 1]
+    assert "interrupted by SIGINT" in copies.output("a")
+    assert [copies.ranks(name) for name in "abc"] == [{0}, {1}, set()]
+
+
+@pytest.mark.slow
+def test_the_spare_of_a_single_host_takes_over_and_has_its_node_rank_alone(copies, as_pod):
+    for name, rank in (("a", 0), ("b", 1)):
+        as_pod(name, rank, PET_NNODES="1")
+    copies.says("b", "this host is a spare")
+    as_pod("twin", 1, PET_NNODES="1")
+    assert copies.exit_codes("twin") == [1]
+    assert "--node-rank 1 was also given" in copies.output("twin")
+    copies.kill("a")
+    copies.says("b", "rank 0 of 1 meets")
+    assert "after 1 restarts" in copies.output("b")
+    assert copies.finish("b") == [0]

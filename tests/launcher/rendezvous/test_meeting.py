@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from distroml.errors import ConfigError, Unavailable
-from distroml.launcher.cluster import Host
+from distroml.launcher.cluster import Host, NoRendezvous
 from distroml.launcher.rendezvous import gathering, meet, network
 from distroml.launcher.rendezvous.transport import wire
 from distroml.node.config.checked import detector_settings, link_limits
@@ -114,3 +114,9 @@ def test_the_key_is_never_sent(join, monkeypatch):
 def test_the_wait_for_the_endpoint_ends_and_names_its_limit(join):
     with pytest.raises(Unavailable, match=r"join_timeout\) of waiting for the rendezvous at 127"):
         join("--nnodes 2 --rdzv-conf is_host=0,join_timeout=0.1")
+
+
+def test_a_single_host_does_without_an_endpoint_that_serves_another_id(join):
+    join("--nnodes 1")
+    with pytest.raises(NoRendezvous):
+        join("--nnodes 1 --rdzv-id 7")

@@ -51,7 +51,7 @@ class Cluster:
         if self.job:
             self._place(world, names)
         for one in led:
-            one.job = self.job
+            one.job, one.voters = self.job, self.voters
 
     def _votes(self, side):
         return sum(one.name in self.voters for one in side)
@@ -86,8 +86,8 @@ class Api:
         return self._launcher.world.clusters[self._launcher.cluster_id]
 
     def voters(self):
-        cluster = self._cluster
-        listed = [{"name": name, "leads": name == cluster.leader} for name in cluster.voters]
+        leader = self._launcher.has_leader and self._cluster.leader
+        listed = [{"name": name, "leads": name == leader} for name in self._launcher.voters]
         return {"voters": listed, "may_fail": (len(listed) - 1) // 2}
 
     def nodes(self):
@@ -117,6 +117,9 @@ class Api:
         if 2 * len(voters & working) <= len(voters) or (needed and needed not in working):
             raise Unavailable("that would lose the quorum")
         cluster.voters = voters
+        for one in self._launcher.world.launchers():
+            if one.name in working:
+                one.voters = voters
 
     def job(self):
         if (job := self._launcher.job) is None:

@@ -7,7 +7,17 @@ import random
 from tests.sim.launchers.world import TICK_S, Host, World
 
 NNODES = ("1", "2", "2", "3", "4", "1:2", "1:3", "2:3", "2:5")
-FAULTS = ("kill", "remove", "power", "outage", "pause", "presumed dead", "twin", "other job")
+FAULTS = (
+    "kill",
+    "terminate",
+    "remove",
+    "power",
+    "outage",
+    "pause",
+    "presumed dead",
+    "twin",
+    "other job",
+)
 FAULTS_S, CALM_S, MERGE_S = 30.0, 90.0, 12.0
 
 
@@ -111,6 +121,9 @@ class Play:
             if kind == "kill":
                 world.kill(host)
                 self.after(lasts_s, self.restart, host)
+            elif kind == "terminate":
+                host.launcher.terminate()
+                self.after(lasts_s + 3, self.restart, host)
             elif kind in ("remove", "power"):
                 world.kill(host, closes_connections=kind == "remove")
                 host.is_on = False

@@ -16,6 +16,7 @@ from distroml.launcher.rendezvous.member import Displaced, Member
 from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.options import options_of
 from distroml.launcher.rendezvous.uniqueness import command_of
+from distroml.launcher.rendezvous.voters import before_leaving
 from distroml.spec.frameworks.torchrun import parse
 from tests.sim.launchers.cluster import Api, Cluster, Job
 
@@ -90,7 +91,7 @@ class Launcher:
     def restart_node(self, settings):
         run = self.status.run
         self.cluster_id, self.has_leader = settings["cluster_id"], False
-        voters = {founder.name for founder in run.founders}
+        self.voters = voters = {founder.name for founder in run.founders}
         if self.name in voters:
             self.world.clusters.setdefault(self.cluster_id, Cluster(voters, self.job))
 
@@ -123,7 +124,9 @@ class Launcher:
 
     def act(self):
         """Do what the launcher's main thread would do in one tick."""
-        if self.exits_s is not None:
+        if self.status.is_leaving:
+            self._leave()
+        elif self.exits_s is not None:
             if not self.state.uninformed(self.world.now) or self.world.now > self.exits_s:
                 self._exit()
         elif self.status.run is None:
@@ -138,6 +141,17 @@ class Launcher:
     def interrupt(self):
         self.state.end(End(1, "Ctrl-C", is_interrupt=True))
         self._stop(None)
+
+    def terminate(self):
+        self.state.update(is_leaving=True)
+        self.exits_s, self.is_suspended = self.world.now + self.world.random.choice((0, 1, 3)), True
+
+    def _leave(self):
+        if self.has_leader:
+            cluster = self.world.clusters[self.cluster_id]
+            member._apply(Api(self), before_leaving(cluster.voters, cluster.alive, self.name))
+        if self.world.now >= self.exits_s:
+            self.world.kill(self.host)
 
     def _act_as_member(self):
         if self.member is None:
