@@ -72,11 +72,13 @@ class RendezvousState:
     def calls_endpoint(self) -> bool:
         """Whether this launcher has to call the endpoint.
 
-        Voters do, so that a restarted endpoint learns of the run. So does the launcher that listens, since the
+        Voters do, so that a restarted endpoint learns of the run. So does a member that listens there, since the
         endpoint's name may have been given to another host.
         """
         status = self.status
-        return status.listens or self.votes or bool(status.end) or not status.has_quorum
+        if status.listens:  # before it has a run, a call to itself would choose its address
+            return status.run is not None and not status.end
+        return self.votes or bool(status.end) or not status.has_quorum
 
     @property
     def gone(self) -> list[str]:
@@ -154,7 +156,7 @@ class RendezvousState:
     def endpoint_replied(self, reply: Status, now_s: float) -> None:
         endpoint = self.options.endpoint
         self._hear_reply(reply, now_s)
-        if self.status.run or self.status.listens:
+        if self.status.run:
             return
         if reply.end:
             self.waits_for = f"the previous run at {endpoint} to end"
@@ -167,8 +169,7 @@ class RendezvousState:
     def endpoint_failed(self, why: str, now_s: float, *, is_taken: bool = False) -> None:
         """Record why the endpoint cannot be reached. ``is_taken`` means that another local program has its port."""
         endpoint = self.options.endpoint
-        own = self.status
-        if own.run or own.listens or any(heard.status.run for heard in self._present(now_s)):
+        if self.status.run or any(heard.status.run for heard in self._present(now_s)):
             return  # there is a better reason to wait
         self.waits_for = f"the rendezvous at {endpoint} ({why})"
         if is_taken and self.options.most == 1:

@@ -126,14 +126,13 @@ class StatusExchange:
         while not self.has_told_end.is_set():
             with self.knowledge() as state:
                 status, is_due, votes = state.status, state.calls_endpoint, state.votes
-            if is_due and not (status.listens and status.end):
+            if is_due:
                 await self._call_endpoint(
                     may_listen=not (status.listens or status.end or status.is_leaving)
                 )
             if status.end:
                 self.has_told_end.set()
-            is_urgent = votes and not status.listens
-            await asyncio.sleep(VOTER_PAUSE_S if is_urgent else self._options.pause_s)
+            await asyncio.sleep(VOTER_PAUSE_S if votes else self._options.pause_s)
 
     async def _call_endpoint(self, *, may_listen: bool) -> None:
         endpoint, cannot_listen = self._options.endpoint, ""
