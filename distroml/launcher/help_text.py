@@ -28,7 +28,7 @@ Hosts:
   --rdzv-conf K=V,...     settings of the rendezvous, such as join_timeout
   --master-addr HOST      with static: the first host (default: 127.0.0.1)
   --master-port PORT      with static: its port
-  --node-rank N           with static: the number of this host
+  --node-rank N           with static: the number of this host; from MAX on, a spare
   --local-addr HOST       address at which the others reach this host
 
 Output:
@@ -43,8 +43,8 @@ Output:
                           collect the lines of --tee that have one of these words
 
 Failures and signals:
-  --max-restarts N        restart N times, after any failure (default: after kills and
-                          lost hosts, but never after the script's own errors)
+  --max-restarts N        restart N times, after any failure (default: after kills, lost
+                          hosts and GPU or network errors, but not the script's own)
   --monitor-interval S    seconds between status checks; exits are noticed at once
   --signals-to-handle S   signals to forward (default: SIGTERM,SIGINT,SIGHUP,SIGQUIT)
   --shutdown-timeout S    seconds from such a signal to SIGKILL (default: 30)
