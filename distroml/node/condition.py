@@ -25,6 +25,7 @@ from distroml.node.installation import Installation
 from distroml.runtime.agent.identity import STORE_MARK
 from distroml.runtime.checkpoint.replicas.service import ReplicaService
 from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.sockets import socket_path
 from distroml.runtime.storage.blobs.service import Blobs
 from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 
@@ -34,6 +35,7 @@ LOG_STALL_S: Final = 3.0
 """How long Raft log writes must stall before the node stops accepting new ranks. One slow sync is tolerated."""
 MEND_S: Final = 3.0
 """The time that ``distroml-run`` gets to mend its node's directory, before the node stops accepting new ranks."""
+MEND_POLL_S: Final = 0.02
 MAX_UNLINKED: Final = 16
 INSTALLATION_WAIT_S: Final = 0.05
 """How long the report of a failed worker may wait for a check of the installation."""
@@ -81,6 +83,7 @@ class SelfCheck:
         self._too_far: TooFar | None = None
         self._log_fails_since_s: float | None = None
         self._mend_s = MEND_S if LAUNCHER in os.environ else 0.0
+        self._for_workers = (socket_path(data), data / "workers")
         self._disk_fails_since_s: float | None = None
         self._found = ("", Condition())
 
@@ -124,7 +127,13 @@ class SelfCheck:
         return self._found
 
     def worker_failed(self) -> None:
-        """Check the installation at once, so that the report of a failure also has this possible cause."""
+        """Check the installation at once, so that the report of a failure also has this possible cause.
+
+        Under ``distroml-run``, the report also waits for deleted files to be restored, which a new worker would need.
+        """
+        ends_s = time.monotonic() + self._mend_s
+        while time.monotonic() < ends_s and not all(map(os.path.exists, self._for_workers)):
+            time.sleep(MEND_POLL_S)
         now_s = time.monotonic()
         self._installation.start_check(now_s, INSTALLATION_WAIT_S)
         if self._installation.expects_restart(now_s):

@@ -43,7 +43,7 @@ class Watchdog:
         while True:
             time.sleep(POLL_S)
             for key, (ends_s, expire) in self._waits.copy().items():
-                if time.monotonic() >= ends_s and self._waits.pop(key, None):
+                if time.monotonic() >= ends_s and self._waits.pop(key, None) is not None:
                     expire()
 
 
