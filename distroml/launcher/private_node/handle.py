@@ -119,7 +119,8 @@ class PrivateNode:
                 self._supervisor.communicate(timeout=STOP_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 self._supervisor.kill()
-            if self._supervisor.returncode != 0:
+            # The keeper may have restored what a supervisor removed when its node could not run.
+            if self._supervisor.returncode != 0 or os.path.lexists(self.directory):
                 directory.remove(self.directory)
 
 
