@@ -23,6 +23,7 @@ from chaos import machine, mutants, run, schedule
 from chaos.cluster import CannotStart
 from chaos.kinds import BY_NAME, Family, Kind, Need, UnknownFault, chosen, possible
 from chaos.launcher import folders as launcher_folders
+from chaos.launcher import mutants as launcher_mutants
 from chaos.launcher import runs as launcher_runs
 from chaos.launcher import schedule as launcher_schedule
 from chaos.network import NetworkUnusable
@@ -255,11 +256,15 @@ def _soak(args: argparse.Namespace) -> int:
 
 
 def _mutants(args: argparse.Namespace) -> int:
-    if unknown := sorted(set(args.names) - mutants.BY_NAME.keys()):
+    known: list[mutants.Mutant | launcher_mutants.Mutant] = [
+        *mutants.MUTANTS,
+        *launcher_mutants.MUTANTS,
+    ]
+    if unknown := sorted(set(args.names) - {mutant.name for mutant in known}):
         raise run.Invalid(f"there is no mutant {', '.join(unknown)}; see 'mutants --list'")
     wanted = [
         mutant
-        for mutant in mutants.MUTANTS
+        for mutant in known
         if (not args.names or mutant.name in args.names) and (mutant.short or not args.short)
     ]
     if args.list:
@@ -269,7 +274,10 @@ def _mutants(args: argparse.Namespace) -> int:
     survivors = 0
     for mutant in wanted:
         folder = _folder(args.keep, f"mutant-{mutant.name}")
-        verdict = asyncio.run(mutants.play(mutant, folder))
+        if isinstance(mutant, mutants.Mutant):
+            verdict = asyncio.run(mutants.play(mutant, folder))
+        else:
+            verdict = asyncio.run(launcher_mutants.play(mutant, folder))
         survivors += not verdict.caught
         word = "caught  " if verdict.caught else "SURVIVED"
         print(f"{word} {mutant.name:24} {verdict.took_s:5.0f} s  {verdict.why}", flush=True)

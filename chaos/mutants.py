@@ -345,4 +345,3 @@ MUTANTS: tuple[Mutant, ...] = (
         short=True,
     ),
 )
-BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -98,11 +98,11 @@ def last_words(run: Run) -> set[OfRank]:
         paused = [
             record for record in only(OfRank, run.history) if record.machine in strike.machines
         ]
-        steps = {record.process: record.step for record in paused if record.at_s < strike.at_s + 1}
+        steps = {record.process: record.step for record in paused if record.at_s < strike.at_s}
         excused |= {
             record
             for record in paused
-            if record.at_s > strike.at_s + 1 and record.step <= steps.get(record.process, -2) + 1
+            if record.at_s > strike.at_s and record.step <= steps.get(record.process, -2) + 1
         }
     return excused
 

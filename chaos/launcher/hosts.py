@@ -99,15 +99,25 @@ class Machine:
     def start(
         self, command: Sequence[str], environ: Mapping[str, str], work: Path, log: Path
     ) -> subprocess.Popen[bytes]:
-        """Start a command on this host. The returned process is its parent, and ends as the command does."""
+        """Start a command on this host, and return a process that exits with its status."""
         own = {
-            NODE: self.name,
             "HOME": str(self.home),
             "TMPDIR": f"/{TEMPORARY}",
             "PATH": f"{self.folder / 'bin'}:{environ['PATH']}",
         }
         enter = ["nsenter", f"--target={self._init}", "--net", "--uts", "--ipc", "--mount", "--pid"]
-        return _spawn([*enter, "env", f"--chdir={work}", *command], {**environ, **own}, log)
+        # nsenter stops when its child does, and may miss the continuation. So its child is a shell that no fault touches.
+        shell = ["sh", "-c", '"$@"; exit $?', "sh"]
+        marking = ["env", f"--chdir={work}", f"{NODE}={self.name}"]
+        return _spawn([*enter, *shell, *marking, *command], {**environ, **own}, log)
+
+    def kill_command(self, started: subprocess.Popen[bytes]) -> None:
+        """Kill the first process of a command."""
+        processes = list(marked(self._network.mark))
+        shells = {process.pid for process in processes if process.parent == started.pid}
+        for process in processes:
+            if process.parent in shells:
+                process.kill()
 
     def processes(self) -> list[Process]:
         """Return the commands' processes, parents first."""

@@ -141,8 +141,8 @@ class Play:
             await asyncio.sleep(fault.lasts_s)
             await asyncio.gather(*(machine.plug(True) for machine in machines))
         elif fault.kind is Kind.PAUSE:
-            self._struck(index, [machine.name for machine in machines])
             stopped = [process for machine in machines for process in machine.pause()]
+            self._struck(index, [machine.name for machine in machines])
             await asyncio.sleep(fault.lasts_s)
             for process in stopped:
                 process.signal(signal.SIGCONT)
@@ -173,19 +173,16 @@ class Play:
                     parent.signal(signal.SIGSTOP)
                 process.kill()
                 await asyncio.sleep(late_s)
-                # Under torchrun the parent is the launcher, and nsenter has stopped with it.
-                for stalled in machine.processes():
-                    if any(stalled.pid in (parent.pid, parent.parent) for parent in parents):
-                        stalled.signal(signal.SIGCONT)
+                for parent in parents:
+                    parent.signal(signal.SIGCONT)
                 return
 
     async def _lose(self, kind: Kind, slot: int) -> None:
         site = self._site
         launcher, machine = site.launchers.pop(slot, None), site.machines[slot]
         if kind is Kind.LAUNCHER_KILL:
-            for process in machine.processes():
-                if launcher and process.parent == launcher.process.pid:
-                    process.kill()
+            if launcher:
+                machine.kill_command(launcher.process)
             return
         del site.machines[slot]
         if kind is Kind.POWER_LOSS:

@@ -40,7 +40,7 @@ class Verdict(Struct, frozen=True):
     def __str__(self) -> str:
         run = self.run
         faults = ", ".join(fault.kind for fault in run.schedule.faults)
-        text = f"{self.word}, {run.schedule.mode}, {run.schedule.hosts} hosts, {faults}: "
+        text = f"{self.word}, {run.schedule.mode}, {run.schedule.hosts} host{'s' * (run.schedule.hosts > 1)}, {faults}: "
         text += "finished" if run.has_finished else "did not finish"
         if run.torchrun is not None:
             text += f", torchrun {'finished' if finishers(run.torchrun) else 'did not finish'}"
@@ -111,7 +111,7 @@ async def run_all(
         return verdict
 
     # The longest go first, so that none runs alone at the end.
-    order = sorted(schedules, key=lambda folder: -schedules[folder].join_timeout_s // 60)
+    order = sorted(schedules, key=lambda folder: -_rough_length_s(schedules[folder]))
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(run_and_tell(folder, schedules[folder])) for folder in order]
     return [task.result() for task in tasks]
@@ -135,6 +135,12 @@ def summary(verdicts: Sequence[Verdict | None]) -> str:
         for title, names in tallies.items()
         if names
     )
+
+
+def _rough_length_s(schedule: Schedule) -> int:
+    waits_s = sum(fault.lasts_s + fault.dns_s for fault in schedule.faults)
+    is_played_twice = schedule.max_restarts in (0, 1)
+    return waits_s + 60 * is_played_twice
 
 
 async def _play(folder: Path, program: str) -> None:
