@@ -133,7 +133,7 @@ test-packages:
 test-deploy: $(FRAMEWORKS_STAMP) stacks deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
 	@$(BIN)/python -m pytest tests/deployments $(ARGS)
 
-test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, silent faults, and pools
+test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, silent faults, pools, and distroml-run
 	@$(BIN)/python -m pytest tests/chaos/test_runs.py --capture=no $(ARGS)
 
 check: lint check-types check-dashboard ## the next three targets

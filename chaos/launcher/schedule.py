@@ -233,7 +233,9 @@ def _draw_fault(rng: random.Random, before: Schedule, step: int, is_last: bool) 
             twice=is_kill and rng.random() < 0.25,
         )
     count = 2 if len(slots) > 2 and rng.random() < 0.15 else 1
-    fault = replace(fault, slots=tuple(sorted(rng.sample(slots, count))), lasts_s=_seconds(rng))
+    # The first host has the endpoint, rank 0 and a vote, so its loss has the most consequences.
+    targets = slots[:count] if rng.random() < 0.3 else sorted(rng.sample(slots, count))
+    fault = replace(fault, slots=tuple(targets), lasts_s=_seconds(rng))
     if fault.kind not in LOSSES:
         return fault
     # Without the endpoint, a later successor could not find the run.
@@ -242,7 +244,7 @@ def _draw_fault(rng: random.Random, before: Schedule, step: int, is_last: bool) 
     successor = Successor.SAME_HOST
     if fault.kind is not Kind.LAUNCHER_KILL:
         successor = _weighted(rng, {successor: 1, Successor.SAME_NAME: 2, Successor.NEW_NAME: 2})
-    is_late = successor is not Successor.SAME_HOST and rng.random() < 0.35
+    is_late = successor is not Successor.SAME_HOST and rng.random() < 0.45
     return replace(
         fault,
         successor=successor,
@@ -253,7 +255,7 @@ def _draw_fault(rng: random.Random, before: Schedule, step: int, is_last: bool) 
 
 def _seconds(rng: random.Random) -> int:
     """Draw a duration: mostly below the node timeout of 15 s or just beyond it, and rarely beyond the quorum's of 60 s."""
-    return rng.randint(*_weighted(rng, {(1, 12): 50, (13, 25): 36, (26, 60): 9, (61, 90): 5}))
+    return rng.randint(*_weighted(rng, {(1, 12): 48, (13, 25): 36, (26, 60): 9, (61, 90): 7}))
 
 
 def _weighted(rng: random.Random, weights: Mapping[_T, int]) -> _T:

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from chaos import network
+
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 RUNS = {
@@ -14,6 +16,8 @@ RUNS = {
     "silent-faults": "--seed 2635 --duration 25 --faults health,worker-kill --scripts none",
     "pools": "--seed 56 --duration 20 --faults pool,worker-kill",
 }
+LAUNCHER_SEEDS = "2,34,47,75"
+"""A pair that loses its endpoint, a run that torchrun plays too, an outage with a spare, and a script that starts over."""
 
 
 @pytest.fixture
@@ -39,3 +43,8 @@ def test_known_faults_are_caught(chaos):
 @pytest.mark.parametrize("name", RUNS)
 def test_no_promise_is_broken(chaos, name):
     assert chaos(f"run {RUNS[name]}") == 0
+
+
+@pytest.mark.skipif(bool(network.missing_for_namespaces()), reason="needs network namespaces")
+def test_the_launcher_breaks_no_promise(chaos):
+    assert chaos(f"launcher --seed {LAUNCHER_SEEDS}") == 0
