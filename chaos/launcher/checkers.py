@@ -28,7 +28,7 @@ from chaos.launcher.records import (
     finishers,
     only,
 )
-from chaos.launcher.schedule import AMPLE_RESTARTS, LOSSES, Fault, Kind, Mode, Schedule
+from chaos.launcher.schedule import AMPLE_RESTARTS, LOSSES, Fault, Kind, Mode, Schedule, Successor
 from chaos.launcher.scripts.model import undisturbed
 from chaos.records import Violation
 
@@ -108,14 +108,15 @@ def last_words(run: Run) -> set[OfRank]:
 
 
 def has_lost_its_majority(run: Run) -> bool:
-    """Return whether the last fault silenced what may have been most voters, and enough hosts for a world of their own."""
+    """Return whether the last fault silenced for good what may have been most voters, and enough hosts for a world of their own."""
     strikes = only(Struck, run.history)
     if not strikes:
         return False
     fault, hosts = run.schedule.faults[strikes[-1].fault], strikes[-1].launchers
     voters = hosts if hosts % 2 else hosts - 1
     lost = len(fault.slots)
-    return fault.kind is Kind.POWER_LOSS and 2 * lost > voters and lost >= run.schedule.fewest
+    has_vanished = fault.kind is Kind.POWER_LOSS and fault.successor is Successor.NONE
+    return has_vanished and 2 * lost > voters and lost >= run.schedule.fewest
 
 
 def excuses(run: Run) -> list[str]:

@@ -120,7 +120,7 @@ async def run_all(
 def summary(verdicts: Sequence[Verdict | None]) -> str:
     """Count the verdicts, and what happened in their runs."""
     runs = [verdict.run for verdict in verdicts if verdict]
-    tallies = {
+    tallies: dict[str, Sequence[str]] = {
         "schedules": [verdict.word.lower() if verdict else "not run" for verdict in verdicts],
         "modes": [run.schedule.mode for run in runs],
         "faults": [run.schedule.faults[s.fault].kind for run in runs for s in only(Struck, run.history)],

@@ -216,6 +216,11 @@ def test_only_a_silent_majority_may_end_a_run(
     assert bool(excuses(Run(story.schedule, story.history))) == is_excused
 
 
+def test_a_silent_majority_with_successors_is_no_excuse() -> None:
+    fault = Fault(kind=Kind.POWER_LOSS, step=15, slots=(0,), successor=Successor.NEW_NAME)
+    assert Story(fault, fewest=1).found(torchrun=Story()) == ["finishes"]
+
+
 @pytest.mark.parametrize(
     ("story", "status"),
     [(Story().recover(), HELD), (Story(), BROKEN), (Story(max_restarts=0), NOTHING)],
