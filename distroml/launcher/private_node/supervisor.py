@@ -47,9 +47,8 @@ def main(private: Path) -> None:
     adopt_orphans()
     os.environ[LAUNCHER] = str(private)
     try:
-        with open(
-            0, "rb", buffering=0, closefd=False
-        ) as launcher:  # a buffer would hide lines from poll
+        # Unbuffered, since a buffer would hide lines from poll.
+        with open(0, "rb", buffering=0, closefd=False) as launcher:
             while line := launcher.readline():
                 if not _keep_running(json.loads(line), launcher):
                     break

@@ -32,7 +32,7 @@ from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart,
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.script.inside.line import AMONG_SURVIVORS
-from distroml.runtime.script.progress.timeouts import Watchdog, timed_out
+from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch

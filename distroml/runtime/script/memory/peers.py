@@ -13,7 +13,7 @@ import torch.distributed as c10d
 from torch import Tensor
 
 from distroml.runtime.script.memory.plans import Digest, Move, Seat
-from distroml.runtime.script.progress.timeouts import Watchdog, timed_out
+from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import RendezvousStore

@@ -20,7 +20,7 @@ from distroml.runtime.script.memory.peers import Peers
 from distroml.runtime.script.memory.plans import Label, Seat
 from distroml.runtime.script.memory.snapshots import Snapshots, TooLittleMemory
 from distroml.runtime.script.memory.state.tensors import State, position_in
-from distroml.runtime.script.progress import timeouts
+from distroml.runtime.script.snapshots import timeouts
 from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 

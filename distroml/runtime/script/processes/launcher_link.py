@@ -112,7 +112,7 @@ class LauncherLink:
     def learn_roles(self, roles: Sequence[int], rank: int) -> None:
         """Add the variables that depend on the roles of all ranks to the greeting."""
         variables = of_role(roles, rank)
-        ranks = [replace(one, variables=one.variables | variables) for one in self.greeting.ranks]
+        ranks = [replace(own, variables=own.variables | variables) for own in self.greeting.ranks]
         self.greeting = replace(self.greeting, ranks=ranks)
 
     def starting(self, rank: int, local_rank: int, attempt: int) -> LogFiles:

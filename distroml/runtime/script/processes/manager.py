@@ -74,7 +74,9 @@ class ProcessManager:
         self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
         self._kept_saves: KeptSaves | None = None
         if self.launcher is not None and isinstance(self.folder, ExternalFolder):
-            self._kept_saves = KeptSaves(self.folder.history, self.launcher.streams[2])
+            self._kept_saves = KeptSaves(
+                self.folder.history, self.launcher.streams[2], plan.spec.on_restart
+            )
         lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
         self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 
 import msgspec
 
@@ -28,10 +29,14 @@ class KeptSaves:
 
     Args:
         terminal: the launcher's stderr. The script's own may be redirected.
+        on_restart: the arguments that the user has given for restarts.
     """
 
-    def __init__(self, history: History, terminal: int) -> None:
+    def __init__(self, history: History, terminal: int, on_restart: str = "") -> None:
         self._history, self._terminal = history, terminal
+        self._remark = (
+            on_restart and f" The given --on-restart={shlex.quote(on_restart)} was not enough."
+        )
         self._waiting: list[str] = []
 
     def variables(self, run: str, start: int) -> dict[str, str]:
@@ -52,7 +57,7 @@ class KeptSaves:
             case StartsOver(began_ns=began_ns, is_over=is_over):
                 self._history.started(began_ns, is_over=is_over)
             case Notice(text=text, is_due=is_due):
-                self._waiting = [*self._waiting, text][:MAX_WAITING_NOTICES]
+                self._waiting = [*self._waiting, text + self._remark][:MAX_WAITING_NOTICES]
                 if is_due:
                     self._print()
             case NoticeIsDue(is_due=True):

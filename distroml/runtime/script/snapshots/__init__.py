@@ -2,5 +2,5 @@
 
 ``models``, ``optimizers`` and ``randomness`` read and restore those kinds of state. ``pickling`` separates any other
 value from its tensors, ``plain_bytes`` encodes values that are compared as bytes, ``digests`` hashes tensors, and
-``memory`` copies them to the host.
+``memory`` copies them to the host. ``timeouts`` bounds the waits for other ranks.
 """
