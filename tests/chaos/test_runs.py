@@ -16,7 +16,7 @@ RUNS = {
     "silent-faults": "--seed 2635 --duration 25 --faults health,worker-kill --scripts none",
     "pools": "--seed 56 --duration 20 --faults pool,worker-kill",
 }
-LAUNCHER_SEEDS = "2,34,47,75"
+LAUNCHER_SEEDS = "2,56,47,75"
 """A pair that loses its endpoint, a run that torchrun plays too, an outage with a spare, and a script that starts over."""
 
 
