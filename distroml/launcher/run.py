@@ -90,7 +90,7 @@ class Run:
         self._ranks.has_news.set()
 
     def restart_node(self, settings: Mapping[str, Any]) -> None:
-        self._node.run_with({**self._settings, **settings})
+        self._node.move_to({**self._settings, **settings})
 
     def suspend_ranks(self, is_suspended: bool) -> None:
         self._suspension.apply(self._ranks.running(), is_suspended=is_suspended)

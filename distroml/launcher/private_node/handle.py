@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -70,10 +70,19 @@ class PrivateNode:
             ) from None
         self.token_file.touch(0o600)
         self.token_file.write_text(f"{token}\n")
-        self.run_with(settings)
+        self._send(settings)
 
-    def run_with(self, settings: Mapping[str, Any]) -> None:
-        """Replace the node by one with these settings, which keeps its workers and its API's address."""
+    def move_to(self, settings: Mapping[str, Any]) -> None:
+        """Replace the node by one in another cluster, which keeps its workers and its API's address.
+
+        Return once the old node is gone, so that no later answer of the API is about the old cluster.
+        """
+        from distroml.runtime.agent.identity import belongs_to  # imported late: few runs get here
+
+        self._send(settings)
+        self._await(lambda: belongs_to(self.directory / "node", settings["cluster_id"]))
+
+    def _send(self, settings: Mapping[str, Any]) -> None:
         defaults = {
             "data_dir": self.directory / "node",
             "http": self.url.removeprefix("http://"),
@@ -91,13 +100,18 @@ class PrivateNode:
 
     def await_api(self) -> None:
         """Return once the API accepts connections, or raise ``Unavailable``."""
+        self._await(self._accepts_connections)
+
+    def _accepts_connections(self) -> bool:
+        with contextlib.suppress(OSError), socket.create_connection(self._port.getsockname(), 1):
+            return True
+        return False
+
+    def _await(self, has_started: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline_s:
             self.check()
-            with (
-                contextlib.suppress(OSError),
-                socket.create_connection(self._port.getsockname(), 1),
-            ):
+            if has_started():
                 return
             time.sleep(POLL_S)
         raise Unavailable(f"this host's node has not started within {START_TIMEOUT_S:.0f} s.")
