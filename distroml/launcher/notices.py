@@ -40,7 +40,7 @@ class Notices:
         """Return the messages about a job's recoveries, waits and stalls that have not been reported yet."""
         if not self._has_seen_job:  # a host that joins late skips recoveries that are already over
             self._has_seen_job = True
-            past = [incident for incident in incidents if incident["first_step_at"] is not None]
+            past = [incident for incident in incidents if _is_over(incident, job)]
             self._said.update(key for key, _ in _recoveries(job, past))
         notices = (
             *_recoveries(job, incidents),
@@ -91,6 +91,15 @@ class Notices:
                 else ", and --hang-limit restarts a run that hangs"
             )
             yield position, text + advice
+
+
+def _is_over(incident: IncidentView, job: JobView) -> bool:
+    """Return whether a recovery has ended. That of a script without steps is known to have only once another follows."""
+    following = incident["next_generation"]
+    is_followed = following is not None and (
+        following < job["generation"] or job["status"] == "RECOVERING"
+    )
+    return is_followed or incident["first_step_at"] is not None
 
 
 def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tuple[object, str]]:

@@ -56,3 +56,12 @@ def test_a_script_that_cannot_recover_in_place_is_reported():
 def test_only_a_lasting_suspension_is_reported():
     notices, seen = Notices(), {0: [7], 1: [], 10: [7], 20: [7], 30: [7]}
     assert [at_s for at_s, pids in seen.items() if notices.about_suspended(pids, at_s)] == [20]
+
+
+def test_a_late_host_skips_the_earlier_recoveries_of_a_script_without_steps():
+    incidents = [
+        {"number": n, "next_generation": n + 1, "reason": f"kill {n}", "first_step_at": None}
+        for n in (1, 2)
+    ]
+    job = JOB | {"generation": 3, "incidents": 2}
+    assert Notices().about(job, incidents, 0) == ["recovering from kill 2"]
