@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -32,9 +32,12 @@ class RendezvousState:
 
     Args:
         former: an earlier run at this endpoint, which may still be active.
+        hints: further launchers that may belong to such a run. Their silence holds nothing up.
     """
 
-    def __init__(self, options: Options, status: Status, former: Run | None) -> None:
+    def __init__(
+        self, options: Options, status: Status, former: Run | None, hints: Sequence[Peer] = ()
+    ) -> None:
         self.options = options
         self.status = status
         self.waits_for = f"the rendezvous at {options.endpoint}"
@@ -43,7 +46,7 @@ class RendezvousState:
         """The reason this launcher cannot join or stay, or an empty string."""
         self.is_endpoint_taken = False
         """Whether the error is that the endpoint belongs to another job or program."""
-        self._former = former
+        self._former, self._hints = former, hints
         self._roster = Roster(options.expiry_s)
         self._opened_s = math.inf
         self._gone: set[str] = set()
@@ -58,6 +61,8 @@ class RendezvousState:
         """Return the launchers that this one has to call, apart from the endpoint."""
         run = self.status.run or self._former
         peers = list(run.voters if run else ())
+        if self.status.run is None:
+            peers += self._hints
         if run and self.votes:
             peers += [peer for peer in run.abandoned if peer.name not in self._gone]
         if not self.status.has_quorum:

@@ -19,7 +19,7 @@ from distroml.launcher.rendezvous import network
 from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.member import POLL_S, Displaced, Member
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
-from distroml.launcher.rendezvous.notes import VoterCache, cache_directory
+from distroml.launcher.rendezvous.notes import Notes
 from distroml.launcher.rendezvous.options import Options, options_of
 from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.transport.keys import Access, access_of
@@ -50,7 +50,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
         raise NoRendezvous(error.detail) from None
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
-    voter_cache = VoterCache(cache_directory(host.environ), options)
+    notes = Notes(host.environ, options)
     lost = after if isinstance(after, Displaced) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
@@ -72,7 +72,8 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             command=command_of([line.script, *line.script_args], peer.host, access.key),
             lost_job=lost.lost_job if lost else "",
         )
-        knowledge = RendezvousState(options, status, lost.run if lost else voter_cache.read())
+        former = lost.run if lost else notes.voters.read()
+        knowledge = RendezvousState(options, status, former, notes.contacts.read())
         calls = stack.enter_context(
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
@@ -83,7 +84,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             access.admin_token(run.job_key),
             options,
             calls,
-            voter_cache,
+            notes,
             stack.pop_all(),
         )
     if options.most > 1:

@@ -13,7 +13,7 @@ from distroml.launcher.cluster import Cluster, Ended, LocalHost, RendezvousResta
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.rendezvous.knowledge import Quorum
 from distroml.launcher.rendezvous.messages import End, Run, Status
-from distroml.launcher.rendezvous.notes import VoterCache
+from distroml.launcher.rendezvous.notes import Notes
 from distroml.launcher.rendezvous.options import RUN_ID, Options
 from distroml.launcher.rendezvous.revival import shortage, silence
 from distroml.launcher.rendezvous.roster import named
@@ -56,13 +56,13 @@ class Member(Cluster):
         token: str,
         options: Options,
         calls: StatusExchange,
-        note: VoterCache,
+        notes: Notes,
         held: contextlib.ExitStack,
     ) -> None:
         status = calls.status
         super().__init__(run_id=options.terms[RUN_ID], settings=settings_for(status), token=token)
         self._name, self._settings_for = status.peer.name, settings_for
-        self._options, self._calls, self._note, self._held = options, calls, note, held
+        self._options, self._calls, self._notes, self._held = options, calls, notes, held
         self._node_run = status.run
         """The run whose cluster the local node belongs to."""
         self._nodes: list[NodeView] = []
@@ -121,7 +121,7 @@ class Member(Cluster):
         self._next_look_s = time.monotonic() + self._options.pause_s * (2 if job else 0.5)
         self._refresh(client)
         self._check_lease()
-        self._note.keep(self._calls.status)
+        self._notes.keep(self._calls.status)
         if not self._nodes:
             self._wait_for_quorum()
             return
@@ -151,8 +151,9 @@ class Member(Cluster):
 
     def close(self) -> None:
         with self._held:
-            if end := self._calls.status.end:
-                self._announce(end)
+            self._notes.close(self._calls.status)
+            if self._calls.status.end:
+                self._announce_end()
 
     def _run(self) -> Run:
         run = self._calls.status.run
@@ -328,10 +329,8 @@ class Member(Cluster):
             say(f"{len(alive)} hosts take part, and the run can lose any one host")
         self._is_spare, self._is_safe = is_spare, is_safe
 
-    def _announce(self, end: End) -> None:
+    def _announce_end(self) -> None:
         """Wait, up to ``close_timeout``, until the launchers that rely on this one know that the run has finished."""
-        if not end.successor:
-            self._note.remove()
         wait = Wait(self._options.close_timeout_s, "close_timeout")
         while True:
             with self._calls.knowledge() as state:

@@ -1,6 +1,6 @@
-"""An on-disk cache of a run's voter addresses, so that a launcher can find the run while the endpoint is down.
+"""The files through which a new launcher finds a run while the endpoint is down, or its name resolves late.
 
-The cache is only a hint about whom to contact, so disk errors are ignored.
+They are only hints about whom to contact, so disk errors are ignored.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import os
 import socket
+import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,13 +20,14 @@ from msgspec.structs import replace
 
 from distroml.common.files import make_directory, write_durably
 from distroml.errors import UNDECODABLE
-from distroml.launcher.rendezvous.messages import Run, Status
+from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.options import RUN_ID, Options
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
 
 RENEW_S: Final = 3600.0
 KEEP_S: Final = 24 * RENEW_S
+CHECK_S: Final = 2.0
 
 
 def cache_directory(environ: Mapping[str, str]) -> Path:
@@ -37,11 +39,7 @@ class VoterCache:
     """The file that caches the latest run, with its voters, for one endpoint and ``--rdzv-id``."""
 
     def __init__(self, directory: Path, options: Options) -> None:
-        # Hosts may share the directory, and a loopback endpoint is a different one on each host.
-        host = options.endpoint.host
-        where = socket.gethostname() if is_loopback(host) or is_wildcard(host) else ""
-        name = hashlib.sha256(os.fsencode(f"{where} {options.endpoint} {options.terms[RUN_ID]}"))
-        self._path = directory / f"{name.hexdigest()[:32]}.voters"
+        self._path = directory / f"{_name_of(options)}.voters"
         self._written: Run | None = None
         self._written_s = 0.0
 
@@ -76,3 +74,77 @@ class VoterCache:
     def remove(self) -> None:
         with contextlib.suppress(OSError):
             self._path.unlink()
+
+
+class ContactFile:
+    """The file in the working directory that names some of a run's launchers.
+
+    Hosts that share their saves need not share a home, and a second run would overwrite those saves. Only a run that
+    can do without one of its hosts has this file, since no other can exist twice.
+    """
+
+    def __init__(self, directory: Path, options: Options) -> None:
+        self._path = directory / f".distroml-run-{_name_of(options)[:12]}"
+        self._fewest = options.fewest
+        self._writer: threading.Thread | None = None
+        self._next_s = 0.0
+
+    def read(self) -> tuple[Peer, ...]:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=tuple[Peer, ...])
+        except (OSError, *UNDECODABLE):
+            return ()
+
+    def keep(self, member: Status) -> None:
+        """Write the voters and this member to the file, unless it already names them."""
+        run = member.run
+        if run is None or run.size <= self._fewest or time.monotonic() < self._next_s:
+            return
+        # In a pair, the host without the vote writes, so that the file names both.
+        is_its_turn = (member.peer in run.voters) == (run.size > 2)
+        if not (is_its_turn if member.has_quorum else member.heir == member.peer):
+            return
+        if self._writer is None or not self._writer.is_alive():
+            # An outage can block a network file system, while this host has to suspend its ranks.
+            peers = tuple(dict.fromkeys((*run.voters, member.peer)))
+            self._writer = threading.Thread(target=self._write, args=(peers,), daemon=True)
+            self._writer.start()
+            self._next_s = time.monotonic() + CHECK_S
+
+    def remove(self) -> None:
+        """Delete the file. If the run goes on, another member writes it again."""
+        if self._writer is not None:
+            self._writer.join(CHECK_S)
+        with contextlib.suppress(OSError):
+            self._path.unlink()
+
+    def _write(self, peers: tuple[Peer, ...]) -> None:
+        if not set(peers) <= set(self.read()):
+            with contextlib.suppress(OSError):
+                write_durably(self._path, msgspec.json.encode(peers), mode=0o600, overwrite=True)
+
+
+def _name_of(options: Options) -> str:
+    # Hosts may share a directory, and a loopback endpoint is a different one on each host.
+    host = options.endpoint.host
+    where = socket.gethostname() if is_loopback(host) or is_wildcard(host) else ""
+    name = hashlib.sha256(os.fsencode(f"{where} {options.endpoint} {options.terms[RUN_ID]}"))
+    return name.hexdigest()[:32]
+
+
+class Notes:
+    """Both files of one launcher."""
+
+    def __init__(self, environ: Mapping[str, str], options: Options) -> None:
+        self.voters = VoterCache(cache_directory(environ), options)
+        self.contacts = ContactFile(Path.cwd(), options)
+
+    def keep(self, member: Status) -> None:
+        self.contacts.keep(member)
+        self.voters.keep(member)
+
+    def close(self, member: Status) -> None:
+        """Delete what no other launcher needs, now that this one leaves its run."""
+        if member.end and not member.end.successor:
+            self.voters.remove()
+        self.contacts.remove()

@@ -3,15 +3,17 @@
 import functools
 
 import pytest
+from msgspec.structs import replace
 
 from distroml.errors import ConfigError
 from distroml.launcher.rendezvous.knowledge import Quorum, RendezvousState
 from distroml.launcher.rendezvous.messages import End, Peer, Status
-from distroml.launcher.rendezvous.notes import VoterCache
+from distroml.launcher.rendezvous.notes import ContactFile, VoterCache
 from distroml.launcher.rendezvous.options import options_of
 from distroml.launcher.rendezvous.uniqueness import command_of, common_to, differing_word
 from distroml.launcher.rendezvous.voters import before_leaving, next_change
 from distroml.spec.frameworks.torchrun import parse
+from tests.launcher.launches import until
 
 C10D = "--rdzv-backend c10d --rdzv-endpoint a --nnodes"
 
@@ -200,6 +202,24 @@ def test_hosts_share_a_note_only_if_they_mean_the_same_endpoint(
     VoterCache(tmp_path, given).keep(member)
     monkeypatch.setattr("socket.gethostname", lambda: "another-host")
     assert VoterCache(tmp_path, given).read() == (member.run if is_shared else None)
+
+
+@pytest.mark.parametrize(("nnodes", "named"), [("1:2", "ab"), ("2", "")])
+def test_the_working_directory_leads_to_a_run_that_could_exist_twice(tmp_path, nnodes, named):
+    members = running("ab", f"{C10D} {nnodes}", voters="a")
+    files = [ContactFile(tmp_path, member.options) for member in members]
+    for file, member in zip(files, members, strict=True):
+        file.keep(member.status)
+    until(lambda: not named or files[0].read())
+    new = RendezvousState(
+        members[0].options,
+        replace(members[0].status, peer=Peer(name="c", host="c", ranks=1), run=None),
+        None,
+        files[0].read(),
+    )
+    assert "".join(peer.name for peer in new.contacts(0)) == named
+    files[1].remove()
+    assert not list(tmp_path.iterdir())
 
 
 def test_the_end_reaches_members_but_not_the_next_command():
