@@ -1,7 +1,6 @@
 """The checkers of ``distroml-run``: pure functions of a schedule and of the histories that it produced.
 
-Two limits are inherent in a run without an outside arbiter, and are excused by name: see ``second_run`` and
-``has_lost_its_majority``.
+One limit is inherent in a run without an outside arbiter, and is excused by name: see ``has_lost_its_majority``.
 """
 
 from __future__ import annotations
@@ -28,13 +27,11 @@ from chaos.launcher.records import (
     finishers,
     only,
 )
-from chaos.launcher.schedule import AMPLE_RESTARTS, LOSSES, Fault, Kind, Mode, Schedule, Successor
+from chaos.launcher.schedule import AMPLE_RESTARTS, Fault, Kind, Mode, Schedule, Successor
 from chaos.launcher.scripts.model import undisturbed
 from chaos.records import Violation
 
 COUNTS = "counts"
-CONTACT_S = 10.0
-"""The time in which a second run must end, once the others can reach its endpoint."""
 REPEATED_STEPS = {Mode.STEPS: 2, Mode.IN_PLACE: 1}
 """How many steps the modes that keep their state in memory promise to repeat at most."""
 _WARNINGS = ("a failure would", "a failure now would", "does not recover in place")
@@ -63,30 +60,6 @@ class Run(Struct, frozen=True):
 
 
 # --- what is excused --------------------------------------------------------------------------------------------
-
-
-def second_run(run: Run) -> set[OfRank]:
-    """Return the testimony of a run that a new endpoint started while nobody could reach it.
-
-    That takes late DNS, no shared home, and new hosts that are enough for a world. The run must end soon after contact.
-    """
-    excused: set[OfRank] = set()
-    for fault, strike in run.struck(*LOSSES):
-        is_hidden = 0 in fault.slots and fault.dns_s and not run.schedule.shared_home
-        if not is_hidden or len(fault.slots) < run.schedule.fewest:
-            continue
-        new, contact_s = fault.successors(strike.fault), run.healed_s(strike)
-        processes = {
-            start.process
-            for start in only(Started, run.history)
-            if start.machine in new and start.at_s < contact_s + CONTACT_S and not start.restarts
-        }
-        excused |= {
-            record
-            for record in only(OfRank, run.history)
-            if record.process in processes and record.at_s < contact_s + CONTACT_S
-        }
-    return excused
 
 
 def last_words(run: Run) -> set[OfRank]:
@@ -121,13 +94,9 @@ def has_lost_its_majority(run: Run) -> bool:
 
 def excuses(run: Run) -> list[str]:
     """Name the inherent limits that a run has met."""
-    met = {
-        "a new endpoint that nobody could reach started a second run": second_run(run),
-        "a majority that could train by itself vanished without a packet": (
-            not run.has_finished and has_lost_its_majority(run)
-        ),
-    }
-    return [name for name, has_met in met.items() if has_met]
+    if run.has_finished or not has_lost_its_majority(run):
+        return []
+    return ["a majority that could train by itself vanished without a packet"]
 
 
 # --- the checkers -----------------------------------------------------------------------------------------------
@@ -135,7 +104,7 @@ def excuses(run: Run) -> list[str]:
 
 def one_rank_zero(run: Run) -> Iterator[str]:
     """No rank 0 takes a step or saves once a later rank 0 has."""
-    excused = second_run(run) | last_words(run)
+    excused = last_words(run)
     order: list[tuple[str, int]] = []
     for record in only(OfRank, run.history):
         if record.rank or record in excused or not isinstance(record, Stepped | Saved):
@@ -151,11 +120,9 @@ def one_rank_zero(run: Run) -> Iterator[str]:
 
 def saves_kept(run: Run) -> Iterator[str]:
     """A script that resumes finds the newest save. That of a script that does not stays below the working folder."""
-    excused = second_run(run) | last_words(run)
+    excused = last_words(run)
     newest = 0
-    loads = (
-        run.schedule.mode is Mode.RESUMES
-    )  # torch's modes may get their state from memory instead
+    loads = run.schedule.mode is Mode.RESUMES  # the others may get their state from memory
     for record in run.history:
         if isinstance(record, Saved):
             newest = min(newest, record.step) if record in excused else max(newest, record.step)
@@ -177,7 +144,7 @@ def protection(run: Run) -> Iterator[str]:
     """
     if (allowed := REPEATED_STEPS.get(run.schedule.mode)) is None:
         return
-    excused = second_run(run) | last_words(run)
+    excused = last_words(run)
     latest: dict[int, Stepped] = {}
     processes: set[tuple[str, int]] = set()
     saved, has_warned, is_covered = 0, False, True

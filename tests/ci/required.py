@@ -11,6 +11,7 @@ _LAST = rf"\[(\d+-)?{LAST.commit}]"
 _PROGRAMS = r"programs/test_programs.py::test_program_recovers_in_place\w+"
 REQUIRED = {
     "a chaos run": r"chaos/test_runs.py::\w+\[fixed-seed]",
+    "the simulated launchers": "sim/launchers/test_seeds.py::test_random_faults",
     "chaos with distroml-run": "chaos/test_runs.py::test_the_launcher",
     "the last release's archive": rf"compat/test_stored_data.py::test_(?!two_elastic|checkpoints_of_frameworks)\w+{_LAST}",
     "the last release's log": rf"consensus/test_levels.py::\w+{_LAST}",

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.__main__ import BROKEN, HELD, NOTHING, main
 from chaos.launcher import folders, records
-from chaos.launcher.checkers import CONTACT_S, Run, excuses, judge
+from chaos.launcher.checkers import Run, excuses, judge
 from chaos.launcher.schedule import OURS, Fault, Kind, Mode, Schedule, Successor
 from chaos.launcher.scripts.model import gradient, undisturbed
 
@@ -175,26 +175,11 @@ def test_a_paused_host_may_end_its_step(kind: Kind, last: int, found: list[str])
     assert story.finish(2, 31, "m2 m1").found() == found
 
 
-@pytest.mark.parametrize(
-    ("dns_s", "line", "after_contact_s", "is_excused"),
-    [
-        (9, {}, 1, True),
-        (9, {}, CONTACT_S + 1, False),
-        (0, {}, 1, False),
-        (9, {"shared_home": True}, 1, False),
-        (9, {"fewest": 2}, 1, False),
-    ],
-)
-def test_only_an_unreachable_endpoint_may_start_a_second_run(
-    dns_s: int, line: dict[str, Any], after_contact_s: float, is_excused: bool
-) -> None:
-    fault = Fault(
-        kind=Kind.HOST_KILL, step=15, slots=(0,), successor=Successor.NEW_NAME, dns_s=dns_s
-    )
-    story = Story(fault, **{"fewest": 1} | line).start(2, 10, "m1").train(2, 11, 25, "m1")
-    story.start(3, 0, "m0f0", restarts=0).train(3, 1, 10, "m0f0").heal().wait(after_contact_s)
-    story.train(3, 11, 11, "m0f0").finish(2, 26, "m1")
-    assert ("one_rank_zero" not in story.found()) == (story.found() == []) == is_excused
+def test_late_dns_excuses_no_second_run() -> None:
+    fault = Fault(kind=Kind.HOST_KILL, step=15, slots=(0,), successor=Successor.NEW_NAME, dns_s=9)
+    story = Story(fault, fewest=1).start(2, 10, "m1").train(2, 11, 25, "m1")
+    story.start(3, 0, "m0f0", restarts=0).train(3, 1, 10, "m0f0").heal().finish(2, 26, "m1")
+    assert "one_rank_zero" in story.found()
 
 
 @pytest.mark.parametrize(
