@@ -68,6 +68,9 @@ class LocalHost(Protocol):
     def suspend_ranks(self, is_suspended: bool) -> None:
         """Suspend the ranks, or resume those that were suspended."""
 
+    def note_silence(self) -> None:
+        """Let the ranks know that another host with ranks is silent now."""
+
 
 @dataclass(kw_only=True)
 class Cluster:

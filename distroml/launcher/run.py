@@ -24,6 +24,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
+from distroml.runtime.script.inside.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
@@ -94,6 +95,10 @@ class Run:
 
     def suspend_ranks(self, is_suspended: bool) -> None:
         self._suspension.apply(self._ranks.running(), is_suspended=is_suspended)
+
+    def note_silence(self) -> None:
+        with contextlib.suppress(OSError):
+            (self._host.directory / SILENCE).touch()
 
     def close(self) -> None:
         self._ranks.close()

@@ -1,6 +1,13 @@
 """Under ``distroml-run`` the script's own timeouts end a hang in every mode, and nothing else."""
 
+import os
+import signal
+
 import pytest
+
+from distroml.common.host.process_tree import descendants_of
+from tests.launcher.launches import until
+from tests.launcher.rendezvous.copies import kill_tree
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +85,27 @@ def test_neither_a_slow_replacement_nor_work_after_the_training_is_a_hang(launch
     run = launch(f"{LINE} --in-place script.py {mishaps}", IN_PLACE, env={"HOW": "world"})
     run.exits(0)
     assert sorted(run.out.splitlines()) == ["done in attempt 0", "done in attempt 1"]
+
+
+def test_a_timeout_that_a_silent_host_explains_costs_no_survivor(launch, port, tmp_path):
+    script = IN_PLACE.replace("seconds=5", "seconds=15").replace("dies@3", "script.py")
+    env = {"HOW": "changed", "XDG_CACHE_HOME": str(tmp_path)}
+
+    def start(rank, mishap=""):
+        line = f"--nnodes 2 --node-rank {rank} --master-port {port} --no-standby --in-place"
+        return launch(
+            f"{line} script.py", script.replace("sys.argv[1:]", repr(mishap.split())), env=env
+        )
+
+    first, second = start(0), start(1, "hangs@3")
+    until((second.folder / "hangs@3").exists)
+    for pid in (second.process.pid, *descendants_of(second.process.pid)):
+        os.kill(pid, signal.SIGSTOP)
+    until(lambda: "recovering from" in first.err)
+    kill_tree(second.process.pid)
+    start(1).exits(0)
+    first.exits(0)
+    assert "done in attempt 0" in first.out
 
 
 @pytest.mark.parametrize("place", ["3", "setup"])

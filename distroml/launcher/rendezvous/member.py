@@ -31,6 +31,8 @@ CATCH_UP_S: Final = 3.0
 HAND_OVER_S: Final = 5.0
 PLACEMENT_S: Final = 600.0
 """The least time for which a job with enough hosts may wait, as it does while a GPU is probed."""
+SILENT_S, DIRECT_NODES = 5.0, 16
+"""The age at which a host's report is overdue, and the size above which reports are relayed less often."""
 _WAITING: Final = ("QUEUED", "RECOVERING")
 _DROPPED_OUT: Final = ("FAILED", "EXITED", "PARKED")
 
@@ -76,7 +78,7 @@ class Member(Cluster):
         self._for_quorum = Wait(options.quorum_timeout_s, "read_timeout")
         self._for_hosts = Wait(options.join_timeout_s, "join_timeout")
         self._for_placement = Wait(max(options.join_timeout_s, PLACEMENT_S), "join_timeout")
-        self._for_node = Wait(CATCH_UP_S)
+        self._for_node, self._for_leader = Wait(CATCH_UP_S), Wait(CATCH_UP_S)
         self._for_revival = Wait(options.expiry_s + CATCH_UP_S)
 
     def attach(self, local: LocalHost) -> None:
@@ -121,6 +123,8 @@ class Member(Cluster):
         self._next_look_s = time.monotonic() + self._options.pause_s * (2 if job else 0.5)
         self._refresh(client)
         self._check_lease()
+        if self._misses_a_host():
+            self._local.note_silence()
         self._notes.keep(self._calls.status)
         if not self._nodes:
             self._wait_for_quorum()
@@ -246,6 +250,21 @@ class Member(Cluster):
         elif not must_suspend and not is_replaced:
             self._is_suspended = False
         self._local.suspend_ranks(self._is_suspended)
+
+    def _misses_a_host(self) -> bool:
+        """Return whether a host with ranks has been silent for longer than an election or a relay of reports takes."""
+        if not self._nodes:
+            return bool(self._for_leader.overdue("a leader", quietly=True))
+        self._for_leader.reset()
+        limit_s, working = (
+            SILENT_S * (1 if len(self._nodes) <= DIRECT_NODES else 2),
+            self._working(),
+        )
+        return any(
+            node["status"] == "LOST" or (node["heartbeat_age_s"] or 0) > limit_s
+            for node in self._nodes
+            if node["name"] in working
+        )
 
     def _wait_for_quorum(self) -> None:
         with self._calls.knowledge() as state:

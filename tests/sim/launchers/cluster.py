@@ -100,6 +100,7 @@ class Api:
                     "leader": name == cluster.leader,
                     "self": name == self._launcher.name,
                     "slots": 1,
+                    "heartbeat_age_s": None,
                 }
                 for name in cluster.heard_s
             ]

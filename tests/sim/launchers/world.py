@@ -85,6 +85,9 @@ class Launcher:
     def wake(self):
         """Do nothing, since the member is checked in every tick."""
 
+    def note_silence(self):
+        """Do nothing, since the ranks have no timeouts."""
+
     def suspend_ranks(self, is_suspended):
         self.is_suspended = is_suspended
 

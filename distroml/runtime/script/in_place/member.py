@@ -32,7 +32,7 @@ from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart,
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.script.inside.line import AMONG_SURVIVORS
-from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out
+from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
@@ -134,13 +134,21 @@ class Member:
     def within(self, timeout_s: float | None, awaited: str) -> AbstractContextManager[None]:
         """Return a context that restarts all ranks if it lasts longer than the script's ``timeout_s``.
 
-        Raising an error instead would replace this rank, and keep the hung one as a survivor.
+        Raising an error instead would replace this rank, and keep the hung one as a survivor. If a silent host
+        explains the wait, nobody hangs, so the ranks only leave their generation and keep their state.
         """
         if timeout_s is not None and self._common_step <= self._resumed_step:
             timeout_s += CATCH_UP_LIMIT_S  # a new process may still compile what it did not replay
-        return self._watchdog.limit(
-            timeout_s, lambda: self._restart(timed_out(timeout_s or 0.0, awaited))
-        )
+        began_s = time.time()
+
+        def expire() -> None:
+            reason = timed_out(timeout_s or 0.0, awaited)
+            if self._is_open and was_host_silent(began_s):
+                self.group.abort(reason)
+            else:
+                self._restart(reason)
+
+        return self._watchdog.limit(timeout_s, expire)
 
     def restored(self, step: int) -> None:
         """Report that this rank has its state and resumes at ``step``."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from distroml.runtime.script.inside.line import LAUNCHER
+from distroml.runtime.script.inside.line import LAUNCHER, SILENCE
 
 POLL_S: Final = 0.2
 _TIMED_OUT: Final = "Timed out waiting"
@@ -49,6 +49,14 @@ class Watchdog:
 
 def are_applied() -> bool:
     return LAUNCHER in os.environ
+
+
+def was_host_silent(since_s: float) -> bool:
+    """Return whether the launcher has missed another host since the Unix time ``since_s``."""
+    try:
+        return os.stat(os.path.join(os.environ[LAUNCHER], SILENCE)).st_mtime >= since_s
+    except OSError:
+        return False
 
 
 def is_timeout(error: str) -> bool:
