@@ -31,9 +31,12 @@ CATCH_UP_S: Final = 3.0
 HAND_OVER_S: Final = 5.0
 PLACEMENT_S: Final = 600.0
 """The least time for which a job with enough hosts may wait, as it does while a GPU is probed."""
+OUTAGE_S: Final = 900.0
+"""The least time for which running ranks may wait for a silent host. TCP gives up after about as long."""
 SILENT_S, DIRECT_NODES = 5.0, 16
 """The age at which a host's report is overdue, and the size above which reports are relayed less often."""
 _WAITING: Final = ("QUEUED", "RECOVERING")
+_AT_WORK: Final = ("CONNECTING", "RESTORING", "TRAINING")
 _DROPPED_OUT: Final = ("FAILED", "EXITED", "PARKED")
 
 
@@ -77,6 +80,7 @@ class Member(Cluster):
         self._had_quorum = self._is_spare = self._is_safe = self._is_suspended = False
         self._for_quorum = Wait(options.quorum_timeout_s, "read_timeout")
         self._for_hosts = Wait(options.join_timeout_s, "join_timeout")
+        self._for_outage = Wait(max(options.join_timeout_s, OUTAGE_S), "join_timeout")
         self._for_placement = Wait(max(options.join_timeout_s, PLACEMENT_S), "join_timeout")
         self._for_node, self._for_leader = Wait(CATCH_UP_S), Wait(CATCH_UP_S)
         self._for_revival = Wait(options.expiry_s + CATCH_UP_S)
@@ -169,12 +173,9 @@ class Member(Cluster):
 
     def _working(self) -> set[str]:
         """Return the nodes that have ranks in the job's current generation."""
-        is_placed = self._job is not None and self._job["status"] not in _WAITING
-        return (
-            {worker["node"] for worker in self._job["workers"]}
-            if self._job and is_placed
-            else set()
-        )
+        if self._job is None or self._job["status"] in _WAITING:
+            return set()
+        return {worker["node"] for worker in self._job["workers"]}
 
     def _may_restart(self) -> bool:
         limit = self._options.max_restarts
@@ -207,12 +208,8 @@ class Member(Cluster):
 
     def _check_other_launchers(self) -> None:
         with self._calls.knowledge() as state:
-            status, error, is_majority_gone, gone = (
-                state.status,
-                state.error,
-                state.is_majority_gone,
-                state.gone,
-            )
+            status, error = state.status, state.error
+            is_majority_gone, gone = state.is_majority_gone, state.gone
         end, run = status.end, self._run()
         if end and end.successor:
             is_same_job = end.successor.job_key == run.job_key and status.generation is not None
@@ -236,7 +233,7 @@ class Member(Cluster):
         say(f"the run has lost its quorum, and goes on from the state on {heir}")
         self._node_run, self._nodes = status.run, []
         self._local.restart_node(self._settings_for(status))
-        for wait in (self._for_quorum, self._for_hosts, self._for_revival):
+        for wait in (self._for_quorum, self._for_hosts, self._for_outage, self._for_revival):
             wait.reset()
 
     def _check_lease(self) -> None:
@@ -256,10 +253,8 @@ class Member(Cluster):
         if not self._nodes:
             return bool(self._for_leader.overdue("a leader", quietly=True))
         self._for_leader.reset()
-        limit_s, working = (
-            SILENT_S * (1 if len(self._nodes) <= DIRECT_NODES else 2),
-            self._working(),
-        )
+        limit_s = SILENT_S * (1 if len(self._nodes) <= DIRECT_NODES else 2)
+        working = self._working()
         return any(
             node["status"] == "LOST" or (node["heartbeat_age_s"] or 0) > limit_s
             for node in self._nodes
@@ -270,10 +265,8 @@ class Member(Cluster):
         with self._calls.knowledge() as state:
             what, gone, is_majority_gone = state.waits_for, state.gone, state.is_majority_gone
             is_left_out = state.others_have_quorum(time.monotonic())
-            is_founder = (
-                state.status.peer in state.status.run.founders if state.status.run else False
-            )
         if self._job is None or is_left_out:
+            is_founder = self._calls.status.peer in self._run().founders
             self._wait_for_node(lacks_founder=bool(gone) and is_founder)
             return
         self._for_quorum.reset()
@@ -283,8 +276,21 @@ class Member(Cluster):
             limit = self._options.max_restarts
             why = f"The run has lost a host, and --max-restarts {limit} allows no further restart."
             raise Ended(FAILED_EXIT, why)
-        if why := self._for_hosts.overdue(what):
+        if why := self._wait_for_hosts(what, are_gone=is_majority_gone):
             raise Ended(FAILED_EXIT, why)
+
+    def _wait_for_hosts(self, what: str, *, are_gone: bool = False) -> str:
+        """Return the reason to give up on missing hosts, if it is time.
+
+        As under torchrun, a short ``join_timeout`` does not end ranks that are willing to outwait an outage.
+        """
+        present = self._alive() | {self._name}
+        workers = self._job["workers"] if self._job and self._working() else []
+        ranks_wait = any(w["node"] in present and w["phase"] in _AT_WORK for w in workers)
+        is_patient = ranks_wait and not (are_gone or self._is_suspended)
+        after_join_timeout = self._for_hosts.overdue(what, quietly=is_patient)
+        after_outage = self._for_outage.overdue(what, quietly=not is_patient)
+        return after_outage if is_patient else after_join_timeout
 
     def _wait_for_node(self, *, lacks_founder: bool) -> None:
         """Wait for this host's node to reach a cluster that is new, or that has a quorum without it."""
@@ -306,15 +312,16 @@ class Member(Cluster):
     def _check_hosts(self, job: JobView) -> None:
         if missing := self._missing_hosts(job):
             self._for_placement.reset()
-            why = self._for_hosts.overdue(missing)
+            why = self._wait_for_hosts(missing)
         elif job["status"] in _WAITING:
             self._for_hosts.reset()
+            self._for_outage.reset()
             why = self._for_placement.overdue(
                 f"the job to be placed: {job['reason']}", quietly=True
             )
         else:
-            self._for_hosts.reset()
-            self._for_placement.reset()
+            for wait in (self._for_hosts, self._for_outage, self._for_placement):
+                wait.reset()
             self._announce_role(job)
             return
         if why:

@@ -6,7 +6,9 @@ import pytest
 
 from distroml.launcher.rendezvous import knowledge, revival
 from distroml.launcher.rendezvous.uniqueness import Claim
-from tests.sim.launchers.run import violation_of
+from tests.sim.launchers import world
+from tests.sim.launchers.run import Play, violation_of
+from tests.sim.launchers.world import TICK_S, World
 
 pytestmark = pytest.mark.integration
 
@@ -30,3 +32,20 @@ def test_a_missing_rule_is_noticed(name, monkeypatch):
     monkeypatch.setattr(owner, function, lambda *_: result)
     story = next(filter(None, map(violation_of, SEEDS)), "")
     assert re.search(violation, story.partition("\n")[0])
+
+
+@pytest.mark.parametrize(("outage_s", "goes_on"), [(90, True), (1000, False)])
+def test_running_ranks_outwait_a_short_join_timeout_but_not_for_ever(
+    monkeypatch, outage_s, goes_on
+):
+    monkeypatch.setattr(world, "CONF", "join_timeout=10")
+    play = Play(0)
+    play.world = pair = World(0, "static", "2", 2)
+    with pair.virtual_time():
+        for host in pair.hosts:
+            pair.start(host)
+        play.until("the start", play.is_settled)
+        pair.hosts[1].side = 1
+        for _ in range(int(outage_s / TICK_S)):
+            pair.tick()
+    assert len(pair.launchers()) == (2 if goes_on else 0)
