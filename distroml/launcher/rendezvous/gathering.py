@@ -12,7 +12,7 @@ from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.options import Options
 from distroml.launcher.rendezvous.revival import MAX_ABANDONED
 from distroml.launcher.rendezvous.roster import Heard, named
-from distroml.launcher.rendezvous.uniqueness import common_to, differing_word, misfit
+from distroml.launcher.rendezvous.uniqueness import are_apart, common_to, differing_word, misfit
 
 FOUNDERS: Final = 3
 QUIET_S: Final = 1.25
@@ -26,7 +26,11 @@ class Gathering:
         self._own, self._options = own, options
         self._members = [heard.status for heard in present if heard.status.run]
         self._waiting = [
-            heard for heard in present if not heard.status.run and heard.status.terms == own.terms
+            heard
+            for heard in present
+            if not heard.status.run
+            and heard.status.terms == own.terms
+            and not are_apart(own, heard.status)
         ]
 
     def waits_for(self, opened_s: float, now_s: float) -> str:

@@ -10,11 +10,18 @@ from msgspec.structs import replace
 
 from distroml.launcher.console import FAILED_EXIT
 from distroml.launcher.rendezvous import revival
-from distroml.launcher.rendezvous.gathering import Gathering, another_job
+from distroml.launcher.rendezvous.gathering import QUIET_S, Gathering, another_job
 from distroml.launcher.rendezvous.messages import Doubt, End, Peer, Run, Status
 from distroml.launcher.rendezvous.options import RUN_ID, Options, difference
 from distroml.launcher.rendezvous.roster import Heard, Roster
-from distroml.launcher.rendezvous.uniqueness import Claim, claim_of, misfit, must_yield
+from distroml.launcher.rendezvous.uniqueness import (
+    Claim,
+    are_apart,
+    claim_of,
+    differing_word,
+    misfit,
+    must_yield,
+)
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
 
@@ -53,7 +60,7 @@ class RendezvousState:
         """The launchers known to have exited, or to have left the cluster for which they were called."""
         self._uninformed: dict[str, float] = {}
         """The time of last contact with each launcher that does not know that the run has finished."""
-        self._quorum_s = self._short_since_s = math.inf
+        self._quorum_s = self._short_since_s = self._chosen_s = math.inf
         self._was_cut_off = False
         self._renew_doubt()
 
@@ -77,12 +84,12 @@ class RendezvousState:
     def calls_endpoint(self) -> bool:
         """Whether this launcher has to call the endpoint.
 
-        Voters do, so that a restarted endpoint learns of the run. So does a member that listens there, since the
+        Voters do, so that a restarted endpoint learns of the run. So does the launcher that listens there, since the
         endpoint's name may have been given to another host.
         """
         status = self.status
-        if status.listens:  # before it has a run, a call to itself would choose its address
-            return status.run is not None and not status.end
+        if status.listens:  # a call to itself must not choose its address
+            return bool(status.peer.address) and not status.end
         return self.votes or bool(status.end) or not status.has_quorum
 
     @property
@@ -149,6 +156,8 @@ class RendezvousState:
             return replace(own, refusal=claim.refusal)
         if own.run and (why := misfit(caller, own)):
             return replace(own, waits_for=another_job(own, why))
+        if not own.run and are_apart(caller, own):
+            return replace(own, waits_for=f"the job with another command on {own.peer.host} to end")
         claim = self._claim_of(heard, now_s)
         if claim.refusal:
             self._roster.drop(caller.peer.name)
@@ -161,7 +170,7 @@ class RendezvousState:
     def endpoint_replied(self, reply: Status, now_s: float) -> None:
         endpoint = self.options.endpoint
         self._hear_reply(reply, now_s)
-        if self.status.run:
+        if self.status.run or self.status.listens:
             return
         if reply.end:
             self.waits_for = f"the previous run at {endpoint} to end"
@@ -174,7 +183,8 @@ class RendezvousState:
     def endpoint_failed(self, why: str, now_s: float, *, is_taken: bool = False) -> None:
         """Record why the endpoint cannot be reached. ``is_taken`` means that another local program has its port."""
         endpoint = self.options.endpoint
-        if self.status.run or any(heard.status.run for heard in self._present(now_s)):
+        own = self.status
+        if own.run or own.listens or any(heard.status.run for heard in self._present(now_s)):
             return  # there is a better reason to wait
         self.waits_for = f"the rendezvous at {endpoint} ({why})"
         if is_taken and self.options.most == 1:
@@ -210,6 +220,7 @@ class RendezvousState:
                 self._try_to_found(cluster_id, now_s, wall_s)
         elif own.has_quorum:
             self.update(heir=None)
+            self._chosen_s = math.inf
         else:
             self._try_to_revive(cluster_id, now_s)
 
@@ -257,13 +268,14 @@ class RendezvousState:
     def _candidates(self, now_s: float) -> list[Heard]:
         """Return the launchers that belong to this one's run or could join it, including this one."""
         own = self.status
+        is_stranger = misfit if own.run else are_apart
         return [
             Heard(own, now_s, now_s),
             *(
                 heard
                 for heard in self._present(now_s)
                 if heard.status.is_in(own.run)
-                or not (heard.status.run or (own.run and misfit(heard.status, own)))
+                or not (heard.status.run or is_stranger(heard.status, own))
             ),
         ]
 
@@ -322,7 +334,13 @@ class RendezvousState:
         waits_for = revival.revival_waits_for(
             survivors, self.options, lost_s=lost_s, was_cut_off=self._was_cut_off
         )
-        if heir == self.status.peer and not waits_for:
+        is_chosen = (
+            heir == self.status.peer and not waits_for and survivors.agree_on(self.status.peer)
+        )
+        self._chosen_s = min(self._chosen_s, now_s) if is_chosen else math.inf
+        # Survivors that know no living voter learn of each other only through the endpoint, which takes a few calls.
+        settling_s = QUIET_S + 2 * self.options.pause_s if survivors.run.size > 2 else 0.0
+        if now_s - self._chosen_s >= settling_s:
             self._join(revival.revived(survivors, self.status, cluster_id), "", now_s)
         self.waits_for = waits_for or "the run to be revived"
 
@@ -368,6 +386,8 @@ class RendezvousState:
         own, run = self.status, member.run
         assert run is not None
         self._uninformed.pop(member.peer.name, None)
+        if differing_word(own.command, run.command):
+            self.update(other_command=run.command)
         if member.end:
             # A freshly started launcher ignores the finished run, which belongs to an earlier command.
             if own.lost_job == run.job_key and not member.end.successor:
@@ -422,7 +442,7 @@ class RendezvousState:
         peer = replace(self.status.peer, address=self.status.peer.address or neighbour)
         peer = next((founder for founder in run.founders if founder.name == peer.name), peer)
         self.update(run=run, peer=peer, doubt=None, heir=None, has_quorum=False)
-        self._quorum_s, self._was_cut_off = now_s, False
+        self._quorum_s, self._chosen_s, self._was_cut_off = now_s, math.inf, False
         self._uninformed.clear()
 
     def _renew_doubt(self) -> None:

@@ -112,6 +112,8 @@ class Status(Struct, frozen=True, kw_only=True):
     peer: Peer
     terms: dict[str, str]
     command: Command = ()
+    other_command: Command = ()
+    """The command of a run that this launcher has waited for, because its own differs."""
     listens: bool = False
     """Whether this launcher listens at the endpoint."""
     is_leaving: bool = False

@@ -69,6 +69,11 @@ class Survivors:
         """Whether the voters that do not answer could have a quorum by themselves."""
         return self.run.voter_count - self.present_voters - self.gone_voters >= self.run.majority
 
+    def agree_on(self, heir: Peer) -> bool:
+        """Return whether no other launcher knows a better heir."""
+        others = (status for status in (*self.members, *self.newcomers) if status.peer != heir)
+        return all(status.heir in (heir, None) for status in others)
+
 
 def heir_among(statuses: Iterable[Status]) -> Peer | None:
     """Return the member without a quorum whose node knows the newest generation of the job."""

@@ -53,6 +53,14 @@ def misfit(launcher: Status, member: Status) -> str:
     return difference(launcher.terms, member.terms) or (word and f"{word} differs")
 
 
+def are_apart(first: Status, second: Status) -> bool:
+    """Return whether two waiting launchers are known to belong to different jobs, and not just to different hosts."""
+    return any(
+        status.other_command and not differing_word(other.command, status.other_command)
+        for status, other in ((first, second), (second, first))
+    )
+
+
 class Claim(NamedTuple):
     """The objection to a launcher's node rank. At most one of the fields is set."""
 

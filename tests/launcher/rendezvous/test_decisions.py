@@ -274,6 +274,12 @@ def test_another_command_waits_for_the_end_of_a_run_that_trains():
     assert other.waits_for.endswith("another command (the script differs)")
 
 
+def test_a_launcher_that_waited_for_another_command_does_not_join_its_next_start():
+    other = launcher("b2", command="other.py", at=5)
+    gather(running()[0], other, seconds=[5])
+    assert not gather(launcher("a2", at=10), other, seconds=range(10, 20))
+
+
 @pytest.mark.parametrize(("name", "ends"), [("a2", True), ("b2", False)])
 def test_a_run_that_lacks_a_host_ends_only_if_its_remaining_one_is_started_anew(name, ends):
     first = running("ab", voters="a")[0]
@@ -352,8 +358,8 @@ def test_a_member_follows_a_revival_unless_it_has_seen_a_later_generation():
         one.observe((), None, 5)
     late.update(generation=2)
     new = launcher("a2", f"{C10D} 1:5", at=5)
-    assert stranded(heir, follower, new, seconds=range(5, 10), gone=members[:3])
-    gather(heir, follower, late, seconds=[10])
+    assert stranded(heir, follower, new, seconds=range(5, 12), gone=members[:3])
+    gather(heir, follower, late, seconds=[12])
     assert follower.status.is_in(heir.status.run)
     assert late.status.end.successor == heir.status.run
 
