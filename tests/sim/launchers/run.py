@@ -42,7 +42,7 @@ class Play:
         self.is_job_known = True
         """Whether some launcher has had the job's state at all times, and could be found by newcomers."""
         self.replaced_the_living = False
-        self.twice_since_s = None
+        self.twice_since_s, self.faults_ended_s = None, 0.0
 
     def run(self):
         world = self.world
@@ -104,6 +104,8 @@ class Play:
         for _, action, arguments in due:
             action(*arguments)
         world.tick()
+        if self.later or due:
+            self.faults_ended_s = world.now
         self.check_tick()
 
     def strike(self, kind):
@@ -175,9 +177,7 @@ class Play:
         is_one_job = len({group[0].job.key for group in groups}) < len(groups)
         if is_one_job and not self.replaced_the_living and world.now > self.twice_since_s:
             raise Violation(f"one job trains twice: {names}")
-        if self.later:
-            self.twice_since_s = world.now  # they may not have been able to meet
-        elif world.now - self.twice_since_s > MERGE_S:
+        if world.now - max(self.twice_since_s, self.faults_ended_s) > MERGE_S:
             raise Violation(f"two runs go on although they can meet: {names}")
 
     def check_outcome(self):
