@@ -194,9 +194,13 @@ _plugins = _object(Part.GPUS, "torch.distributed:Backend._plugins")
 
 
 def backend_plugin(name: str) -> Callable[..., c10d.ProcessGroup] | None:
-    """Return the process group factory of a plugin backend, or None for a built-in backend."""
-    plugin = _plugins.get(name.upper())
-    return plugin and plugin.creator_fn
+    """Return the process group factory of a plugin backend, or None for a built-in backend.
+
+    Since 2.14, torch registers its own backends as plugins too, with factories that take other arguments.
+    """
+    factory = getattr(_plugins.get(name.upper()), "creator_fn", None)
+    is_built_in = getattr(factory, "__module__", None) == c10d.Backend.__module__
+    return None if is_built_in else factory
 
 
 def gloo_options(host: str, timeout_s: float, threads: int) -> Any:
