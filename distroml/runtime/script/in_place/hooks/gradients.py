@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
-from dataclasses import replace
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -25,10 +23,10 @@ from distroml.runtime.script.in_place.hooks.group import (
     fill,
     on_host,
 )
-from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.script.in_place.hooks.placement import make_abortable, why_through_host
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.snapshots.digests import checksum_of
-from distroml.runtime.training.communication.device import CPU, has_room, vendor
+from distroml.runtime.training.communication.device import CPU, has_room
 
 MAX_COPIED_BYTES = 32 * 2**20
 """The gradient size up to which sums are copied for the journal.
@@ -58,7 +56,7 @@ class GradientGroup(WaitingGroup):
         self._device = CPU
         """The device on which gradients are summed."""
         if devices != {CPU} and self.size() > 1:
-            if reason := _why_through_host(group, devices):
+            if reason := why_through_host(group, devices):
                 self._tell(f"gradients pass through host memory, since {reason}")
             else:
                 self._device = self.channel.device = devices.pop()
@@ -122,7 +120,7 @@ class GradientGroup(WaitingGroup):
         if self._device == CPU:
             sent = on_host(tensors)
         else:
-            _make_abortable(self._device)
+            make_abortable(self._device)
             sent = bucket.detach().view(-1)
         operation = Operation(Kind.GRADIENTS, sent, None, "SUM", _is_repeatable(bucket.device))
         if self._keeps_in_buckets:
@@ -152,27 +150,6 @@ class GradientGroup(WaitingGroup):
     def _tell(self, cost: str) -> None:
         if self.rank() == 0 and not session.has_recovered:
             say(f"distroml: recovery in place slows steps down: {cost}")
-
-
-def _why_through_host(group: WaitingGroup, devices: set[torch.device]) -> str:
-    """Return why gradients on ``devices`` cannot go from GPU to GPU; empty if they can."""
-    if len(devices) > 1 or group.channel.device not in (None, *devices):
-        return "this process trains on several devices"
-    (device,) = devices
-    if not vendor(device).is_nonblocking:
-        return f"the collectives of {vendor(device).name}'s GPUs may not survive a lost rank"
-    backend = c10d.get_default_backend_for_device(device)
-    if f"{device.type}:{backend}" not in c10d.get_backend_config(group).split(","):
-        return f"the script's backend is not {backend}"
-    return "" if group.channel.name == WORLD else "DDP does not use the default process group"
-
-
-@cache
-def _make_abortable(device: torch.device) -> None:
-    """Set NCCL's variables as a worker does, but none that could change what the script computes."""
-    maker = vendor(device)
-    defaults = {name: value for name, value in maker.defaults.items() if "NCCL" in name}
-    replace(maker, defaults=defaults).configure(os.environ)
 
 
 def _is_repeatable(device: torch.device) -> bool:

@@ -1,0 +1,61 @@
+"""Decides which of a script's collectives go from GPU to GPU, and which pass through host memory."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+
+from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.training.communication.device import vendor
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
+
+if TYPE_CHECKING:
+    from distroml.runtime.script.in_place.hooks.group import WaitingGroup
+
+MAX_HOST_BYTES = 2**20
+"""The result size up to which a collective stays on the host, where it needs no confirmation and no connected GPUs."""
+
+
+def on_gpu(group: WaitingGroup, tensors: list[Tensor], copies: int = 1) -> Tensor | None:
+    """Return a collective's tensor, flat and on its GPU, or None if it should pass through host memory.
+
+    Args:
+        copies: the size of the result, in multiples of the tensor's.
+    """
+    if not isinstance(tensors, list):  # another overload
+        return None
+    (tensor,) = tensors
+    if tensor.is_cpu or why_not_storable(tensor) or copies * tensor.nbytes <= MAX_HOST_BYTES:
+        return None
+    if tensor.is_conj() or tensor.is_neg() or why_through_host(group, {tensor.device}):
+        return None
+    group.channel.device = tensor.device
+    make_abortable(tensor.device)
+    return tensor.data.contiguous().view(-1)  # autograd must not see the writes of a broadcast
+
+
+def why_through_host(group: WaitingGroup, devices: set[torch.device]) -> str:
+    """Return why tensors on ``devices`` cannot go from GPU to GPU; empty if they can."""
+    if len(devices) > 1 or group.channel.device not in (None, *devices):
+        return "this process trains on several devices"
+    (device,) = devices
+    if not vendor(device).is_nonblocking:
+        return f"the collectives of {vendor(device).name}'s GPUs may not survive a lost rank"
+    backend = c10d.get_default_backend_for_device(device)
+    if f"{device.type}:{backend}" not in c10d.get_backend_config(group).split(","):
+        return f"the script's backend is not {backend}"
+    return "" if group.channel.name == WORLD else "DDP does not use the default process group"
+
+
+@cache
+def make_abortable(device: torch.device) -> None:
+    """Set NCCL's variables as a worker does, but none that could change what the script computes."""
+    maker = vendor(device)
+    defaults = {name: value for name, value in maker.defaults.items() if "NCCL" in name}
+    replace(maker, defaults=defaults).configure(os.environ)
