@@ -38,7 +38,9 @@ def until(find):
 class Launch:
     """One launcher's process. Its folder has the script as ``script.py``."""
 
-    def __init__(self, place, temporary, script, words, *, by=OURS, env=None, **streams):
+    def __init__(
+        self, place, temporary, script, words, *, by=OURS, python=None, env=None, **streams
+    ):
         self.folder, self.temporary, self._place = place / "folder", temporary, place
         self.folder.mkdir(parents=True)
         (self.folder / "script.py").write_text(PRELUDE + dedent(script))
@@ -46,7 +48,7 @@ class Launch:
         own = {MARK: str(temporary), "TMPDIR": str(temporary), "PWD": str(self.folder)}
         with (place / "out").open("ab") as out, (place / "err").open("ab") as err:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", by, *words],
+                [python or sys.executable, "-m", by, *words],
                 cwd=self.folder,
                 env=inherited | own | (env or {}),
                 **{"stdin": subprocess.DEVNULL, "stdout": out, "stderr": err} | streams,

@@ -11,9 +11,7 @@ since torch would then use it as the accelerator in all other tests.
 
 from __future__ import annotations
 
-import fcntl
 import functools
-import hashlib
 import json
 import os
 import shlex
@@ -26,6 +24,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
+from tests.standin.cache import cached
+
 HERE = Path(__file__).parent
 GPUS_VARIABLE = "STANDIN_GPUS"
 MODEL = "Stand-in GPU"
@@ -37,11 +37,10 @@ Fault = Literal[
     "bit-flips",
     "abort-hangs",
 ]
-_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
 
 
-class Host:
-    """The stand-in GPUs of one host. Files in its directory tell the host's processes which GPUs are broken."""
+class Smi:
+    """The GPUs of one host, as a mock of ``nvidia-smi`` lists them. Files in its directory say which are broken."""
 
     def __init__(
         self,
@@ -64,16 +63,6 @@ class Host:
         self.path = os.pathsep.join([str(program.parent), os.environ["PATH"]])
         """A ``PATH`` that finds this host's fake ``nvidia-smi`` first."""
 
-    def environ(self, *python_path: Path | str) -> dict[str, str]:
-        """Return the environment variables with which a process finds these GPUs and the modules in ``python_path``."""
-        return {
-            "PYTHONPATH": os.pathsep.join(map(str, [*python_path, installed()])),
-            "PATH": self.path,
-            GPUS_VARIABLE: ",".join(self.uuids),
-            "STANDIN_HOST": str(self.directory),
-            "STANDIN_MODEL": self.model,
-        }
-
     def break_gpu(self, index: int, *, silently: bool = False) -> None:
         """Make each later wait for a GPU raise an ECC error, which ``nvidia-smi`` counts unless ``silently``."""
         self._mark(index, *(["silent"] if silently else []), "broken")
@@ -85,10 +74,6 @@ class Host:
     def ask_for_reset(self, index: int) -> None:
         """Make ``nvidia-smi`` report the recovery action ``Reset`` for a GPU."""
         self._mark(index, "reset")
-
-    def inject(self, fault: Fault) -> None:
-        """Inject a fault once, into the first communicator of this host that reaches the fault's point."""
-        (self.directory / f"fault-{fault}").touch()
 
     def repair_gpu(self, index: int) -> None:
         for kind in ("broken", "silent", "lost", "reset"):
@@ -111,29 +96,30 @@ class Host:
             (self.directory / f"{kind}-{self.uuids[index]}").touch()
 
 
+class Host(Smi):
+    """The stand-in GPUs of one host."""
+
+    def environ(self, *python_path: Path | str) -> dict[str, str]:
+        """Return the environment variables with which a process finds these GPUs and the modules in ``python_path``."""
+        return {
+            "PYTHONPATH": os.pathsep.join(map(str, [*python_path, installed()])),
+            "PATH": self.path,
+            GPUS_VARIABLE: ",".join(self.uuids),
+            "STANDIN_HOST": str(self.directory),
+            "STANDIN_MODEL": self.model,
+        }
+
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault once, into the first communicator of this host that reaches the fault's point."""
+        (self.directory / f"fault-{fault}").touch()
+
+
 @functools.cache
 def installed() -> Path:
     """Build the device if needed, and return a ``PYTHONPATH`` directory in which torch finds its entry point."""
-    sources = sorted((HERE / "site").rglob("*.py"))
-    library = _cached("library", [HERE / "device.cpp"], _compile) / "device.so"
-    return _cached("site", [*sources, library], functools.partial(_install, library))
-
-
-def _cached(kind: str, sources: list[Path], make) -> Path:
-    digest = hashlib.sha256(version("torch").encode())
-    for source in sources:
-        digest.update(source.read_bytes())
-    done = _CACHE / f"standin-{kind}-{digest.hexdigest()[:16]}"
-    _CACHE.mkdir(parents=True, exist_ok=True)
-    with open(done.with_suffix(".lock"), "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not done.exists():
-            draft = done.with_suffix(".draft")
-            shutil.rmtree(draft, ignore_errors=True)
-            draft.mkdir()
-            make(draft)
-            draft.rename(done)
-    return done
+    sources, torch = sorted((HERE / "site").rglob("*.py")), version("torch")
+    library = cached("standin-library", torch, [HERE / "device.cpp"], _compile) / "device.so"
+    return cached("standin-site", torch, [*sources, library], functools.partial(_install, library))
 
 
 def _compile(directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""``nvidia-smi`` for a ``Host``, whose directory is the first argument. It imports little, to start quickly."""
+"""``nvidia-smi`` for an ``Smi``, whose directory is the first argument. It imports little, to start quickly."""
 
 import json
 import os

@@ -1,0 +1,129 @@
+// Device memory, which is zeroed host memory, pinned memory, and copies between them.
+#include <cstring>
+#include <map>
+
+#include "hollow.h"
+
+using namespace hollow;
+
+namespace {
+
+constexpr size_t ALIGNMENT = 512;
+
+struct Block {
+  size_t size;
+  cudaMemoryType type;
+  int device;
+  void* allocation;  // null for memory that the program has registered
+};
+
+std::map<const char*, Block>& blocks() {
+  static auto* blocks = new std::map<const char*, Block>;
+  return *blocks;
+}
+
+Block block_of(const void* address) {
+  auto byte = static_cast<const char*>(address);
+  auto block = blocks().upper_bound(byte);
+  if (block != blocks().begin() && (--block, byte < block->first + block->second.size)) return block->second;
+  return {0, cudaMemoryTypeUnregistered, cudaInvalidDeviceId, nullptr};
+}
+
+const char* kind_of(const void* address) {
+  cudaMemoryType type = block_of(address).type;
+  return type == cudaMemoryTypeDevice ? "device" : type == cudaMemoryTypeHost ? "pinned" : "pageable";
+}
+
+cudaError_t allocate(void** memory, size_t size, cudaMemoryType type) {
+  if (cudaError_t error = use(current_device())) return error;
+  void* allocation = calloc(size + ALIGNMENT, 1);
+  if (!allocation) return cudaErrorMemoryAllocation;
+  *memory = static_cast<char*>(allocation) + -reinterpret_cast<uintptr_t>(allocation) % ALIGNMENT;
+  blocks()[static_cast<char*>(*memory)] = {size, type, current_device(), allocation};
+  return cudaSuccess;
+}
+
+}  // namespace
+
+extern "C" {
+
+cudaError_t cudaMalloc(void** memory, size_t size) {
+  Lock lock;
+  return allocate(memory, size, cudaMemoryTypeDevice);
+}
+
+cudaError_t cudaHostAlloc(void** memory, size_t size, unsigned) {
+  Lock lock;
+  if (cudaError_t error = allocate(memory, size, cudaMemoryTypeHost)) return error;
+  log("pin", current_device(), R"("bytes":%zu)", size);
+  return cudaSuccess;
+}
+
+// Torch's cache of device memory is off, so that each tensor starts as zeros. This call stands for a return to that
+// cache: unlike CUDA's, it neither blocks nor fails.
+cudaError_t cudaFree(void* memory) {
+  Lock lock;
+  if (auto block = blocks().extract(static_cast<char*>(memory)))
+    after_queued_work([allocation = block.mapped().allocation] { free(allocation); });
+  return cudaSuccess;
+}
+
+cudaError_t cudaFreeHost(void* memory) { return cudaFree(memory); }
+
+cudaError_t cudaHostRegister(void* memory, size_t size, unsigned) {
+  Lock lock;
+  if (cudaError_t error = use(current_device())) return error;
+  auto start = static_cast<char*>(memory);
+  auto next = blocks().lower_bound(start);
+  if (block_of(start).size || (next != blocks().end() && next->first < start + size)) return cudaErrorHostMemoryAlreadyRegistered;
+  blocks()[start] = {size, cudaMemoryTypeHost, current_device(), nullptr};
+  log("pin", current_device(), R"("bytes":%zu)", size);
+  return cudaSuccess;
+}
+
+cudaError_t cudaHostUnregister(void* memory) {
+  Lock lock;
+  return blocks().erase(static_cast<char*>(memory)) ? cudaSuccess : cudaErrorHostMemoryNotRegistered;
+}
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* out, const void* memory) {
+  Lock lock;
+  Block block = block_of(memory);
+  *out = {};
+  out->type = block.type;
+  out->device = block.device;
+  return cudaSuccess;
+}
+
+// As in CUDA, a copy to pageable memory blocks until it is complete, and one from pageable memory reads it at once.
+cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t size, cudaMemcpyKind, cudaStream_t on) {
+  Lock lock;
+  Stream& stream = stream_of(on);
+  if (cudaError_t error = use(stream.device)) return error;
+  log("copy", stream.device, R"("stream":%d,"bytes":%zu,"source":"%s","target":"%s")", stream.id, size, kind_of(source), kind_of(target));
+  if (block_of(source).size || stream.queue.empty())
+    enqueue(stream, [=] { return memmove(target, source, size), true; });
+  else
+    enqueue(stream, [=, staged = std::string(static_cast<const char*>(source), size)] { return staged.copy(static_cast<char*>(target), size), true; });
+  return block_of(target).size ? cudaSuccess : finish(lock, stream);
+}
+
+cudaError_t cudaMemcpy(void* target, const void* source, size_t size, cudaMemcpyKind kind) {
+  cudaError_t error = cudaMemcpyAsync(target, source, size, kind, nullptr);
+  return error ? error : cudaStreamSynchronize(nullptr);
+}
+
+cudaError_t cudaMemcpyPeerAsync(void* target, int, const void* source, int, size_t size, cudaStream_t on) {
+  return cudaMemcpyAsync(target, source, size, cudaMemcpyDeviceToDevice, on);
+}
+
+cudaError_t cudaMemsetAsync(void* target, int value, size_t size, cudaStream_t on) {
+  Lock lock;
+  Stream& stream = stream_of(on);
+  if (cudaError_t error = use(stream.device)) return error;
+  enqueue(stream, [=] { return memset(target, value, size), true; });
+  return cudaSuccess;
+}
+
+cudaError_t cudaMemset(void* target, int value, size_t size) { return cudaMemsetAsync(target, value, size, nullptr); }
+}
