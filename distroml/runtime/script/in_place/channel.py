@@ -55,7 +55,7 @@ class _Call(NamedTuple):
     is_first_weights: bool
     stream: torch.Stream | None
     ready: torch.Event | None
-    """The event that fires when the GPU has computed the gradients, or None for host tensors."""
+    """The event that fires when the GPU has computed the input, or None for host tensors."""
     future: Future[Any]
     is_awaited: bool
     """Whether the submitting thread executes the collective itself."""
@@ -101,7 +101,7 @@ class Channel:
         self.has_fallen_back = False
         """Whether the group has disabled recovery in place. All ranks learn this from the same collective."""
         self.device: torch.device | None = None
-        """The GPU whose gradients are exchanged directly. A generation connects only one GPU per rank."""
+        """The GPU whose tensors are exchanged directly. A generation connects only one GPU per rank."""
         self._calls: deque[_Call] = deque()
         self._completed: deque[Entry] = deque()
         """The journal entries of upcoming calls that already ran in a batch with an earlier call."""
@@ -342,6 +342,7 @@ class Channel:
             sent = call.operation.sent
             size_bytes += sent.nbytes
             fits = sent.dtype == first.operation.sent.dtype and size_bytes <= MAX_BATCH_BYTES
+            fits &= first.operation.kind is call.operation.kind is Kind.GRADIENTS
             if not fits or call.operation.notes or call.ready is None or not call.ready.query():
                 break
             batch.append(call)
@@ -356,20 +357,22 @@ class Channel:
         )
         assert stored_result is not None
         is_borrowed = operation.kind is Kind.GRADIENTS and operation.kept_on is None
-        if is_borrowed or not operation.sent.is_cpu:
+        if is_borrowed or (operation.kind is Kind.GRADIENTS and not operation.sent.is_cpu):
             stored_result = flat_bytes(operation.sent).copy_(stored_result)
             entry = entry._replace(result=stored_result)
             if operation.kept_on is not None:
                 stored_result = journal.copy_of(stored_result, operation.kept_on)
         elif call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES:
             stored_result = None
+        elif not stored_result.is_cpu:
+            stored_result = journal.keep(call.section, stored_result)
         journal.add(call.section, entry._replace(result=stored_result), is_borrowed=is_borrowed)
         return entry
 
 
 @contextmanager
 def _beside_backward(call: _Call) -> Iterator[None]:
-    """Wait until the GPU has computed the gradients of ``call``, then run the block on its exchange stream.
+    """Wait until the GPU has computed the input of ``call``, then run the block on its exchange stream.
 
     The script's streams never wait for the exchange stream, so a kernel whose peer has died cannot block them.
     """

@@ -7,20 +7,45 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 
 import msgspec
+import torch
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 
 POLL_S = 0.005
 
+_devices: dict[RankGroup, DeviceGroup] = {}
+"""The GPU groups that have not been drained. A recovery and the script's collectives share one in each generation."""
 
-def connect(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], list[bytes]]) -> None:
-    """Open ``devices`` on all ranks, exchanging their rendezvous keys through ``gather``.
 
-    Nodes relay keys only until a rank trains, and which GPU a script uses is not known before that.
+def connect(
+    group: RankGroup, device: torch.device, gather: Callable[[bytes], list[bytes]]
+) -> DeviceGroup:
+    """Return the group of the generation's GPUs. All ranks make the first call together, which connects them.
 
     Raises:
         CollectiveBroken: a rank is gone, or the GPUs did not connect in time.
+    """
+    if (devices := _devices.get(group)) is None:
+        for former in [known for known in list(_devices) if known.broken]:
+            disconnect(former)
+        devices = _devices[group] = DeviceGroup(group, device)
+        _open(devices, group, gather)
+    return devices
+
+
+def disconnect(group: RankGroup) -> None:
+    """Close a generation's group if it has connected GPUs, and wait for its kernels to finish."""
+    if (devices := _devices.get(group)) is not None:
+        group.close()
+        devices.drain()
+        _devices.pop(group, None)
+
+
+def _open(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], list[bytes]]) -> None:
+    """Open ``devices`` on all ranks, exchanging their rendezvous keys through ``gather``.
+
+    Nodes relay keys only until a rank trains, and which GPU a script uses is not known before that.
     """
     published: queue.SimpleQueue[tuple[str, bytes]] = queue.SimpleQueue()
     opened: Future[None] = Future()

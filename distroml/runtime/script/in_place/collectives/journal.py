@@ -10,10 +10,13 @@ from torch import Tensor
 
 from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.collectives.scratch import empty_bytes
+from distroml.runtime.training.communication.device import CPU
 
 MAX_KEPT_BYTES = 256 * 2**20
 """The journal's size limit, in addition to the space for the gradients of two steps."""
 MAX_KEPT_RESULTS = 100_000
+MAX_KEPT_ON_GPU_BYTES = 64 * 2**20
+"""The total size up to which results other than gradient sums stay on the GPU that has them."""
 OPENING = 0
 """The boundary number for everything before the first step. Step boundaries are numbered from 1."""
 
@@ -41,6 +44,12 @@ class Entry(NamedTuple):
     def size_bytes(self) -> int:
         return sum(map(len, self.notes)) + (0 if self.result is None else len(self.result))
 
+    @property
+    def gpu_bytes(self) -> int:
+        """The size of a result that is on a GPU and is no gradient sum; otherwise 0."""
+        result = self.result
+        return 0 if result is None or result.is_cpu or self.has_gradients else len(result)
+
 
 class Journal:
     """The results of the collectives before the first step, and of all since step boundary ``kept_from``."""
@@ -50,7 +59,7 @@ class Journal:
         self.kept_from = OPENING
         self.gradient_room_bytes = 0
         self.has_seen_gradients = False
-        self._size_bytes = self._count = 0
+        self._size_bytes = self._gpu_bytes = self._count = 0
         self._spare: dict[int, list[Tensor]] = {}
         self._borrowed: dict[tuple[Section, int], Tensor] = {}
         """The results that still alias DDP's buckets, by section and index."""
@@ -89,6 +98,7 @@ class Journal:
                 self._borrowed[section, len(entries)] = entry.result
             entries.append(entry)
             self._size_bytes += entry.size_bytes
+            self._gpu_bytes += entry.gpu_bytes
             self._count += 1
 
     def vacate(self, addresses: Container[int], device: Callable[[], torch.device]) -> None:
@@ -109,6 +119,11 @@ class Journal:
         copy = result.clone()
         torch.accelerator.current_stream(device).synchronize()
         return copy
+
+    def keep(self, section: Section, result: Tensor) -> Tensor:
+        """Return a copy of a GPU's ``result`` for ``section``. One that is never dropped goes to host memory."""
+        fits = self._gpu_bytes + len(result) <= MAX_KEPT_ON_GPU_BYTES
+        return self.copy_of(result, result.device if fits and section[1] != OPENING else CPU)
 
     def merge(self, sections: Mapping[Section, list[Entry]]) -> None:
         """Add the entries of another rank's journal that are missing from this journal."""
@@ -151,6 +166,9 @@ class Journal:
 
     def _measure(self) -> None:
         self._count = sum(map(len, self.sections.values()))
+        self._gpu_bytes = sum(
+            entry.gpu_bytes for entries in self.sections.values() for entry in entries
+        )
         self._size_bytes = sum(
             entry.size_bytes for entries in self.sections.values() for entry in entries
         )

@@ -14,7 +14,7 @@ from enum import Enum
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.snapshots.digests import sum_of_words
+from distroml.runtime.script.snapshots.digests import digests_of, sum_of_words
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
 
 REDUCTIONS: dict[str, Callable[..., Tensor]] = {
@@ -47,6 +47,8 @@ class Kind(Enum):
 
 OURS = frozenset((Kind.FIRST_GRADIENT, Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
 """The collectives that DistroML adds to the script's. Ranks skip them once recovery in place is disabled."""
+BETWEEN_GPUS = " between GPUs"
+"""The words in the signature of a collective that does not pass through host memory."""
 
 
 def tensor_of(data: bytes | memoryview) -> Tensor:
@@ -62,7 +64,7 @@ class Operation:
 
     kind: Kind
     sent: Tensor = field(default_factory=lambda: tensor_of(b""))
-    """The flat input tensor. It is in host memory, except for gradients exchanged directly between GPUs."""
+    """The flat input tensor, in host memory unless it goes from GPU to GPU. There a broadcast's result replaces it."""
     root: int | None = None
     """The only rank that sends, if there is one."""
     reduction: str | None = None
@@ -80,12 +82,9 @@ class Operation:
     @property
     def signature(self) -> str:
         """A description of the collective, which must be identical on all ranks."""
-        description = self.kind.value
+        description = self.kind.value + ("" if self.sent.is_cpu else BETWEEN_GPUS)
         if self.reduction is not None:
-            where = "" if self.sent.is_cpu else " between GPUs"
-            return (
-                f"{description}{where} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
-            )
+            return f"{description} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
         if self.kind in (Kind.BROADCAST, Kind.GATHER):
             description += f" of {self.sent.nbytes} bytes"
         return (
@@ -103,6 +102,8 @@ class Operation:
             return 0
         if self.kind is Kind.GRADIENTS:
             return sum_of_words(flat_bytes(self.sent)) if self.is_repeatable else 0
+        if not self.sent.is_cpu:
+            return zlib.crc32(digests_of([self.sent])[0])
         return zlib.crc32(self.contents or tensor_view(self.sent))
 
     def combine(self, rows: Sequence[Tensor]) -> Tensor:

@@ -1,6 +1,6 @@
 """The transport for one process group's collectives within one generation.
 
-Gradients on GPUs go through NCCL. Everything else uses shared memory on a single host, and Gloo otherwise.
+Large tensors on GPUs go through NCCL. Everything else uses shared memory on a single host, and Gloo otherwise.
 
 Each exchange starts with a header from every rank to every other. As a result, no rank is ever more than one exchange
 ahead, all know what each has sent, and ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
@@ -16,14 +16,14 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.in_place.collectives.connecting import connect
+from distroml.runtime.script.in_place.collectives.connecting import connect, disconnect
+from distroml.runtime.script.in_place.collectives.device_rounds import in_rounds
 from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.script.in_place.collectives.journal import Entry
 from distroml.runtime.script.in_place.collectives.network import Network
 from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation, tensor_of
 from distroml.runtime.script.in_place.collectives.scratch import Scratch, empty_bytes
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_bytes, tensor_view
@@ -80,7 +80,6 @@ class Transport:
         self._shared_sum = empty_bytes(0)
         """The buffer for sums that all ranks map. It is overwritten only after the next header exchange."""
         self._network, self._sum = Network(self._peers, name), Scratch()
-        self._devices: DeviceGroup | None = None
         self._device_sum: DeviceSum | None = None
 
     def exchange(
@@ -114,9 +113,7 @@ class Transport:
             if len(set(by_rank)) > 1:
                 return [], self._why_apart(by_rank[self._rank], by_rank, reason)
         if not first.sent.is_cpu:
-            results = self._sum_on_devices(
-                [operation.sent for operation in operations[: len(common)]]
-            )
+            results = self._on_devices(operations[: len(common)])
         elif is_small:
             results = [first.combine([tensor_of(header.inline) for header in headers])]
         else:
@@ -130,9 +127,7 @@ class Transport:
 
     def disconnect_devices(self) -> None:
         """Close the generation's group if it has connected GPUs, and wait for its kernels to finish."""
-        if self._devices is not None:
-            self.group.close()
-            self._devices.drain()
+        disconnect(self.group)
 
     def gather(self, data: bytes) -> list[bytes]:
         """Return the ``data`` of every rank. The sizes may differ."""
@@ -187,17 +182,21 @@ class Transport:
             self._network.reduce(operation, memory)
         return memory
 
-    def _sum_on_devices(self, buckets: list[Tensor]) -> list[Tensor]:
-        device = buckets[0].device
+    def _on_devices(self, operations: Sequence[Operation]) -> list[Tensor]:
+        device = operations[0].sent.device
+        devices = connect(self.group, device, self.gather)
         if self._device_sum is None:
-            hosts = self.gather(self.group.host.encode())
-            self._devices = DeviceGroup(self.group, device)
-            connect(self._devices, self.group, self.gather)
-            self._device_sum = DeviceSum(self._devices, device, hosts)
-        sums = self._device_sum.enqueue(buckets)
-        self.group.wait_for(torch.accelerator.current_stream(device))
-        # Another rank's abort can end this one's kernels with garbage, and without an error.
-        self.gather(b"")
+            self._device_sum = DeviceSum(devices, device, self.gather(self.group.host.encode()))
+
+        def confirm() -> None:
+            self.group.wait_for(torch.accelerator.current_stream(device))
+            # Another rank's abort can end this one's kernels with garbage, and without an error.
+            self.gather(b"")
+
+        if operations[0].kind is not Kind.GRADIENTS:
+            return [in_rounds(operations[0], devices, self._device_sum, confirm)]
+        sums = self._device_sum.enqueue([operation.sent for operation in operations])
+        confirm()
         return [flat_bytes(total) for total in sums]
 
     # --- on one host -------------------------------------------------------------------------------------------
