@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.snapshots.addresses import BUFFERS
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import local_of
@@ -69,12 +70,16 @@ class ModelState:
                 raise DistroMLError(f"the parameter {name} has changed its shape or dtype")
             local.copy_(saved[name])
 
-    def restore_buffers(self, saved: Mapping[str, Tensor]) -> None:
-        """Overwrite the existing buffers with the ``saved`` values, replacing those of another shape or dtype."""
+    def restore_buffers(self, saved: Mapping[str, Tensor], replaced: Collection[str] = ()) -> None:
+        """Overwrite the existing buffers with the ``saved`` values, replacing those of another shape or dtype.
+
+        Args:
+            replaced: the result of ``Originals.replaced``. Those buffers are replaced too.
+        """
         for name, tensor in saved.items():
             if (live := self.buffers.get(name)) is None:
                 continue
-            if _form(live) != _form(tensor):
+            if _form(live) != _form(tensor) or repr((BUFFERS, name)) in replaced:
                 module, key = self._owner_of(name)
                 torch_compat.buffer_table(module)[key] = tensor
             elif not torch.equal(local_of(live), local_of(tensor)):  # an expanded one is read-only

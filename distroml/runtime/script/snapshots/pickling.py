@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.snapshots.addresses import Place, layout_of, tensors_in
 from distroml.runtime.training.state.values.memory_layout import kept_strides, laid_out
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 from distroml.runtime.training.state.values.variables.native import (
@@ -77,6 +78,8 @@ class Sealed:
 class Apart:
     """A pickler that stores tensors in a separate list. Loading needs the same list, or host copies of it.
 
+    A tensor that occurs in several of its pickles is stored once, and loaded as one object.
+
     Args:
         meshes: the device meshes of the DTensors that may occur. The list gets this rank's shard of each.
         copies: False if loading may return the list's own tensors, where they have the right device and strides.
@@ -86,6 +89,8 @@ class Apart:
         self, tensors: list[Tensor], meshes: Sequence[Any] = (), *, copies: bool = True
     ) -> None:
         self.tensors, self._meshes, self._copies = tensors, meshes, copies
+        self._keys: dict[int, tuple[Tensor, Hashable]] = {}
+        self._loaded: dict[int, Tensor] = {}
 
     def dumps(self, value: object) -> bytes:
         """Pickle a value, and append its tensors to the list without copying them."""
@@ -95,23 +100,53 @@ class Apart:
         """Return the value with new tensors, on the devices and with the strides that they had."""
         return loads(data, self._find)
 
+    def loads_into(self, data: bytes, root: str, targets: Mapping[Place, Tensor]) -> Any:
+        """Like ``loads``, but write into the ``targets`` that fit. The pickled value is the one of ``root``."""
+        if any(place[0] == root for place in targets):
+            keys: dict[int, tuple[Tensor, Any]] = {}
+
+            def find(key: Any) -> Tensor:
+                view = self.tensors[key[0]].detach()
+                return keys.setdefault(id(view), (view, key))[0]
+
+            for place, view in tensors_in({root: loads(data, find)}).items():
+                if (target := targets.get(place)) is not None and id(view) in keys:
+                    self._write(keys[id(view)][1], target)
+        return self.loads(data)
+
+    def _write(self, key: Any, target: Any) -> None:
+        number, (device, strides), sharding = key
+        saved, local = self.tensors[number], local_of(target)
+        is_known = is_sharded(target) and target.device_mesh in self._meshes
+        if (
+            number not in self._loaded
+            and sharding == (_sharding_of(target, self._meshes) if is_known else None)
+            and is_known == is_sharded(target)
+            and (device, layout_of(saved, strides)) == (form_of(local)[0], layout_of(local))
+        ):
+            local.copy_(saved)
+            self._loaded[number] = target
+
     def _refer(self, obj: Any) -> Hashable | None:
         if not isinstance(obj, Tensor):
             return None
-        sharding = None
-        if self._meshes and is_sharded(obj):
-            sharding = _sharding_of(obj, self._meshes)
-            obj = local_of(obj)
-        self.tensors.append(obj)
-        return len(self.tensors) - 1, form_of(obj), sharding
+        if id(obj) not in self._keys:
+            local, sharding = obj, None
+            if self._meshes and is_sharded(obj):
+                local, sharding = local_of(obj), _sharding_of(obj, self._meshes)
+            self._keys[id(obj)] = obj, (len(self.tensors), form_of(local), sharding)
+            self.tensors.append(local)
+        return self._keys[id(obj)][1]
 
     def _find(self, key: Any) -> Tensor:
         number, form, sharding = key
-        local = formed(self.tensors[number], form, copies=self._copies)
-        if sharding is None:
-            return local
-        mesh, *layout = sharding
-        return sharded(local, self._meshes[mesh], *layout)
+        if number not in self._loaded:
+            tensor = formed(self.tensors[number], form, copies=self._copies)
+            if sharding is not None:
+                mesh, *layout = sharding
+                tensor = sharded(tensor, self._meshes[mesh], *layout)
+            self._loaded[number] = tensor
+        return self._loaded[number]
 
 
 def _sharding_of(tensor: Any, meshes: Sequence[Any]) -> Hashable:

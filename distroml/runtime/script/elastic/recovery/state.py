@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from distroml.runtime.script.elastic.recovery.buffers import Buffers
 from distroml.runtime.script.elastic.registry import Registry
 from distroml.runtime.script.elastic.snapshots import values
 from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
+from distroml.runtime.script.snapshots import addresses
 from distroml.runtime.script.snapshots.memory import Memory, host_copies
 from distroml.runtime.script.snapshots.optimizers import loads_as_usual
 from distroml.runtime.script.snapshots.randomness import Randomness
@@ -26,8 +28,9 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.state import serialization
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.state.values.stateful import parameters_of
+from distroml.runtime.training.state.values.variables.native import local_of
 
-_RANDOM, _LAYOUT = "#random", "layout"
+_RANDOM, _LAYOUT, _REPLACED = "#random", "layout", "replaced"
 
 
 class State:
@@ -53,6 +56,7 @@ class State:
         self._buffers = Buffers(self._trained.modules)
         self._randomness = Randomness(generators | registry.generators | registry.modules)
         self._own = registry.others | {_RANDOM: self._randomness}
+        self._originals = addresses.Originals(self._roots())
         names = repr((sorted(registry.optimizers), sorted(self._own), len(self.parameters)))
         self.layout = hashlib.sha256(
             serialization.model_sha256(self.train_state) + names.encode()
@@ -107,7 +111,10 @@ class State:
         self.train_state.values = {"gradients": gradients}
         blob = serialization.dump(self.train_state)
         self.train_state.values = {}
-        return StateBlob(blob.tensors, blob.values | {_LAYOUT: self.layout.hex()})
+        about: dict[str, Any] = {_LAYOUT: self.layout.hex()}
+        if replaced := self._originals.replaced(self._roots()):
+            about[_REPLACED] = replaced
+        return StateBlob(blob.tensors, blob.values | about)
 
     def copy(
         self, common: StateBlob, pieces: ByPiece, reuse: Snapshot | None
@@ -144,18 +151,35 @@ class State:
 
     def restore(self, snapshot: Snapshot, rank: int) -> None:
         """Restore the registered objects to the state that ``rank`` had in a memory snapshot."""
+        replaced = snapshot.shared.values.get(_REPLACED, ())
+        with self._originals.kept(self._roots, replaced) as targets:
+            self._restore_shared(snapshot.shared, targets)
+            for name, by_rank in snapshot.own.items():
+                values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
+        if rank >= snapshot.world_size:  # a new rank must not repeat another rank's random numbers
+            self._randomness.seed(torch.initial_seed(), snapshot.step, rank)
+
+    def _roots(self) -> dict[str, Any]:
+        optimizers = [*optimizers_of(self.train_state).values()]
+        return addresses.trained_roots(self.parameters, optimizers) | self._own
+
+    def _restore_shared(self, shared: StateBlob, targets: addresses.Targets) -> None:
         for parameter in self.parameters:
             parameter.grad = None
-        tensors = dict(snapshot.shared.tensors)
+        tensors = dict(shared.tensors)
         # Optimizers keep the tensors that they are given, unless they move them to the device.
         to_copy, optimizers = tensors, optimizers_of(self.train_state).values()
-        if self.device != CPU and all(map(loads_as_usual, optimizers)):
+        if all(map(loads_as_usual, optimizers)):
+            written = self._write_slots(tensors, targets)
             to_copy = {
-                name: tensor for name, tensor in tensors.items() if not _goes_to_device(name)
+                name: tensor
+                for name, tensor in tensors.items()
+                if name not in written and (self.device == CPU or not _goes_to_device(name))
             }
-            for optimizer in optimizers:
+            tensors |= written
+            for optimizer in optimizers if self.device != CPU else ():
                 optimizer.state.clear()  # or the device holds the old and the new state at once
-        blob = StateBlob(tensors | host_copies(to_copy), snapshot.shared.values)
+        blob = StateBlob(tensors | host_copies(to_copy), shared.values)
         serialization.load(self.train_state, blob)
         gradients = self.train_state.values.pop("gradients")
         for parameter, saved in zip(self.parameters, gradients, strict=True):
@@ -163,10 +187,22 @@ class State:
                 dense, is_sparse = saved
                 dense = dense.to(self.device)  # it may have been saved on another device type
                 parameter.grad = dense.to_sparse(1) if is_sparse else dense
-        for name, by_rank in snapshot.own.items():
-            values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
-        if rank >= snapshot.world_size:  # a new rank must not repeat another rank's random numbers
-            self._randomness.seed(torch.initial_seed(), snapshot.step, rank)
+
+    def _write_slots(
+        self, saved: dict[str, Tensor], targets: addresses.Targets
+    ) -> dict[str, Tensor]:
+        """Write the ``saved`` state of the optimizers into the targets that fit, and return those by name."""
+        writable = {
+            local_of(tensor).data_ptr()
+            for place, tensor in targets.unshared.items()
+            if place[0] == addresses.OPTIMIZERS
+        }
+        return {
+            name: live.copy_(saved[name])
+            for name, live in serialization.dump(self.train_state).tensors.items()
+            if name.startswith(OPTIMIZER_PREFIX) and name in saved and live.data_ptr() in writable
+            if (live.shape, live.dtype) == (saved[name].shape, saved[name].dtype)
+        }
 
 
 def _goes_to_device(name: str) -> bool:

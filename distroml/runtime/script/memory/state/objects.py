@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import concurrent.futures
+import gc
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
@@ -16,6 +18,8 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.carried import
 from distroml.runtime.script.in_place.frameworks.shared.variables.frames import Callers
 from distroml.runtime.script.memory.state import batches, shards
 from distroml.runtime.script.memory.state.batches import Epochs
+from distroml.runtime.script.snapshots.addresses import Originals, tensors_in
+from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
 from distroml.runtime.training.state.values.variables import members
 
@@ -49,6 +53,13 @@ class ScriptObjects:
         for name, loader in _of_type(named, DataLoader).items():
             if name not in self._stateful and not (epochs and loader is epochs.loader):
                 self._loaders.add(loader, name)
+        self._originals = Originals(self._stateful)
+        self._for_graphs = {
+            name
+            for _, name, value in (self._variables() if _has_captured_graph() else ())
+            if tensors_in({name: value})
+        }
+        """The variables that a CUDA graph may read and write, although the script's code never does again."""
         self._watched = Variables(self._roots, self._apart, self._ignores)
         batches.watch_iterators()
 
@@ -56,6 +67,7 @@ class ScriptObjects:
         self._watched.scan(is_thorough=True)
         return {
             "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
+            "replaced": self._originals.replaced(self._stateful),
             "iterators": self._iterators(),
             "epochs": self._epochs and self._epochs.state_dict(),
             "loaders": self._loaders.state_dict(but=()),
@@ -64,8 +76,9 @@ class ScriptObjects:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         self._watched.load_what_fits(saved["variables"])  # fetching batches may read them
-        for name, stateful in self._stateful.items():
-            stateful.load_state_dict(saved["stateful"][name])
+        with self._originals.kept(lambda: self._stateful, saved["replaced"]):
+            for name, stateful in self._stateful.items():
+                stateful.load_state_dict(saved["stateful"][name])
         roots = self._callers.roots()
         for loader, places in saved["iterators"].items():
             iterator = iter(self._stateful[loader])
@@ -134,10 +147,19 @@ class ScriptObjects:
 
     def _ignores(self, owner: object, name: str) -> bool:
         """Return whether to skip a variable: one that is never read again, or a future tied to this process."""
-        if self._callers.is_dead(owner, name):
+        if name not in self._for_graphs and self._callers.is_dead(owner, name):
             return True
         value = dict.get(owner, name) if isinstance(owner, dict) else None
         return issubclass(type(value), concurrent.futures.Future)
+
+
+def _has_captured_graph() -> bool:
+    """Return whether this process has a ``CUDAGraph``, or its counterpart for another accelerator."""
+    if (accelerator := accelerator_in_use()) is None:
+        return False
+    name = accelerator.__name__.rpartition(".")[2].upper()
+    kinds = getattr(accelerator, f"{name}Graph", ()), getattr(torch.accelerator, "Graph", ())
+    return any(issubclass(type(obj), kinds) for obj in gc.get_objects())
 
 
 def _flattened(objects: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.memory.plans import Digest
 from distroml.runtime.script.memory.state import shards
 from distroml.runtime.script.memory.state.buckets import Buckets
-from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots import addresses, pickling
 from distroml.runtime.script.snapshots.digests import digests_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
 from distroml.runtime.script.snapshots.optimizers import (
@@ -46,9 +46,12 @@ class _Outline(NamedTuple):
     position: bytes
     buckets: list[Any]
     tensors: list[tuple[Digest, torch.dtype, tuple[int, ...]]]
-    """The digest, dtype and shape of the parameters, then of the tensors in the three pickles."""
+    """The digest, dtype and shape of the parameters, then of the tensors in the four pickles."""
     parameters: list[str]
+    replaced: list[str]
+    """The places to which training has given other tensors than they had before the loop."""
     models: bytes
+    gradients: bytes
     optimizers: bytes
     others: bytes
     trained_count: int
@@ -88,6 +91,7 @@ class State:
         wrappers = [module for module in submodules if isinstance(module, DistributedDataParallel)]
         self._buckets = [Buckets(wrapper) for wrapper in wrappers]
         self._randomness = Randomness({})
+        self._originals = addresses.Originals(self._roots() | self._buffers())
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -103,7 +107,7 @@ class State:
         If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
         state, dicts = self._read()
-        apart, models, optimizers = self._take_apart(state, dicts)
+        apart, models, gradients, optimizers = self._take_apart(state, dicts)
         trained_count = len(apart.tensors)
         others = apart.dumps(self._other_parts(state))
         for tensor in apart.tensors:
@@ -114,7 +118,9 @@ class State:
             [buckets.state_dict() for buckets in self._buckets],
             [(digest, tensor.dtype, tuple(tensor.shape)) for digest, tensor in named],
             [*state.parameters],
+            self._originals.replaced(self._roots() | {addresses.BUFFERS: state.buffers}),
             models,
+            gradients,
             optimizers,
             others,
             trained_count,
@@ -138,9 +144,6 @@ class State:
         It raises like ``capture``, and may then leave the objects partly restored.
         """
         outline = _outline(digest, find)
-        # First, since it has collectives, and what follows may fail on one rank alone.
-        for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
-            wrapper.load_state_dict(order)
         stored = [
             torch.empty(shape, dtype=dtype, device="cpu")
             if 0 in shape
@@ -149,18 +152,41 @@ class State:
         ]
         state, _ = self._read()
         apart = pickling.Apart(stored, _meshes_of(state))
-        extras, groups, gradients = apart.loads(outline.models)
+        with self._originals.kept(self._roots, outline.replaced) as targets:
+            # First, since it has collectives, and what follows may fail on one rank alone.
+            for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
+                wrapper.load_state_dict(order)
+            self._restore_trained(state, outline, apart, targets.unshared)
+        self._check_restored({blob for blob, *_ in outline.tensors[: outline.trained_count]})
+        self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
+
+    def _restore_trained(
+        self,
+        state: ModelState,
+        outline: _Outline,
+        apart: pickling.Apart,
+        targets: Mapping[addresses.Place, Tensor],
+    ) -> None:
+        extras, groups = apart.loads(outline.models)
         check_same_names("model", extras, self._modules)
         for name, module in self._modules.items():
             if extras[name]:
                 module.load_state_dict(extras[name], strict=False)
-        state.restore_parameters(dict(zip(outline.parameters, stored, strict=False)))
+        state.restore_parameters(dict(zip(outline.parameters, apart.tensors, strict=False)))
         self._regroup(state, groups)
-        for parameter, gradient in zip(self._optimized(), gradients, strict=True):
+        gradients = apart.loads_into(outline.gradients, addresses.GRADIENTS, targets)
+        for parameter, gradient in zip(self._with_gradients(), gradients, strict=True):
             parameter.grad = gradient
-        restore_optimizers(self._optimizers, lambda: apart.loads(outline.optimizers))
-        self._check_restored({blob for blob, *_ in outline.tensors[: outline.trained_count]})
-        self._restore_others(state, apart.loads(outline.others))
+        restore_optimizers(
+            self._optimizers,
+            lambda: apart.loads_into(outline.optimizers, addresses.OPTIMIZERS, targets),
+        )
+
+    def _roots(self) -> dict[str, Any]:
+        return addresses.trained_roots(self._with_gradients(), self._optimizers)
+
+    def _buffers(self) -> dict[str, Any]:
+        return {addresses.BUFFERS: ModelState(self._modules, ()).buffers}
 
     def _read(self) -> tuple[ModelState, dict[str, dict[str, Any]]]:
         """Return this rank's part of the models, and the ``state_dict`` of each."""
@@ -172,8 +198,8 @@ class State:
 
     def _take_apart(
         self, state: ModelState, dicts: dict[str, dict[str, Any]]
-    ) -> tuple[pickling.Apart, bytes, bytes]:
-        """Return the tensors of the models and optimizers, and one pickle each for their remaining state."""
+    ) -> tuple[pickling.Apart, bytes, bytes, bytes]:
+        """Return the tensors of the models, gradients and optimizers, and one pickle each for their remaining state."""
         apart = pickling.Apart([*map(local_of, state.parameters.values())], _meshes_of(state))
         listed = {
             tensor.data_ptr() for tensor in (*apart.tensors, *map(local_of, state.buffers.values()))
@@ -186,8 +212,12 @@ class State:
             }
             for name, values in dicts.items()
         }
-        models = extras, self._groups(state), [parameter.grad for parameter in self._optimized()]
-        return apart, apart.dumps(models), apart.dumps(states_of(self._optimizers))
+        return (
+            apart,
+            apart.dumps((extras, self._groups(state))),
+            apart.dumps([parameter.grad for parameter in self._with_gradients()]),
+            apart.dumps(states_of(self._optimizers)),
+        )
 
     def _groups(self, state: ModelState) -> list[list[list[str | None]]]:
         """Return the names of the parameters in each group of each optimizer."""
@@ -220,8 +250,10 @@ class State:
         if set(digests_of(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
-    def _optimized(self) -> list[nn.Parameter]:
-        parameters = dict.fromkeys(parameters_of(*self._optimizers))
+    def _with_gradients(self) -> list[nn.Parameter]:
+        """Return the parameters whose gradients are saved. A script may update some without an optimizer."""
+        of_models = (member for module in self._modules.values() for member in module.parameters())
+        parameters = dict.fromkeys([*of_models, *parameters_of(*self._optimizers)])
         return [parameter for parameter in parameters if not shards.is_gathered(parameter)]
 
     def _other_parts(self, state: ModelState) -> dict[str, Any]:
@@ -234,8 +266,8 @@ class State:
             "generators": self._randomness.state_dict(),
         }
 
-    def _restore_others(self, state: ModelState, saved: dict[str, Any]) -> None:
-        state.restore_buffers(saved["buffers"])
+    def _restore_others(self, state: ModelState, saved: dict[str, Any], replaced: set[str]) -> None:
+        state.restore_buffers(saved["buffers"], replaced)
         state.restore_flags(saved["flags"])
         for engine, values in zip(self._engines, saved["engines"], strict=True):
             engine.load_state_dict(values)
