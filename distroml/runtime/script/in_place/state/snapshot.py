@@ -30,7 +30,7 @@ from distroml.runtime.script.in_place.state.replicas import (
 from distroml.runtime.script.in_place.state.trained.keeper import Keeper
 from distroml.runtime.script.in_place.state.trained.live import Recovery
 from distroml.runtime.script.in_place.state.trained.tensors import Trained
-from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots import addresses, pickling
 from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
 from distroml.runtime.script.snapshots.optimizers import optimizers_within
@@ -159,6 +159,7 @@ class Snapshots:
         is_small = sum(parameter.nbytes for parameter in frozen.values()) <= MAX_COPIED_FROZEN_BYTES
         self._changing = parameters.keys() - (() if is_small else frozen)
         self._frozen = Frozen(self._others(parameters))
+        self._originals = addresses.Originals(self._roots(self._parts()))
 
     @property
     def size_bytes(self) -> int:
@@ -240,20 +241,21 @@ class Snapshots:
             return pickling.tensor_from(bytearray(log.parts[0]), *tensor) if tensor else log
 
         parts = self._parts()
-        generators, flags, syncs, buffers, own = pickling.loads(note.own, find)
+        generators, flags, syncs, buffers, own, replaced = pickling.loads(note.own, find)
         parts.restore_parameters(tensors.frozen | tensors.trained.weights)
-        for parameter in parts.parameters.values():
-            parameter.grad = None
         self._changing = set(tensors.trained.weights)
         parts.restore_flags(flags)
         for wrapper, saved in zip(self._wrappers_of(parts), syncs, strict=True):
             wrapper.require_forward_param_sync, wrapper.require_backward_grad_sync = saved
         self._frozen = Frozen(self._others(parts.parameters))
         check_same_names("buffer", buffers[0], parts.buffers)
-        parts.restore_buffers(_unpacked_buffers(*buffers))
-        self.trained.restore(tensors.trained, note.sample)
-        for name, saved in snapshot.shared.open().items():
-            self.state.shared[name].load_state_dict(saved)
+        parts.restore_buffers(_unpacked_buffers(*buffers), replaced)
+        with self._originals.kept(lambda: self._roots(parts), replaced) as targets:
+            for parameter in parts.parameters.values():
+                parameter.grad = None
+            self.trained.restore(tensors.trained, note.sample, targets)
+            for name, saved in snapshot.shared.open().items():
+                self.state.shared[name].load_state_dict(saved)
         for name, part in self.state.own.items():
             part.load_state_dict(own[name])
         self._randomness.take_over(pickling.loads(generators))
@@ -283,7 +285,8 @@ class Snapshots:
             for wrapper in self._wrappers_of(parts)
         ]
         own = {name: part.state_dict() for name, part in self.state.own.items()}
-        data = pickling.dumps((generators, parts.flags(), syncs, buffers, own), refer)
+        replaced = self._originals.replaced(self._roots(parts))
+        data = pickling.dumps((generators, parts.flags(), syncs, buffers, own, replaced), refer)
         if len(data) > MAX_OWN_BYTES:
             raise DistroMLError(
                 f"a rank's small buffers and the framework's values take more than {MAX_OWN_BYTES >> 20} MiB"
@@ -293,6 +296,10 @@ class Snapshots:
     def _wrappers_of(self, parts: ModelState) -> list[DistributedDataParallel]:
         newest = {id(wrapper.module): wrapper for wrapper in self._wrappers()}
         return [newest[id(module)] for module in parts.modules.values() if id(module) in newest]
+
+    def _roots(self, parts: ModelState) -> dict[str, Any]:
+        trained = addresses.trained_roots([*parts.parameters.values()], self._optimizers)
+        return trained | {addresses.BUFFERS: parts.buffers}
 
     def _parts(self) -> ModelState:
         models = {str(index): model for index, model in enumerate(self.state.models)}

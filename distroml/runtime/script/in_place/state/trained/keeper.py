@@ -17,6 +17,7 @@ from distroml.runtime.script.in_place.state.trained.live import LiveSnapshots, R
 from distroml.runtime.script.in_place.state.trained.old_weights import OldWeights
 from distroml.runtime.script.in_place.state.trained.tensors import Trained, slots_of
 from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots.addresses import OPTIMIZERS, Targets
 from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.script.snapshots.memory import Memory
 from distroml.runtime.script.snapshots.optimizers import restore_optimizers, states_of
@@ -80,10 +81,13 @@ class Keeper:
             return None
         return self._kept[top]._replace(why_copied=self.why_copied)
 
-    def restore(self, trained: Trained, lost_sample: int) -> None:
+    def restore(self, trained: Trained, lost_sample: int, targets: Targets) -> None:
         """Load the received state into a replacement process's optimizers, which take ownership of its memory."""
         slots = pickling.Apart(trained.slots, copies=False)
-        restore_optimizers(self._optimizers, lambda: slots.loads(trained.optimizers))
+        restore_optimizers(
+            self._optimizers,
+            lambda: slots.loads_into(trained.optimizers, OPTIMIZERS, targets.unshared),
+        )
         self.why_copied = trained.why_copied
         self._received = None if trained.updated is None else (trained, lost_sample)
 
