@@ -27,6 +27,8 @@ STRIPED_TENSOR_BYTES = 256 * 1024
 """The tensor size from which a separate message is cheaper than two copies through a staging buffer."""
 MAX_SENDERS = 8
 """The most senders. Beyond this the receiver's link is the limit, and messages would only get smaller."""
+MAX_ROUND_BLOCKS = 128
+"""The most blocks in a round. Each takes several launches, and a GPU whose queue is full would block an abort."""
 _ROUTE = Route(group=0, tag=TAGS + 1, in_turn=True)
 
 
@@ -78,7 +80,7 @@ def plan_rounds(
     current: Round = []
     room_bytes = round_bytes
     for block in blocks:
-        if current and block.size_bytes > room_bytes:
+        if current and (block.size_bytes > room_bytes or len(current) == MAX_ROUND_BLOCKS):
             yield current
             current, room_bytes = [], round_bytes
         sender = min(sent, key=sent.__getitem__)
@@ -145,25 +147,33 @@ class _Chain:
         line, verifies = group.on(delivery.device), group.rank in self._verifiers
         checksums = torch.zeros(len(blocks), dtype=torch.int64, device=delivery.device)
         previous: Round = []
+        staged: dict[Block, Tensor] = {}
         done = 0
         for current in (*plan_rounds(blocks, senders, delivery.round_bytes), []):
-            sends = [
-                (self._view(block).to(delivery.device), rank)
-                for block, rank in self._outgoing(current, previous)
-            ]
-            targets = [(self._view(block), rank) for block, rank in self._incoming(current)]
-            receives = [(_reachable(target, delivery.device), rank) for target, rank in targets]
-            request = line.post(sends, receives, _ROUTE)
+            outgoing, incoming = self._outgoing(current, previous), self._incoming(current)
+            targets = {block: self._view(block) for block, _ in incoming}
+            staged |= {block: _reachable(view, delivery.device) for block, view in targets.items()}
+            staged |= {block: self._message(block, staged) for block, _ in outgoing}
+            request = line.post(
+                [(staged[block], rank) for block, rank in outgoing],
+                [(staged[block], rank) for block, rank in incoming],
+                _ROUTE,
+            )
             for block, _ in previous if verifies else ():  # while the link is busy
-                checksums[done].copy_(_checksum(self._view(block)))
+                checksums[done].add_(_checksum(self._message(block, staged)))
                 done += 1
             request.wait()
-            for (target, _), (message, _) in zip(targets, receives, strict=True):
-                if message is not target:
-                    target.copy_(message)
+            for block, target in targets.items():
+                if staged[block] is not target:
+                    target.copy_(staged[block])
             delivery.on_progress(sum(block.size_bytes for block, _ in current))
             previous = current
-        return self._wrong_among(blocks, checksums.cpu()) if verifies else []
+            staged = {block: staged[block] for block, _ in current if block in staged}
+        return self._wrong_among(blocks, checksums) if verifies else []
+
+    def _message(self, block: Block, staged: dict[Block, Tensor]) -> Tensor:
+        """Return a block on the device that sends it, which also computes its checksum."""
+        return staged[block] if block in staged else self._view(block).to(self._delivery.device)
 
     def _view(self, block: Block) -> Tensor:
         return self._bytes_of(block.tensor)[block.offset : block.offset + block.size_bytes]
@@ -186,6 +196,7 @@ class _Chain:
         The comparison uses host memory, because an aborted exchange between GPUs leaves garbage without an error.
         """
         verifiers = self._group.sub(self._verifiers, "checksums")
+        checksums = checksums.cpu()
         expected = checksums.clone()
         verifiers.broadcast(expected, 0)
         differs = (checksums != expected).to(torch.uint8)
