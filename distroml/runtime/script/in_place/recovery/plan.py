@@ -11,11 +11,13 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Sectio
 
 TOO_EARLY = "a rank was lost before the first step"
 CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
-FORMAT = 4
+FORMAT = 5
 """The format version of memory snapshots and of the per-rank state that ranks exchange.
 
 Upgrading a running node can start newcomers among survivors of an older version.
 """
+MAX_GLOO_BYTES = 2**20
+"""The size of the weights up to which the state is sent at once, without waiting for a newcomer's GPU."""
 
 
 class RankSummary(Struct, frozen=True, kw_only=True):
@@ -39,6 +41,9 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     format: int = 1
     has_changed: bool = False
     """Whether a snapshot is unusable because the script has modified its tensors."""
+    has_gpu: bool = False
+    """Whether the rank exchanges tensors from GPU to GPU."""
+    weights_bytes: int = 0
 
 
 class Restart(NamedTuple):
@@ -64,6 +69,11 @@ class Resume(NamedTuple):
     deliveries: list[Delivery]
     helpers: list[int]
     """The other ranks that hold the snapshot and can share the transfer."""
+    common: dict[Section, int]
+    """The number of journal entries in each section that all survivors have."""
+    is_large: bool
+    through_gpus: bool
+    """Whether the newcomers get their tensors only when their scripts have chosen a GPU, and through that."""
 
 
 def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
@@ -97,7 +107,13 @@ def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
     source = max(holders, key=lambda rank: standings[rank].step_boundary)
     newcomers = [rank for rank, standing in enumerate(standings) if standing.is_new]
     helpers = [rank for rank in holders if rank != source]
-    return Resume(top, source, newcomers, _deliveries(standings, top), helpers)
+    survivors = [standing for standing in standings if not standing.is_new]
+    counts = [dict(standing.results) for standing in survivors]
+    common = {section: min(held.get(section, 0) for held in counts) for section in counts[0]}
+    is_large = standings[source].weights_bytes > MAX_GLOO_BYTES
+    through_gpus = bool(newcomers) and is_large and all(standing.has_gpu for standing in survivors)
+    deliveries = _deliveries(standings, top)
+    return Resume(top, source, newcomers, deliveries, helpers, common, is_large, through_gpus)
 
 
 def _deliveries(standings: Sequence[RankSummary], top: int) -> list[Delivery]:

@@ -29,7 +29,7 @@ from distroml.runtime.script.in_place.state.replicas import (
 )
 from distroml.runtime.script.in_place.state.trained.keeper import Keeper
 from distroml.runtime.script.in_place.state.trained.live import Recovery
-from distroml.runtime.script.in_place.state.trained.tensors import Trained
+from distroml.runtime.script.in_place.state.trained.tensors import Trained, slots_of
 from distroml.runtime.script.snapshots import addresses, pickling
 from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
@@ -130,6 +130,10 @@ class Tensors(NamedTuple):
     trained: Trained
     frozen: dict[str, Tensor]
 
+    @property
+    def weights_bytes(self) -> int:
+        return sum(weight.nbytes for weight in (self.trained.weights | self.frozen).values())
+
 
 class Snapshots:
     """The capture and restoration of one ``State``. Each memory snapshot overwrites the one before last.
@@ -160,6 +164,14 @@ class Snapshots:
         self._changing = parameters.keys() - (() if is_small else frozen)
         self._frozen = Frozen(self._others(parameters))
         self._originals = addresses.Originals(self._roots(self._parts()))
+
+    @property
+    def parameters(self) -> dict[str, Tensor]:
+        return self._parts().parameters
+
+    @property
+    def has_optimizer_state(self) -> bool:
+        return any(map(slots_of, self._optimizers))
 
     @property
     def size_bytes(self) -> int:

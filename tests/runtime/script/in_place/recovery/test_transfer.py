@@ -8,6 +8,7 @@ import torch
 
 from distroml.runtime.script.in_place.recovery.transfer import send_value
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from tests.runtime.worker.rank_threads import run_ranks
 
 LARGE = torch.arange(300.0 * 301).view(300, 301)
@@ -25,7 +26,7 @@ def test_holders_share_the_work_if_their_tensors_fit() -> None:
     held = {1: VALUE, 0: [tensor * 2 for tensor in VALUE], 2: VALUE[1:]}
 
     def take_part(group: RankGroup) -> tuple[Any, int]:
-        value = send_value(group, lambda: held[group.rank], [*held], [3], lambda size_bytes: None)
+        value = send_value(group, lambda: held[group.rank], [*held], [3], Delivery())
         group.wait_for_slowest()
         return value, group.bytes_sent
 
