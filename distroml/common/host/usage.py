@@ -122,19 +122,24 @@ def busy_cpu_s(stat: str, processors: frozenset[int]) -> float:
 
 
 def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
-    """Return the bytes of memory that cannot be reclaimed immediately, which excludes the inactive file cache."""
+    """Return the bytes of memory that cannot be reclaimed immediately, which excludes the clean file cache.
+
+    A group's cache grows up to its limit, and the kernel reclaims the active part too. Its ``file`` and ``cache``
+    counters would include shared memory, which the lists of file pages do not.
+    """
     group = capacity.memory_group
     if group is None:
         memory = meminfo(root)
         return memory.get("MemTotal", 0) - memory.get("MemAvailable", 0)
     used, stat = read_text(group / "memory.current"), read_text(group / "memory.stat")
-    cached = _field(stat, "inactive_file")
+    cached, unwritten = ("active_file", "inactive_file"), ("file_dirty", "file_writeback")
     if not used:
-        used, cached = (
-            read_text(group / "memory.usage_in_bytes"),
-            _field(stat, "total_inactive_file"),
-        )
-    return max(0, int(used or 0) - cached)
+        used = read_text(group / "memory.usage_in_bytes")
+        cached = "total_active_file", "total_inactive_file"
+        unwritten = "total_dirty", "total_writeback"
+    clean_bytes = sum(_field(stat, name) for name in cached)
+    clean_bytes -= sum(_field(stat, name) for name in unwritten)
+    return max(0, int(used or 0) - max(0, clean_bytes) - _field(stat, "slab_reclaimable"))
 
 
 def _field(stat: str, name: str) -> int:

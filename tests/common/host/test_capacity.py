@@ -88,3 +88,28 @@ def test_without_a_quota_it_is_the_work_of_the_processors_that_may_be_used() -> 
 def test_cached_files_take_no_memory(tmp_path: Path, tree: dict[str, str], gib: int) -> None:
     root = lay(tree, tmp_path)
     assert Usage(capacity(root), root=root).now().memory_bytes == gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("tree", "file", "stat"),
+    [
+        (
+            recorded.DOCKER_V2,
+            "memory.stat",
+            "file 2600\nshmem 1000\nactive_file 1400\ninactive_file 200\n"
+            "file_dirty 200\nfile_writeback 100\nslab_reclaimable 100",
+        ),
+        (
+            recorded.DOCKER_V1,
+            "memory/memory.stat",
+            "active_file 1\ntotal_cache 2700\ntotal_shmem 1000\ntotal_active_file 1500\n"
+            "total_inactive_file 200\ntotal_dirty 200\ntotal_writeback 100",
+        ),
+    ],
+    ids=["version 2", "version 1"],
+)
+def test_active_files_take_no_memory_but_shared_and_unwritten_ones_do(
+    tmp_path: Path, tree: dict[str, str], file: str, stat: str
+) -> None:
+    root = lay(tree | {f"sys/fs/cgroup/{file}": stat}, tmp_path)
+    assert Usage(capacity(root), root=root).now().memory_bytes == 3 * GIB - 1400
