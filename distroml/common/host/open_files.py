@@ -17,8 +17,8 @@ import sys
 from typing import Any
 
 INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-"""The soft limit that this process started with. It is restored for workers, whose code may not handle high
-descriptors.
+"""The soft limit that this process started with. It is restored for workers and scripts, whose code may not
+handle high descriptors.
 """
 WARN_AGAIN_S = 60.0
 RESERVE = 4
@@ -32,6 +32,13 @@ def limit() -> int:
     """Return the current soft limit on open files."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return sys.maxsize if most == resource.RLIM_INFINITY else most
+
+
+def inherit(files: int) -> None:
+    """Set the soft limit as if this process had started with it."""
+    global INHERITED
+    set_limit(files)
+    INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def raise_limit() -> None:

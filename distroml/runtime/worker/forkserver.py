@@ -341,7 +341,7 @@ def main() -> NoReturn:
     )
     args = parser.parse_args()
     if args.open_files is not None:
-        open_files.set_limit(args.open_files)
+        open_files.inherit(args.open_files)
     agent = socket.socket(fileno=args.fd)
     # Out of the terminal's session: its signals are the agent's to handle.
     with contextlib.suppress(PermissionError):

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.host import open_files
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
 from distroml.runtime.script.inside import line
@@ -275,6 +276,7 @@ def _prepare(launch: Launch, *, is_standby: bool) -> None:
         die_with_parent()
     if is_standby:  # the signal is kept until the fence can handle it
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
+    open_files.set_limit(open_files.INHERITED)  # the worker raises its own for large jobs
 
 
 def _first_line(launch: Launch) -> bytes | None:

@@ -9,8 +9,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -118,6 +119,35 @@ def test_closing_disconnects_clients_and_frees_the_port(server: StoreServer) -> 
         server.close()
         assert client.recv(1) == b""
     socket.create_server((HOST, server.port)).close()
+
+
+CROWDED = """
+import os, resource, socket, sys, time
+from pathlib import Path
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+from distroml.runtime.script.processes.program import Launch, Program
+from distroml.runtime.script.processes.store.server import StoreServer
+print(StoreServer(socket.create_server(("127.0.0.1", 0))).port, flush=True)
+folder = Path(input())
+script = Program(Launch(["sh", "-c", "ulimit -Sn"], dict(os.environ), folder), folder)
+script.start(1, {})
+os.waitpid(script.pid, 0)
+"""
+
+
+@pytest.mark.integration
+def test_the_store_outgrows_the_soft_limit_on_files_which_the_script_keeps(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", CROWDED]
+    with ExitStack() as opened:
+        worker = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        opened.enter_context(worker)
+        opened.callback(worker.kill)
+        port = int(worker.stdout.readline())
+        for _ in range(200):
+            client = opened.enter_context(socket.create_connection((HOST, port), timeout=30))
+            client.sendall(GREETING + bytes([Query.PING]) + b"ping")
+            assert client.recv(4) == b"ping"
+        assert worker.communicate(f"{tmp_path}\n", timeout=30)[0] == "64\n"
 
 
 def test_a_request_may_arrive_byte_by_byte() -> None:

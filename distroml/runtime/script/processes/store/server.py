@@ -7,6 +7,7 @@ import socket
 import threading
 from typing import Final, cast
 
+from distroml.common.host import open_files
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.processes.store.contents import Contents
 from distroml.runtime.script.processes.store.wire import RequestReader, UnknownQuery
@@ -17,9 +18,13 @@ CLOSE_TIMEOUT_S: Final = 5.0
 
 
 class StoreServer:
-    """A ``TCPStore`` server that runs on a background thread. It takes ownership of ``listener``."""
+    """A ``TCPStore`` server that runs on a background thread. It takes ownership of ``listener``.
+
+    It raises this process's limit on open files, since each rank connects several times.
+    """
 
     def __init__(self, listener: socket.socket) -> None:
+        open_files.raise_limit()
         self.port: int = listener.getsockname()[1]
         self.is_outdated = False
         """Whether a client has sent a query that only a newer server knows."""
