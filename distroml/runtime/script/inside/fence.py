@@ -111,6 +111,7 @@ class Fence:
         for module, names in _UNSEEN.items():
             self._imports.after(module, functools.partial(self._watch_calls, names))
         self._imports.after("torch", self._watch_accelerators)
+        self._imports.after("torch.distributed.distributed_c10d", self._watch_group)
         signal.signal(signal.SIGVTALRM, self._on_second_used)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
         self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
@@ -223,6 +224,14 @@ class Fence:
             self._watch_device_module(module)
         if self._gate.holds and hasattr(torch, "_register_device_module"):
             self._replace(torch, "_register_device_module", self._before_plugin)
+
+    def _watch_group(self, c10d: Any) -> None:
+        if self._gate.holds:
+            wrap(c10d, "is_initialized", self._before_asking_for_group)
+
+    def _before_asking_for_group(self, ask: Callable[[], bool]) -> bool:
+        self._gate.refuse_preload()  # a library would keep the answer, and take itself for rank 0
+        return ask()
 
     def _before_plugin(self, register: Callable[..., Any], device_type: str, module: Any) -> Any:
         self._watch_device_module(module)

@@ -7,21 +7,35 @@ import json
 import os
 import select
 import shutil
+import signal
 import stat
 import sys
 import threading
 
 from . import callers, streams
-from .line import HELD_OUTPUT, IMPORTS, LAUNCHER, ORDERS
+from .line import GATE, HELD_ERRORS, HELD_OUTPUT, IMPORTS, LAUNCHER, ORDERS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+    from typing import Any
 
     from .imports import Imports
     from .line import Line
 
 POLL_S = 1.0
+MAX_REFUSED = 3
+"""The number of refused preloads after which a standby process preloads nothing, since each costs a new start."""
+PRELOAD_TIMEOUT_S = 60.0
+"""How long another thread waits for a running preload before it opens the gate. The preload may be waiting for it."""
+_REFUSED = "DISTROML_REFUSED_IMPORTS"
+"""The variable with the number of refused preloads, whose modules a file of the same name lists."""
+
+_SETTINGS: dict[str, Callable[[Any], object]] = {
+    "random": lambda random: random.getstate(),
+    "numpy.random": lambda random: (bytes(random.get_state()[1]), random.get_state()[2:]),
+    "torch": lambda torch: (torch.get_rng_state().tolist(), torch.get_default_dtype()),
+}
 
 _stat = os.stat  # the fence replaces it
 
@@ -45,11 +59,17 @@ class Gate:
         """Callbacks that run after ``on_open``, once the generation's environment variables are set."""
         self.arguments = sys.argv
         """The list to which the command's extra arguments are appended on release."""
+        self._refused_count = int(os.environ.pop(_REFUSED, 0))
+        if self._refused_count:
+            with open(os.path.join(directory, _REFUSED)) as file:
+                imports.leave_out(file.read().split())
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
         self._closed = True
         self._ran_ahead = False
-        self._turn = threading.Lock()
+        self._turn, self._preloading = threading.Lock(), threading.Lock()
+        self._preload: tuple[str, int] | None = None
+        """The module that the main thread is preloading, and the number of modules before it."""
         self._own = threading.local()
 
     @property
@@ -74,27 +94,83 @@ class Gate:
         if not self.holds:
             return
         is_main = threading.current_thread() is threading.main_thread()
+        if is_main and self._preloading.locked():
+            if not run_ahead:  # a signal's handler; the preloading notices a release itself
+                return
+            self.refuse_preload()
         if run_ahead and is_main and not self._ran_ahead and not callers.is_importing():
             self._ran_ahead = True
-            self._import_while_waiting(before)
+            with self._preloading:
+                self._import_while_waiting(before)
         self._own.busy = True
         with self._turn:
             if self._closed:
                 self._line.tell("Waits", before[:200])
+                self._is_released(None)
+                if not is_main and self._preloading.acquire(timeout=PRELOAD_TIMEOUT_S):
+                    self._preloading.release()
                 self._open(*self._released())
+
+    def refuse_preload(self) -> None:
+        """If this thread is preloading a module, start the standby process again, and leave that module out.
+
+        A module that uses a GPU, for example, must be imported after the script has chosen one. Half an import cannot be
+        undone.
+        """
+        if self._preload is None or not self.holds:
+            return
+        if threading.current_thread() is not threading.main_thread():
+            return
+        name, count = self._preload
+        self._own.busy = True
+        command = self.orders["command"]
+        variables = {GATE: str(self._descriptor), _REFUSED: str(self._refused_count + 1)}
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+            with open(os.path.join(self._directory, _REFUSED), "a") as file:
+                print(name, *list(sys.modules)[count:], file=file)
+            for held in (HELD_OUTPUT, HELD_ERRORS):
+                with contextlib.suppress(FileNotFoundError):
+                    os.truncate(os.path.join(self._directory, held), 0)
+            os.unlink(os.path.join(self._directory, IMPORTS))
+            os.chdir(self._folder)
+            os.execvpe(command[0], command, {**self._environment, **variables})
+        finally:
+            os._exit(1)
 
     def _import_while_waiting(self, before: str) -> None:
         """Import what the running script imports, now and later, until the release."""
         notes, done_bytes = self.orders["imports"], -1
-        release = select.poll()
-        release.register(self._descriptor, select.POLLIN)
-        while not release.poll(0 if done_bytes < 0 else 1000 * POLL_S):
+        while self._refused_count < MAX_REFUSED and not self._is_released(
+            0 if done_bytes < 0 else POLL_S
+        ):
             size_bytes = os.fstat(notes).st_size
             if size_bytes != done_bytes:
                 done_bytes = size_bytes
-                self._imports.run_ahead(os.pread(notes, size_bytes, 0), lambda: not release.poll(0))
+                self._imports.run_ahead(
+                    os.pread(notes, size_bytes, 0), lambda: not self._is_released(0), self._watched
+                )
                 self._line.tell("Waits", before[:200])
         os.close(notes)
+
+    @contextlib.contextmanager
+    def _watched(self, name: str) -> Iterator[None]:
+        """Refuse the preload in the block if it changes something that the script may set before its own import."""
+        before = _settings()
+        self._preload = name, len(sys.modules)
+        try:
+            yield
+        finally:
+            after = _settings()
+            if any(after.get(module) != state for module, state in before.items()):
+                self.refuse_preload()
+            self._preload = None
+
+    def _is_released(self, timeout_s: float | None) -> bool:
+        release = select.poll()
+        release.register(self._descriptor, select.POLLIN)
+        return bool(release.poll(None if timeout_s is None else 1000 * timeout_s))
 
     def _released(self) -> tuple[dict[str, str], list[str]]:
         with open(self._descriptor, "rb", closefd=False) as pipe:
@@ -143,6 +219,15 @@ class Gate:
             os.execvpe(command[0], command, {**self._environment, **variables})
         finally:
             os._exit(1)  # the script could catch an error, and continue with what it has read
+
+
+def _settings() -> dict[str, object]:
+    """Return the states of the global random generators and torch's default dtype, as far as they are imported."""
+    found: dict[str, object] = {}
+    for name, read in _SETTINGS.items():
+        with contextlib.suppress(Exception):  # it may be missing, or half imported
+            found[name] = read(sys.modules[name])
+    return found
 
 
 def _signature(path: str) -> object:

@@ -20,11 +20,17 @@ from . import callers
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
     from importlib.machinery import ModuleSpec
     from types import ModuleType
     from typing import Any
 
 MAX_NOTED = 50_000
+_VISIBLE_GPUS = (
+    *("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"),
+    "ZE_AFFINITY_MASK",
+)
+"""The variables that a driver reads once, as soon as any module asks it about GPUs."""
 _IS_RUNNING = "_initializing"
 """The attribute of a module's spec that Python sets while it runs the module, and clears afterwards."""
 
@@ -74,10 +80,15 @@ class Imports:
             spec.loader = _Hooked(spec, self._hooks[name])  # type: ignore[assignment]
         return spec
 
-    def run_ahead(self, notes: bytes, goes_on: Callable[[], bool]) -> None:
+    def run_ahead(
+        self,
+        notes: bytes,
+        goes_on: Callable[[], bool],
+        watched: Callable[[str], AbstractContextManager[None]],
+    ) -> None:
         """Preload the libraries in ``notes``, another process's import record, while ``goes_on`` returns true.
 
-        The recorded order is preserved, because it matters for import cycles.
+        The recorded order is preserved, because it matters for import cycles. Each import runs within ``watched``.
         """
         for line in notes.decode(errors="replace").split("\n")[:-1]:
             name, _, stage = line.partition(" ")
@@ -88,8 +99,12 @@ class Imports:
                 # The script's own import will raise the error if it matters.
                 with contextlib.suppress(Exception):
                     if self._may_run_ahead(name, stage):
-                        with _without_collections():
+                        with _without_collections(), watched(name):
                             importlib.import_module(name)
+
+    def leave_out(self, names: list[str]) -> None:
+        """Never preload these modules."""
+        self._tried.update(names)
 
     def set_variables(self, variables: dict[str, str]) -> None:
         """Set environment variables without counting them as changes by the script."""
@@ -113,7 +128,7 @@ class Imports:
 
     def _may_run_ahead(self, name: str, stage: str) -> bool:
         parent = name.rpartition(".")[0]
-        if parent not in sys.modules and (parent or stage != self._stage()):
+        if (parent and parent not in sys.modules) or stage != self._stage(name):
             return False
         spec = importlib.util.find_spec(name)
         if spec is None or name.endswith("__main__"):
@@ -121,16 +136,17 @@ class Imports:
         places = [spec.origin] if spec.origin else spec.submodule_search_locations or []
         return all(callers.is_library(place) for place in places)
 
-    def _stage(self) -> str:
-        return ascii((self._variables_set, sys.path[:2]))
+    def _stage(self, name: str) -> str:
+        """Return the settings that must be as in the running script for a module to be preloaded."""
+        gpus = [os.environ.get(variable) for variable in _VISIBLE_GPUS]
+        return ascii(gpus if "." in name else (gpus, self._variables_set, sys.path[:2]))
 
     def _note(self, name: str) -> None:
         is_new = name not in self._noted and len(self._noted) < MAX_NOTED
         if self._notes is not None and is_new and os.getpid() == self._pid:
             self._noted.add(name)
-            stage = "" if "." in name else self._stage()
             with contextlib.suppress(OSError, UnicodeError):
-                os.write(self._notes, f"{name} {stage}\n".encode())
+                os.write(self._notes, f"{name} {self._stage(name)}\n".encode())
 
     def _put_variable(self, put: Callable[..., None], name: object, value: object) -> None:
         put(name, value)

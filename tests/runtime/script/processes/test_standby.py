@@ -254,6 +254,47 @@ def test_standby_imports_ahead_only_until_the_script_sets_a_variable(scene, capf
     assert capfd.readouterr().out == first == "early None\nown None\ntuned set\n"
 
 
+EARLY = {
+    "draws": "import random; value = random.random()",
+    "asks for the store": "import os; value = os.environ['MASTER_PORT'], os.chosen",
+}
+
+
+@pytest.mark.parametrize("library", EARLY)
+def test_a_module_that_would_differ_is_left_to_the_scripts_own_import(scene, capfd, library):
+    (scene.site / "early.py").write_text(EARLY[library])
+    (scene.site / "harmless.py").write_text("print('preloaded')")
+    source = """
+        import os, random
+        print('begun')
+        open('out', 'w')
+        random.seed(1); os.chosen = 1
+        import early, harmless
+        print(early.value, random.random())
+    """
+    program = scene.standing_by(source, after=source)
+    first = capfd.readouterr().out
+    assert program.file("output").read_text() == "begun\npreloaded\n"
+    assert scene.run(program).exit_code() == 0
+    assert capfd.readouterr().out == first
+
+
+def test_nothing_is_preloaded_before_the_script_has_chosen_its_gpus(scene, capfd):
+    (scene.site / "library").mkdir()
+    (scene.site / "library" / "__init__.py").touch()
+    (scene.site / "library" / "gpus.py").write_text(
+        "import os; print(os.getenv('CUDA_VISIBLE_DEVICES'))"
+    )
+    source = """
+        import os, library
+        open('out', 'w')
+        os.environ['CUDA_VISIBLE_DEVICES'] = '3'
+        import library.gpus
+    """
+    scene.run(scene.standing_by(source, after=source))
+    assert capfd.readouterr().out == "3\n3\n"
+
+
 def test_standby_imports_from_a_target_folder_but_reads_no_data_there(scene):
     target = scene.root / "target"
     files = {"a-1.dist-info/RECORD": "early/__init__.py,,", "early/saved": ""}
