@@ -38,8 +38,9 @@ _PERMANENT: Final = (
 _LOG_LOCK: Final = "node/raft/lock"
 """A file that DistroML removes only while no node has locked it."""
 _SKIPPED: Final = ("logs/*", "node/raft/reserve/[0-9]*")
-_LAST: Final = "node/history"
-"""The folder whose files are held only if ``MAX_FILES`` leaves room. A recovery does not need them."""
+_HISTORY: Final = "node/history"
+MAX_HISTORY_FILES: Final = 32
+"""How many of the history's newest files are held. Each restart adds some, and a recovery needs none of them."""
 
 
 class _Entry(NamedTuple):
@@ -107,6 +108,8 @@ class Keeper:
         now_s, room = time.monotonic(), MAX_FILES
         found: dict[str, _Entry] = {}
         for name, entry in self._walk():
+            if name.startswith(f"{_HISTORY}/"):  # these come last
+                room = min(room, MAX_HISTORY_FILES)
             with contextlib.suppress(OSError, ValueError):  # it is gone, or a link of another kind
                 if entry.is_dir(follow_symlinks=False):
                     found[name] = _Entry(None, 0, now_s)
@@ -126,11 +129,12 @@ class Keeper:
     def _walk(self) -> Iterator[tuple[str, os.DirEntry[str]]]:
         folders = deque([""])
         while folders:
-            if (folder := folders.popleft()) == _LAST and folders:
+            if (folder := folders.popleft()) == _HISTORY and folders:
                 folders.append(folder)
                 continue
             with contextlib.suppress(OSError), os.scandir(self._home / folder) as entries:
-                for entry in entries:
+                is_history = folder.startswith(_HISTORY)
+                for entry in sorted(entries, key=_age) if is_history else entries:
                     name = os.path.join(folder, entry.name)
                     if not any(fnmatch(name, pattern) for pattern in _SKIPPED):
                         yield name, entry
@@ -226,3 +230,11 @@ class Keeper:
         if text != self._said:
             self._said = text
             say(text)
+
+
+def _age(entry: os.DirEntry[str]) -> int:
+    """Return a key that sorts the most recently written entries first."""
+    try:
+        return -entry.stat().st_mtime_ns
+    except OSError:
+        return 0

@@ -29,7 +29,7 @@ NAMES_TORCH = re.compile(r"""(import|from) torch\b|["']torch["'.]""")
 OF_PYTHON = re.compile(
     r"(os\._exit|sys\._getframe|sys\._current_frames|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
     r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst"
-    r"|_thread|_weakref|_active|_execute_child|_initializing)"
+    r"|_thread|_weakref|parser\._actions|_active|_execute_child|_initializing)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
 OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
