@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -31,30 +32,53 @@ class Vendor:
 
     def configure(self, environ: MutableMapping[str, str]) -> None:
         """Apply the vendor's variables to ``environ``. Libraries read them on first use of a device."""
-        for name, value in self.defaults.items():
-            environ.setdefault(name, value)
+        self.set_defaults(environ)
         environ.update(self.required)
+
+    def set_defaults(self, environ: MutableMapping[str, str], *prefixes: str) -> None:
+        """Remove the unsafe variables, and add the defaults, or only those that start with one of ``prefixes``."""
+        for name, value in self.defaults.items():
+            if name.startswith(prefixes or ""):
+                environ.setdefault(name, value)
         for name in self.unset:
             environ.pop(name, None)
+
+    @contextmanager
+    def requiring(self, environ: MutableMapping[str, str]) -> Iterator[None]:
+        """Set the required variables within the block only. Torch reads them anew for each process group."""
+        before = {name: environ.get(name) for name in self.required}
+        environ.update(self.required)
+        try:
+            yield
+        finally:
+            for name, value in before.items():
+                if value is None:
+                    environ.pop(name, None)
+                else:
+                    environ[name] = value
 
 
 _NO_WATCHDOG: Final = {
     # A collective that fails ends a generation, not the process.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_BLOCKING_WAIT": "0",
+    "TORCH_NCCL_DESYNC_DEBUG": "0",  # it turns the error handling back on
     "TORCH_NCCL_ENABLE_MONITORING": "0",
+    # After an error the monitor would sleep for eight minutes, and the group's destructor waits for it.
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     # The watchdog still runs. After an error it sleeps four times this long, with a lock that all collectives need.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
     # Rethrowing would kill the process before the training thread could report the GPU error.
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
 }
+NVLS: Final = "NCCL_NVLS_ENABLE"
 _ABORTABLE: Final = {
     # Seconds, instead of half an hour, that an abandoned communicator waits for a dead rank and keeps its memory.
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": "120",
     # Connect rings and trees at once, and not within the first collective that uses them.
     "NCCL_RUNTIME_CONNECT": "0",
     # NVIDIA's resiliency extension requires this setting for processes that outlive a communicator.
-    "NCCL_NVLS_ENABLE": "0",
+    NVLS: "0",
 }
 _FORCES_BLOCKING: Final = ("NCCL_COMM_BLOCKING",)
 

@@ -577,6 +577,13 @@ register_backend = _register_backend
 devices_of: Callable[[c10d.ProcessGroup], list[torch.device]] = attrgetter(
     _attribute(Part.IN_PLACE, "ProcessGroup._device_types", lambda: c10d.ProcessGroup)
 )
+
+
+def store_of(group: c10d.ProcessGroup) -> c10d.Store | None:
+    """Return a group's store, or None if this torch does not show it."""
+    return group.get_group_store() if hasattr(group, "get_group_store") else None
+
+
 set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
 """The function by which scripts change a group's timeout, or None."""
 

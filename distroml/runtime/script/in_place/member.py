@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import NoReturn
 
 import msgspec
@@ -27,6 +27,7 @@ from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.script.in_place.collectives.transport import Transport
+from distroml.runtime.script.in_place.hooks.plain_groups import PlainGroups
 from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
@@ -75,6 +76,7 @@ class Member:
         """Whether this process replaces a lost rank and is still replaying collectives from the journal."""
         self.has_recovered = False
         """Whether a recovery has taken place, which leaves torch's own process groups unusable."""
+        self.plain_groups = PlainGroups()
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
         self._changed = threading.Condition()
@@ -235,8 +237,9 @@ class Member:
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=True), old.broken_at
         old.close()
-        if (group := self._worker.next_group(waiting)) is None:
-            self._restart("a rank's number or the world size has changed")
+        with nullcontext() if self._is_new else self.plain_groups.aborting():
+            if (group := self._worker.next_group(waiting)) is None:
+                self._restart("a rank's number or the world size has changed")
         self._marks = Marks(left_at=left_at)
         # A rank may wait for hours at its exit. The script's timeouts are applied by ``within``.
         group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake

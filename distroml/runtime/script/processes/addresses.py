@@ -154,14 +154,20 @@ def nccl_defaults(interface: str | None) -> dict[str, str]:
     By default NCCL picks InfiniBand or the first interface, which may be unreachable. An interface named in NCCL's own
     configuration files takes precedence.
     """
-    if interface in (None, "lo"):
+    if interface in (None, "lo") or NCCL_INTERFACE in nccl_file_variables():
         return {}
-    for name in (*NCCL_FILES, os.environ.get("NCCL_CONF_FILE", "")):
-        with contextlib.suppress(OSError), open(os.path.expanduser(name), errors="replace") as file:
-            if any(line.lstrip().startswith(NCCL_INTERFACE) for line in file):
-                return {}
     # Without "=" it is a prefix, and eth1 would match eth10.
     return {NCCL_INTERFACE: f"={interface}"}
+
+
+def nccl_file_variables() -> dict[str, str]:
+    """Return the variables in NCCL's configuration files, which apply unless the environment has them too."""
+    variables: dict[str, str] = {}
+    for name in (*NCCL_FILES, os.environ.get("NCCL_CONF_FILE", "")):
+        with contextlib.suppress(OSError), open(os.path.expanduser(name), errors="replace") as file:
+            settings = (line.partition("=") for line in file)
+            variables |= {key.strip(): value.strip() for key, is_set, value in settings if is_set}
+    return variables
 
 
 def _listen(host: str, preferred: tuple[str, int] | None) -> tuple[str, socket.socket]:

@@ -3,6 +3,8 @@
 During shutdown, Python terminates any thread that tries to acquire the GIL. Inside torch's C++ code that aborts the
 process with "terminate called without an active exception". This affects daemon threads, and Gloo's own threads, which
 run callbacks and free tensors.
+
+A thread that enters torch also gets the process's GPU as its current device.
 """
 
 from __future__ import annotations
@@ -13,8 +15,10 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from weakref import WeakKeyDictionary, WeakMethod
+
+import torch
 
 GRACE_S = 2.0
 """How long a thread may take to leave torch. One that needs longer is blocked, and so does not ask for the GIL."""
@@ -23,6 +27,8 @@ POLL_S = 0.001
 _stops: WeakKeyDictionary[GroupThreads, WeakMethod[Callable[[], None]]] = WeakKeyDictionary()
 _inside: set[object] = set()
 _exiting = threading.Event()
+_device: list[torch.device] = []
+"""The GPU of this process, once it is known."""
 
 
 class GroupThreads:
@@ -55,6 +61,23 @@ class GroupThreads:
         work()  # as a method, so that this object stays registered while a thread outlives its group
 
 
+def use_device(device: torch.device) -> None:
+    """Name a device on which this process works. Only the first GPU counts."""
+    if not _device and device.type not in ("cpu", "meta"):
+        _device.append(device)
+
+
+def enter_device() -> None:
+    """Make the process's GPU, if it has one, the current device of this background thread.
+
+    A new thread's device is 0. Torch returns to that one after it has freed an event, which creates a context of half a
+    gigabyte there (https://github.com/pytorch/pytorch/issues/135279).
+    """
+    if _device:
+        with suppress(RuntimeError):  # a broken GPU is reported by the work that needs it
+            torch.accelerator.set_device_index(_device[0])
+
+
 @contextmanager
 def inside_torch() -> Iterator[None]:
     """Delay process exit while a daemon thread runs the block. If the exit has already started, block forever instead."""
@@ -64,6 +87,7 @@ def inside_torch() -> Iterator[None]:
         _inside.discard(entry)
         threading.Event().wait()
     try:
+        enter_device()
         yield
     finally:
         _inside.discard(entry)
@@ -111,6 +135,7 @@ def _forget_all() -> None:
     """Forget the parent's threads in the child of a fork, which must leave the shared sockets alone."""
     _stops.clear()
     _inside.clear()
+    _device.clear()
 
 
 atexit.register(_AfterExitHandlers.arm, _AfterExitHandlers())

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as c10d
-from torch.distributed import constants, distributed_c10d
+from torch.distributed import constants, device_mesh, distributed_c10d
 
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
-from distroml.runtime.script.in_place.hooks import objects
-from distroml.runtime.script.in_place.hooks.group import WaitingGroup
+from distroml.runtime.script.in_place.hooks import nccl_variables, objects
+from distroml.runtime.script.in_place.hooks.group import WaitingGroup, needs_plain_for
 from distroml.runtime.script.in_place.hooks.objects import arguments_of
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.in_place.worker_link import place_in_environment
@@ -29,9 +29,18 @@ def install() -> None:
     wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
     if torch_compat.set_timeout is not None:
         wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
-    for name, around in {"init_process_group": _init_process_group, **objects.HOOKS}.items():
+    hooks: dict[str, Callable[..., Any]] = {
+        "init_process_group": _init_process_group,
+        "batch_isend_irecv": _batch_isend_irecv,
+        "split_group": _derive_group,
+        "shrink_group": _derive_group,
+        **objects.HOOKS,
+    }
+    for name, around in hooks.items():
         wrap(distributed_c10d, name, around)
-        setattr(c10d, name, getattr(distributed_c10d, name))
+        if hasattr(c10d, name):
+            setattr(c10d, name, getattr(distributed_c10d, name))
+    wrap(device_mesh, "split_group", _derive_group)  # it has imported the original
 
 
 def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
@@ -69,6 +78,33 @@ def _set_timeout(
         if group.plain is None:
             return
     change(timeout, group)
+
+
+def _batch_isend_irecv(start: Callable[..., Any], /, p2p_op_list: Any) -> Any:
+    """Start a batch of messages in torch's own group.
+
+    Before 2.14, torch batches only for a group of exactly its own class. One by one, NCCL's messages in a ring deadlock.
+    """
+    is_batch = isinstance(p2p_op_list, list) and all(
+        isinstance(message, c10d.P2POp) for message in p2p_op_list
+    )
+    return start(list(map(_in_plain_group, p2p_op_list)) if is_batch else p2p_op_list)
+
+
+def _in_plain_group(message: c10d.P2POp) -> c10d.P2POp:
+    if not isinstance(group := message.group, WaitingGroup):
+        return message
+    needs_plain_for("batch_isend_irecv")
+    copy = object.__new__(type(message))  # its constructor accepts only a registered group
+    vars(copy).update(vars(message), group=group.plain)
+    return copy
+
+
+def _derive_group(derive: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+    """Make a group from another group's communicator, as ``DeviceMesh`` does if the script has given a ``device_id``."""
+    if isinstance(c10d.group.WORLD, WaitingGroup):
+        needs_plain_for(derive.__name__)
+    return derive(*arguments, **named)
 
 
 def _place(options: dict[str, Any]) -> tuple[int, int]:
@@ -140,12 +176,15 @@ def _new_group(
     if member is None or _is_another_world(*place):
         return make(size, rank, members, backend, store, name, *more, **named)
     plain, tag = None, named.get("pg_tag")
+    if session.is_active:
+        nccl_variables.prepare(backend, named.get("device_id"))
     with session.making_groups() as has_plain:
         if has_plain:
             plain, store = make(size, rank, members, backend, store, name, *more, **named)
             if isinstance(plain, WaitingGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
                 return plain, store
             _unregister(plain)
+            member.plain_groups.add(plain)
         elif members and member.group.rank not in members:
             return c10d.GroupMember.NON_GROUP_MEMBER, None
         else:

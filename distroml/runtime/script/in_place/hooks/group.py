@@ -18,6 +18,7 @@ from distroml.runtime.script.in_place.collectives.operation import (
 )
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.threads import use_device
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
 _MESSAGES = ("send", "recv", "recv_anysource")
@@ -33,11 +34,13 @@ _UNCOVERED = (
     "alltoall_base",
     "gather_into_tensor",
     "gather_single",
+    "merge_remote_group",
     "reduce_scatter",
     "reduce_scatter_single",
     "reduce_scatter_single_coalesced",
     "reduce_scatter_tensor_coalesced",
     "scatter",
+    "split_group",
 )
 
 Prepared = tuple[Operation, Callable[[Tensor], object]] | None
@@ -57,6 +60,7 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
 
         if self.channel.is_plain:
             return plain()
+        _note_device(arguments)
         try:
             prepared = prepare(self, *arguments, **named)
         except (AttributeError, TypeError, ValueError):  # another overload, or invalid input
@@ -70,6 +74,15 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
         return self.channel.submit(*prepared, plain, waits=not getattr(options, "asyncOp", True))
 
     return collective
+
+
+def _note_device(arguments: Sequence[Any]) -> None:
+    """Tell the background threads which GPU the script uses, if the first tensor of a collective shows it."""
+    first: Any = arguments
+    while isinstance(first, (list, tuple)) and first:
+        first = first[0]
+    if isinstance(first, Tensor):
+        use_device(first.device)
 
 
 class WaitingGroup(c10d.ProcessGroup):
@@ -87,13 +100,19 @@ class WaitingGroup(c10d.ProcessGroup):
         name: str,
         description: str,
     ) -> None:
-        super().__init__(channel.rank, len(channel.members))
+        store = c10d.HashStore() if plain is None else torch_compat.store_of(plain)
+        try:  # native code, such as that of symmetric memory, assumes that each group has a store
+            super().__init__(store, channel.rank, len(channel.members))
+        except TypeError:  # before torch 2.14, a subclass cannot have one
+            super().__init__(channel.rank, len(channel.members))
         self.channel, self.plain = channel, plain
         self.names = str(backend), name, description
         if plain is not None:
-            for device in torch_compat.devices_of(plain):
-                kind = c10d.Backend.backend_type_map.get(backend, self.BackendType.CUSTOM)
-                torch_compat.set_backend(self, device, kind, torch_compat.backend_of(plain, device))
+            # A group holds one backend of each kind, and the last one here becomes its default.
+            for device in sorted(torch_compat.devices_of(plain), key=lambda one: one.type != "cpu"):
+                native = torch_compat.backend_of(plain, device)
+                kind = c10d.Backend.backend_type_map.get(native.name(), self.BackendType.CUSTOM)
+                torch_compat.set_backend(self, device, kind, native)
 
     def getBackendName(self) -> str:  # noqa: N802
         return self.names[0]
@@ -106,6 +125,9 @@ class WaitingGroup(c10d.ProcessGroup):
     def group_desc(self) -> str:
         return self.names[2]
 
+    def get_group_store(self) -> c10d.Store:
+        return torch_compat.known_groups.pg_map[self][1]
+
     def set_timeout(self, timeout: timedelta) -> None:
         self.channel.timeout_s = timeout.total_seconds()
         if self.plain is not None:
@@ -113,12 +135,12 @@ class WaitingGroup(c10d.ProcessGroup):
 
     def shutdown(self) -> None:
         self.channel.drain()
-        if self.plain is not None and not session.has_recovered:
-            self.plain.shutdown()
+        if self.plain is not None and session.member is not None:
+            session.member.plain_groups.shut_down(self.plain)
 
     def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
         """Disable recovery in place, and call method ``name`` of torch's own group. ``what`` describes it in the log."""
-        session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
+        needs_plain_for(what)
         if name not in _MESSAGES:
             self.channel.drain()
         return getattr(self.plain, name)(*arguments, **named)
@@ -186,6 +208,11 @@ class WaitingGroup(c10d.ProcessGroup):
             return tensors
 
         return Operation(Kind.REDUCE, sent, reduction=name), deliver
+
+
+def needs_plain_for(what: str) -> None:
+    """Disable recovery in place because the script calls ``what``, which only torch's own groups can do."""
+    session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
 
 
 def on_host(tensors: list[Tensor]) -> Tensor:

@@ -11,6 +11,7 @@ collective anywhere, even in the user's ``loss.item()``, so a background thread 
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
@@ -38,7 +39,7 @@ from distroml.runtime.training.communication.collectives import (
 )
 from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.communication.stopwatch import paused
-from distroml.runtime.training.communication.threads import inside_torch
+from distroml.runtime.training.communication.threads import enter_device, inside_torch, use_device
 
 PREFIX = "nccl"
 """The prefix of NCCL's keys in the generation's rendezvous store."""
@@ -55,6 +56,9 @@ records events with the GIL held, so a full queue would block the abort too.
 """
 CALL_TIMEOUT_S = 1.0
 """How long an abort waits for a running NCCL call before it frees the communicator."""
+
+_configuring = threading.Lock()
+"""Held while the environment has the variables for a new backend. An abandoned thread may still be making one."""
 
 
 class _Exchange(NamedTuple):
@@ -92,6 +96,7 @@ class DeviceGroup(Group):
         self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
+        use_device(device)
 
     def open(self) -> None:
         """Connect to the GPU of each other rank.
@@ -215,6 +220,7 @@ class DeviceGroup(Group):
             self._calling.release()  # later calls find the group broken
         with suppress(RuntimeError):  # only whether the exchanges finish matters
             handle.abort()
+        enter_device()
 
     @contextmanager
     def _launching(self, operation: str) -> Iterator[None]:
@@ -373,6 +379,7 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
             field="resources.workers",
         )
     torch.accelerator.set_device_index(device)  # the current device is per thread
+    maker.set_defaults(os.environ, "NCCL_", "TORCH_NCCL_")
     renamed.empty_cache(device)  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
     plugin = torch_compat.backend_plugin(c10d.get_default_backend_for_device(device))
@@ -386,7 +393,8 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
         options.global_ranks_in_group = list(group.ranks)
         if maker.is_nonblocking:
             options.config.blocking = 0  # NCCL lets another thread abort only such a communicator
-        backend = kind(store, group.rank, group.world_size, options)
+        with _configuring, maker.requiring(os.environ):  # a script's own groups keep their watchdog
+            backend = kind(store, group.rank, group.world_size, options)
         backend.eager_connect_single_device(device)
     if isinstance(backend, c10d.ProcessGroup):
         return backend
