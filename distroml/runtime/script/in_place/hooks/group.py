@@ -16,6 +16,7 @@ from distroml.runtime.script.in_place.collectives.operation import (
     Kind,
     Operation,
 )
+from distroml.runtime.script.in_place.hooks.placement import on_gpu
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.threads import use_device
@@ -158,7 +159,7 @@ class WaitingGroup(c10d.ProcessGroup):
 
     @covered
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Prepared:
-        operation = Operation(Kind.BROADCAST, on_host(tensors), opts.rootRank)
+        operation = Operation(Kind.BROADCAST, self._input(tensors), opts.rootRank)
         is_source = opts.rootRank == self.rank() and not session.is_behind
         return operation, lambda result: tensors if is_source else fill(tensors, result)
 
@@ -180,11 +181,11 @@ class WaitingGroup(c10d.ProcessGroup):
     @covered
     def gather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any) -> Prepared:
         if opts.rootRank != self.rank():
-            return Operation(Kind.GATHER, on_host(tensors)), lambda result: []
+            return Operation(Kind.GATHER, self._input(tensors, self.size())), lambda result: []
         return self._gathering(outputs[0], tensors, parts=self.size())
 
     def _gathering(self, outputs: list[Tensor], tensors: list[Tensor], parts: int) -> Prepared:
-        sent = on_host(tensors)
+        sent = self._input(tensors, self.size())
         form = sent.dtype, len(sent) * self.size() // parts
         if [(output.dtype, output.numel()) for output in outputs] != [form] * parts:
             return None
@@ -195,7 +196,9 @@ class WaitingGroup(c10d.ProcessGroup):
         return self._gathering([output], [tensor], parts=1)
 
     def _reduction(self, tensors: list[Tensor], opts: Any, *, takes: bool) -> Prepared:
-        sent, name = on_host(tensors), opts.reduceOp.op.name
+        name = opts.reduceOp.op.name
+        is_sum = name in ("SUM", "AVG") and all(tensor.is_floating_point() for tensor in tensors)
+        sent = self._input(tensors) if is_sum else on_host(tensors)
         if name not in REDUCTIONS or (name == "AVG" and not sent.is_floating_point()):
             return None
 
@@ -208,6 +211,11 @@ class WaitingGroup(c10d.ProcessGroup):
             return tensors
 
         return Operation(Kind.REDUCE, sent, reduction=name), deliver
+
+    def _input(self, tensors: list[Tensor], copies: int = 1) -> Tensor:
+        """Return the flat tensor of a collective whose result has ``copies`` times its size, where it is exchanged."""
+        direct = on_gpu(self, tensors, copies)
+        return on_host(tensors) if direct is None else direct
 
 
 def needs_plain_for(what: str) -> None:
@@ -234,6 +242,8 @@ def fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
                 tensors, result.view(tensors[0].dtype).chunk(len(tensors)), strict=True
             ):
                 tensor.data.copy_(part.view(tensor.shape))
+    if not result.is_cpu:  # another stream owns its memory, and the script may wait on a third
+        torch.accelerator.current_stream(result.device).synchronize()
     return tensors
 
 

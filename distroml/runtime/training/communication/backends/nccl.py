@@ -335,6 +335,14 @@ class DeviceGroup(Group):
         self._group.count_ring(values)
         self._put("all_reduce", lambda: self._line.allreduce([values]))
 
+    def enqueue_broadcast(self, values: Tensor, source: int) -> None:
+        """Overwrite ``values`` with those of rank ``source``, by NCCL's own broadcast."""
+        if (following := (self.rank + 1) % self.world_size) != source:
+            self._group.count_sent(following, values.nbytes)
+        options = c10d.BroadcastOptions()
+        options.rootRank = source
+        self._put("broadcast", lambda: self._line.broadcast([values], options))
+
     def all_gather_rows(self, rows: Tensor) -> None:
         """Fill row i of ``rows`` with what rank i has in that row, by NCCL's own all-gather."""
         self._count_ring_pass(rows)
