@@ -19,8 +19,9 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.entries import
 from distroml.runtime.script.in_place.frameworks.shared.variables.process import Processes
 from distroml.runtime.script.in_place.frameworks.shared.variables.readers import TOO_LARGE
 from distroml.runtime.script.in_place.frameworks.shared.variables.restoring import Restoration
-from distroml.runtime.script.in_place.frameworks.shared.variables.watch import Watch
+from distroml.runtime.script.in_place.frameworks.shared.variables.watch import Watch, form_of
 from distroml.runtime.script.in_place.state.snapshot import Changes
+from distroml.runtime.script.snapshots.addresses import Originals
 from distroml.runtime.script.snapshots.optimizers import is_in_snapshot, is_users_optimizer
 from distroml.runtime.training.state.values.variables.decoding import scope_named
 from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
@@ -75,7 +76,11 @@ class Variables:
         self._adopted: list[Path] = []
         self._scopes: dict[str, object] = {}
         """The modules and classes that only the lost process had reached, through objects made during training."""
-        self._scan(lambda path: "top")
+        self._originals = Originals({})
+        """The tensors within the variables that are copied whole, such as long lists and a library's objects."""
+        self._replaced: dict[Path, list[str]] = {}
+        if found := self._scan(lambda path: "top"):
+            self._originals = Originals(_copied_whole(found))
 
     def begin_with(self, root: str) -> None:
         """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
@@ -103,6 +108,7 @@ class Variables:
         return {
             "table": watch.table.flush(),
             "logs": dict(watch.logs),
+            "replaced": [place for places in self._replaced.values() for place in places],
             "failure": self._failure,
             "unverified": (self._unwatched + watch.unverified)[: MAX_NAMED + 1],
             "pid": os.getpid(),
@@ -170,6 +176,10 @@ class Variables:
                 self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
                 watch.search.forget()
                 continue
+            if changed := self._originals.roots.intersection(watch.changed):
+                values = {variable.path: variable.value for variable in found}
+                for path in changed:
+                    self._replaced[path] = self._originals.replaced({path: values[path]})
             limits = "max_variables", "max_in_libraries"
             self._unwatched = [
                 found.exhausted[limit][:3] for limit in limits if limit in found.exhausted
@@ -196,7 +206,18 @@ class Variables:
         addresses = {*found.homes, *map(id, self._apart())}
         processes = Processes(self._clock_s, state["clock_s"], state["pid"], addresses)
         restoration = Restoration(self._watch, found, entries, state["logs"], processes)
-        restoration.run()
+        whole = {
+            variable.path: variable.value
+            for variable in found
+            if variable.path in self._originals.roots and variable.path in entries
+            if entries[variable.path].form in ("items", "state")
+        }
+        with self._originals.kept(lambda: whole, state["replaced"]):
+            restoration.run()
+            whole = {path: restoration.values.get(path) for path in whole}
+        for path, value in whole.items():
+            if value is not restoration.values.get(path):
+                restoration.assign(path, value)
         self._adopted += restoration.adopted
         return restoration
 
@@ -214,6 +235,15 @@ class Variables:
             if byte_log is not None and entries[path][:2] == ("items", "training"):
                 watch.continue_log(path, byte_log)
         self._is_training, self._last_epoch = True, self._epoch()
+
+
+def _copied_whole(found: Found) -> dict[Path, object]:
+    return {
+        variable.path: variable.value
+        for variable in found
+        if variable.path not in found.owners and not found.is_alias(variable)
+        if form_of(variable.value) in ("items", "state")
+    }
 
 
 def _explained(obstacles: Mapping[Path, str], origin: Origin) -> tuple[str, str]:

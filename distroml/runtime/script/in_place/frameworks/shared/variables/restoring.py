@@ -6,13 +6,14 @@ import os
 from types import MethodType
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from distroml.runtime.script.in_place.frameworks.shared.variables import process
 from distroml.runtime.script.in_place.frameworks.shared.variables.entries import Entry
 from distroml.runtime.script.in_place.frameworks.shared.variables.readers import decode_items
 from distroml.runtime.script.in_place.frameworks.shared.variables.watch import IN_LIBRARY, Watch
 from distroml.runtime.script.in_place.state.replicas import ByteLog
+from distroml.runtime.script.snapshots.addresses import can_take
 from distroml.runtime.training.state.values.variables import members, native
 from distroml.runtime.training.state.values.variables.decoding import decode, fill_array
 from distroml.runtime.training.state.values.variables.kinds import info_of
@@ -105,7 +106,7 @@ class Restoration:
             if (target := self._find(entry.digest)) is not live:
                 if entry.obstacle:
                     raise _Refused(entry.obstacle)
-                self._assign(path, target)
+                self.assign(path, target)
         elif entry.form == "shell":
             self._restore_shell(path, entry, live)
         elif not (self._is_same(path, entry, live) and self._claim(path, live)):
@@ -124,7 +125,7 @@ class Restoration:
                 self._members[path] = members.members_of(live)
             if type(live) is not type(shell) or info.base is tuple or not self._claim(path, live):
                 self._members.pop(path, None)
-                self._assign(path, shell)
+                self.assign(path, shell)
             elif info.kind == "container":
                 _resize(live, shell)
                 del self._members[path]
@@ -167,7 +168,7 @@ class Restoration:
         if not (
             type(live) is type(value) and self._claim(path, live) and _fill(live, value, entry)
         ):
-            self._assign(path, value)
+            self.assign(path, value)
 
     def _parts(self, path: Path, entry: Entry) -> list[bytes]:
         if entry.obstacle:
@@ -209,12 +210,13 @@ class Restoration:
             return False
         return self._claimed.setdefault(id(live), path) == path
 
-    def _assign(self, path: Path, value: object) -> None:
+    def assign(self, path: Path, value: object) -> None:
+        """Set a variable, and replace the tuples that contain it."""
         owner = self.values[path[:-1]]
         if _is_immutable(owner):
             if self._entries[path[:-1]].obstacle == IN_LIBRARY:
                 raise _Refused(IN_LIBRARY)
-            self._assign(path[:-1], members.with_member(owner, path[-1], value))
+            self.assign(path[:-1], members.with_member(owner, path[-1], value))
         else:
             members.assign(owner, path[-1], value)
         self.values[path] = value
@@ -248,6 +250,9 @@ def _fill(live: Any, value: Any, entry: Entry) -> bool:
     info = info_of(type(live))
     if info.kind == "array":
         is_wanted = entry.form == "contents" or type(live) is nn.Parameter
+        # A tensor from before the loop that differs, such as random inputs, may be part of a CUDA graph.
+        if entry.origin == "top" and isinstance(live, Tensor):
+            is_wanted |= can_take(live, value)
         return is_wanted and fill_array(live, value)
     if info.kind == "generator":
         native.set_generator_state(live, native.generator_state(value))

@@ -206,10 +206,10 @@ class Watch:
             return None
         self.changed.append(variable.path)
         if info_of(type(value)).kind == "array":
-            if origin != "training":
-                watched.array = policy.reference_to(value)
-            elif watched.array and watched.array() is value:
+            if watched.array and watched.array() is value:
                 form = "contents"
+            elif origin != "training":
+                watched.array = policy.reference_to(value)
         log = reader.log
         parts = list(log.parts) if log and log.size_bytes <= MAX_INLINE_BYTES else None
         return Entry(form, origin, reader.digest, parts, reader.obstacle)

@@ -398,3 +398,22 @@ def test_a_librarys_decorated_method_in_an_attribute_is_no_risk(run: Run) -> Non
     assert job.risk == ""
     model = job.replace().model
     assert model.forward == MethodType(decorated, model)
+
+
+@pytest.mark.parametrize("container", [list, tuple, lambda tensors: dict(enumerate(tensors))])
+@pytest.mark.parametrize("length", [2, 100])
+def test_tensors_in_containers_keep_their_addresses(run: Run, container: Any, length: int) -> None:
+    job = run(lambda: SimpleNamespace(sums=container([torch.zeros(2) for _ in range(length)])))
+    job.step(lambda script: [script.sums[at].add_(at) for at in range(length)])
+    before: list[Any] = []
+    new = job.replace(lambda script: before.extend(script.sums[at] for at in range(length)))
+    assert all(new.sums[at] is before[at] for at in range(length))
+    assert before[-1].tolist() == [length - 1] * 2
+
+
+def test_a_tensor_that_differs_from_start_to_start_keeps_its_address(run: Run) -> None:
+    job = run(lambda: SimpleNamespace(inputs=torch.rand(4)))
+    lost, before = job.script.inputs, []
+    new = job.replace(lambda script: before.append(script.inputs))
+    assert new.inputs is before[0]
+    assert torch.equal(new.inputs, lost)
