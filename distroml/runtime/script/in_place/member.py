@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import NoReturn
 
 import msgspec
@@ -28,8 +29,9 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.hooks.plain_groups import PlainGroups
-from distroml.runtime.script.in_place.recovery.holdings import Holdings
+from distroml.runtime.script.in_place.recovery.holdings import Holdings, Part
 from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
+from distroml.runtime.script.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.script.inside.line import AMONG_SURVIVORS
@@ -82,6 +84,9 @@ class Member:
         self._changed = threading.Condition()
         self._is_new = self._is_meeting = True
         self._is_open = self._has_left = False
+        self._wanted: set[Part] = set()
+        """The parts that a newcomer's script has asked for."""
+        self._has_opening = False
         self._marks, self._transferred_bytes = Marks(), 0
         self._worker = WorkerLink(address, self._progress)
         self._restarting = threading.Lock()
@@ -118,6 +123,22 @@ class Member:
             yield
         finally:
             self._obstacle = before
+
+    def receive_opening(self) -> None:
+        """Wait until a newcomer has the results of the GPUs' collectives before the first step."""
+        self._ask_for({Part.OPENING}, lambda: self._has_opening or not self._is_new)
+
+    def receive_state(self, snapshots: Snapshots) -> None:
+        """Wait until a newcomer has the snapshot and all results. The weights may arrive in its parameters."""
+        self.holdings.landing = self.holdings.gpu.landing(snapshots)
+        self._ask_for({*Part}, lambda: not self._is_new)
+        self.holdings.landing = None
+
+    def _ask_for(self, parts: set[Part], has_arrived: Callable[[], bool]) -> None:
+        with self._changed:
+            self._wanted |= parts
+            self._changed.notify_all()
+            self._await(has_arrived)
 
     def open_group(self) -> RankGroup:
         """Mark this rank as caught up, wait until all others are too, and return the generation's group.
@@ -278,15 +299,11 @@ class Member:
         self._mark(met_at=met_at, source=source)
         if not self.is_behind:
             self.restored(self.step)
+        if isinstance(decision, Resume) and decision.through_gpus:
+            self._hand_over(transport, decision)
         with self._changed:
             self._is_new = self._is_meeting = False
-            self._changed.notify_all()
-            if not self._changed.wait_for(
-                lambda: not self.is_behind or self._obstacle or group.broken, CATCH_UP_LIMIT_S
-            ):
-                self._obstacle = (
-                    f"the new process has not caught up within {CATCH_UP_LIMIT_S / 60:.0f} minutes"
-                )
+            self._await_script(lambda: not self.is_behind)
         if decision is not None and (obstacle := max(transport.gather(self._obstacle.encode()))):
             self._restart_together(transport, obstacle.decode())
         if self._marks.restored_at is None:
@@ -294,6 +311,32 @@ class Member:
         with self._changed:
             self._is_open = True
             self._changed.notify_all()
+
+    def _hand_over(self, transport: Transport, decision: Resume) -> None:
+        """Send the newcomers each part when their scripts ask for it, and so have chosen their GPUs.
+
+        The survivors' scripts stay out of their holdings meanwhile.
+        """
+        transport.gather(b"")  # all survivors now have what a later plan needs to choose this step
+        for part in Part:
+            if self._is_new:
+                with self._changed:
+                    self._is_meeting = False
+                    self._await_script(partial(self._wanted.__contains__, part))
+            if obstacle := max(transport.gather(self._obstacle.encode())):
+                self._restart_together(transport, obstacle.decode())
+            self.holdings.hand_over(self.group, decision, part, transport.gather, self._count)
+            self._has_opening = True
+
+    def _await_script(self, condition: Callable[[], bool]) -> None:
+        """Let a newcomer's script run until ``condition`` holds, or the recovery cannot go on. The lock must be held."""
+        self._changed.notify_all()
+        if not self._changed.wait_for(
+            lambda: condition() or self._obstacle or self.group.broken, CATCH_UP_LIMIT_S
+        ):
+            self._obstacle = (
+                f"the new process has not caught up within {CATCH_UP_LIMIT_S / 60:.0f} minutes"
+            )
 
     def _restart_together(self, transport: Transport, reason: str) -> NoReturn:
         with suppress(CollectiveBroken):
