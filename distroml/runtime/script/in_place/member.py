@@ -28,8 +28,8 @@ from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.script.in_place.collectives.transport import Transport
-from distroml.runtime.script.in_place.hooks.plain_groups import PlainGroups
 from distroml.runtime.script.in_place.recovery.holdings import Holdings, Part
+from distroml.runtime.script.in_place.recovery.plain_groups import PlainGroups
 from distroml.runtime.script.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.in_place.worker_link import ORDER_TIMEOUT_S, WorkerLink

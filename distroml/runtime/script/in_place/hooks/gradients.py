@@ -23,7 +23,7 @@ from distroml.runtime.script.in_place.hooks.group import (
     fill,
     on_host,
 )
-from distroml.runtime.script.in_place.hooks.placement import make_abortable, why_through_host
+from distroml.runtime.script.in_place.hooks.placement import why_through_host
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training.communication.device import CPU, has_room
@@ -120,7 +120,6 @@ class GradientGroup(WaitingGroup):
         if self._device == CPU:
             sent = on_host(tensors)
         else:
-            make_abortable(self._device)
             sent = bucket.detach().view(-1)
         operation = Operation(Kind.GRADIENTS, sent, None, "SUM", _is_repeatable(bucket.device))
         if self._keeps_in_buckets:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from dataclasses import replace
-from functools import cache
 from typing import TYPE_CHECKING
 
 import torch
@@ -36,7 +33,6 @@ def on_gpu(group: WaitingGroup, tensors: list[Tensor], copies: int = 1) -> Tenso
     if tensor.is_conj() or tensor.is_neg() or why_through_host(group, {tensor.device}):
         return None
     group.channel.device = tensor.device
-    make_abortable(tensor.device)
     return tensor.data.contiguous().view(-1)  # autograd must not see the writes of a broadcast
 
 
@@ -51,11 +47,3 @@ def why_through_host(group: WaitingGroup, devices: set[torch.device]) -> str:
     if f"{device.type}:{backend}" not in c10d.get_backend_config(group).split(","):
         return f"the script's backend is not {backend}"
     return "" if group.channel.name == WORLD else "DDP does not use the default process group"
-
-
-@cache
-def make_abortable(device: torch.device) -> None:
-    """Set NCCL's variables as a worker does, but none that could change what the script computes."""
-    maker = vendor(device)
-    defaults = {name: value for name, value in maker.defaults.items() if "NCCL" in name}
-    replace(maker, defaults=defaults).configure(os.environ)
