@@ -117,10 +117,7 @@ class GradientGroup(WaitingGroup):
         if not bucket.is_floating_point():  # which parameters were used
             return self._reduction(tensors, opts, takes=True)
         session.is_between_steps = False
-        if self._device == CPU:
-            sent = on_host(tensors)
-        else:
-            sent = bucket.detach().view(-1)
+        sent = on_host(tensors) if self._device == CPU else bucket.detach().view(-1)
         operation = Operation(Kind.GRADIENTS, sent, None, "SUM", _is_repeatable(bucket.device))
         if self._keeps_in_buckets:
             self._buckets.add(sent.data_ptr())
