@@ -250,6 +250,8 @@ class Channel:
         """
         if self._loop.is_steered:
             return None
+        if not operation.sent.is_cpu:
+            self._member.receive_opening()
         with self._member.steady() as holdings:
             entries = holdings.journal.sections.get((self.name, OPENING), [])
         is_barrier = operation.kind in (Kind.BARRIER, Kind.AGREEMENT)

@@ -80,14 +80,14 @@ class Loop:
         if not self.is_joining:
             return None
         with self.member.steady() as holdings:
-            snapshot = holdings.snapshots[holdings.top]
-        return ResumePoint(snapshot.step, pickling.loads(snapshot.position))
+            step, position = holdings.resume_point
+        return ResumePoint(step, pickling.loads(position))
 
     @property
     def is_replaying(self) -> bool:
         """Whether this process is replaying a step that the lost rank had completed."""
         with self.member.steady() as holdings:
-            return any(top > self.top for _, top in holdings.journal.sections)
+            return self.is_joining or any(top > self.top for _, top in holdings.journal.sections)
 
     def fall_back(self, reason: str) -> None:
         """Disable recovery in place, so that a failure restarts the script.
@@ -335,6 +335,7 @@ class Loop:
 
     def _restore(self, snapshots: Snapshots, reached: ResumePoint) -> None:
         member = self.member
+        member.receive_state(snapshots)
         if reached != (expected := self.resume_point):
             member.restart(f"the new process has come to {reached}, not to {expected}")
         with member.steady() as holdings:
