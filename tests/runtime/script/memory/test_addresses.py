@@ -15,8 +15,13 @@ from torch import Tensor, nn, optim
 from distroml.runtime.script.elastic.recovery import state as elastic
 from distroml.runtime.script.elastic.registry import Registry
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
+from distroml.runtime.script.in_place.frameworks.shared.gradients import LeftGradients
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import Variables
+from distroml.runtime.script.in_place.state import snapshot as in_place
 from distroml.runtime.script.memory.state.objects import ScriptObjects
 from distroml.runtime.script.memory.state.tensors import State
+from distroml.runtime.script.snapshots import pickling
+from tests.runtime.script.in_place.state.undisturbed import Undisturbed
 
 
 class Average:
@@ -100,6 +105,20 @@ def from_memory(script: Script) -> SimpleNamespace:
     )
 
 
+def as_newcomer(script: Script) -> SimpleNamespace:
+    variables = Variables(lambda: {"average": script.average})
+    own = {"scheduler": script.scheduler, "variables": variables}
+    shared = {"gradients": LeftGradients([script.model])}
+    state = in_place.State([script.model], [script.optimizer], own, shared)
+    snapshots = in_place.Snapshots(state, list, 1, Undisturbed())
+
+    def save() -> Any:
+        snapshot, note = snapshots.take(1, 1, None, thorough=False)
+        return *pickling.loads(pickling.dumps((snapshot, snapshots.tensors(1)))), note
+
+    return SimpleNamespace(save=save, load=lambda saved: snapshots.restore(*saved))
+
+
 def in_elastic(script: Script) -> SimpleNamespace:
     registry = Registry()
     for name in ("model", "optimizer", "scheduler", "average"):
@@ -134,7 +153,7 @@ def goes_on_alike(script: Any) -> bool:
     return script.values() == script.after_the_next_step
 
 
-MODES = pytest.mark.parametrize("mode", [from_memory, in_elastic])
+MODES = pytest.mark.parametrize("mode", [from_memory, as_newcomer, in_elastic])
 STARTS = {
     "adam": Script,
     "fused": lambda: Script(lambda groups, lr: optim.AdamW(groups, lr, fused=True)),
@@ -181,7 +200,7 @@ def test_a_tensor_that_training_has_replaced_keeps_its_value(mode: Mode) -> None
     assert goes_on_alike(new)
 
 
-@pytest.mark.parametrize("mode", [from_memory])
+@pytest.mark.parametrize("mode", [from_memory, as_newcomer])
 def test_buffers_that_began_as_one_tensor_stay_apart(mode: Mode) -> None:
     def start() -> Script:
         script, zeros = Script(), torch.zeros(2)
