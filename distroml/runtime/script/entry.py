@@ -126,6 +126,8 @@ class ScriptWorker:
             else:
                 membership.leave()
                 self._report_parked(generation, end)
+                if late := membership.await_late_failure():
+                    self._report_parked(generation, late)
 
     def send(self, message: Rendezvous, /) -> None:
         """Queue a rendezvous key for the agent. Called on the relay's thread."""

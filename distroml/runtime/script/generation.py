@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -182,6 +183,23 @@ class Membership:
         if self._endpoints is not None:
             self._endpoints.close()
         self._store_suits &= not self._has_outdated_store
+
+    def await_late_failure(self) -> Departure | None:
+        """Watch a script that has left the generation with its state, and return its failure if it dies first.
+
+        Its peers can notice a dying rank before it is dead. Its recovery thread then leaves with theirs.
+        """
+        program, observer, orders = self._manager.program, self._observer, self._context.orders
+        if not self._survival.in_place or program is None or observer is None:
+            return None
+        generation = self._join.generation
+        while not (orders.is_over(generation) or orders.should_stop(generation)):
+            if exit_code := program.exit_code():
+                with suppress(NotMet):
+                    end = self._failed(program, observer, exit_code)
+                    return end if isinstance(end, Departure) else None
+            self._context.alarm.wait(POLL_S)
+        return None
 
     @property
     def _has_outdated_store(self) -> bool:

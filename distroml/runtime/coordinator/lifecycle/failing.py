@@ -111,6 +111,8 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     )
     if policy is RestartPolicy.EXTERNAL and scripts.awaited_news(turn, run, evidence):
         return None
+    if scripts.awaits_late_cause(turn, run, evidence):
+        return None
     if (verdict.echoes_only or is_final) and failing_s is not None:
         suspect = turn.survey.suspects(run.generation.members)
         # During a planned change, ranks are briefly between two generations, which is not a
@@ -137,6 +139,8 @@ def fail_generation(
     """
     job, number = run.job, run.generation.number
     marks = _mark_corrupt_checkpoint(turn, run, evidence)
+    if scripts.is_interruption(job, evidence):
+        verdict = scripts.without_blame(run, verdict)
     verdict = scripts.explained(turn, run, verdict) if job.spec.script else _checked(run, verdict)
     policy = _policy_of(turn, job)
     owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus

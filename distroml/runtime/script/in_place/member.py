@@ -37,6 +37,7 @@ from distroml.runtime.script.inside.imports import awaited_by
 from distroml.runtime.script.inside.line import AMONG_SURVIVORS
 from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
 
@@ -73,7 +74,7 @@ class Member:
         Only this step is reported; otherwise a rank that dies ahead of the others would appear to lose a step.
         """
         self._resumed_step = -1
-        """The value of ``_common_step`` at the last recovery."""
+        """The value of ``_common_step`` when a process was last replaced."""
         self.is_behind = False
         """Whether this process replaces a lost rank and is still replaying collectives from the journal."""
         self.has_recovered = False
@@ -158,15 +159,20 @@ class Member:
         """Return a context that restarts all ranks if it lasts longer than the script's ``timeout_s``.
 
         Raising an error instead would replace this rank, and keep the hung one as a survivor. If a silent host
-        explains the wait, nobody hangs, so the ranks only leave their generation and keep their state.
+        explains the wait, or all ranks have come and wait for their GPUs, no script hangs. The ranks then only leave
+        their generation, and keep their state.
         """
         if timeout_s is not None and self._common_step <= self._resumed_step:
             timeout_s += CATCH_UP_LIMIT_S  # a new process may still compile what it did not replay
-        began_s = time.time()
+        began_s, group, gpus_before = time.time(), self.group, self.group.device_group
+        launches = gpus_before.launches if isinstance(gpus_before, DeviceGroup) else 0
 
         def expire() -> None:
             reason = timed_out(timeout_s or 0.0, awaited)
-            if self._is_open and was_host_silent(began_s):
+            gpus = gpus_before or group.device_group
+            if isinstance(gpus, DeviceGroup) and gpus.launches > launches:
+                group.abort(f"the GPUs have not exchanged {awaited} within {timeout_s:g} s")
+            elif self._is_open and was_host_silent(began_s):
                 self.group.abort(reason)
             else:
                 self._restart(reason)
@@ -294,7 +300,9 @@ class Member:
                     self._changed.notify_all()
             self.holdings.exchange(group, decision, self._count)
             self.has_recovered, source = True, f"rank {decision.source}"
-            self._common_step = self._resumed_step = max(step for _, step in rows)
+            self._common_step = max(step for _, step in rows)
+            if decision.newcomers:
+                self._resumed_step = self._common_step
             self.step = max(self.step, self._common_step)
         self._mark(met_at=met_at, source=source)
         if not self.is_behind:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from distroml.model import FailureKind, JobStatus, NodeStatus
 from distroml.model import commands as c
 from distroml.model.layout.script_facts import ScriptFact
 from distroml.model.reports import GIVEN_UP, Marks, ProgramEnd, WorkerPhase
 from distroml.runtime.agent.assignment import next_join
+from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
 from tests.runtime.coordinator.scenes import Scene, names, only
 
 HOLDS = Marks(holds_state=True, stepped_at=5000.0)
@@ -189,3 +191,53 @@ def test_attempts_are_counted_anew_after_a_recovery() -> None:
         trains_again(scene, step)
         script_ends(scene)
         assert begin_attempt(scene) == ""
+
+
+# --- a link fails, and no process ends ---
+
+LINK = "the link between the GPUs of generation 1 failed: COMM_ERROR"
+policies = pytest.mark.parametrize("policy", list(RestartPolicy))
+
+
+def interrupted(policy: RestartPolicy, *ranks: int) -> Scene:
+    scene = training("abc", "ab", slots=1)
+    scene.settings = replace(scene.settings, script_restarts=policy)
+    for rank in ranks:
+        scene.change(rank, phase=WorkerPhase.PARKED, parked_reason=LINK, parked_at=scene.wall_s)
+    return scene
+
+
+def failure_within(scene: Scene, seconds: int) -> c.FailGeneration | None:
+    for _ in range(seconds):
+        if "FailGeneration" in names(decisions := scene.step(after_s=1.0)):
+            return only(decisions, c.FailGeneration)
+    return None
+
+
+@policies
+@pytest.mark.parametrize("ranks", [(1,), (0, 1)])
+def test_a_failed_link_blames_no_rank_and_no_host(
+    policy: RestartPolicy, ranks: tuple[int, ...]
+) -> None:
+    scene = interrupted(policy, *ranks)
+    failed = failure_within(scene, 12)
+    assert failed is not None
+    assert (failed.cause.rank, failed.cause.node, failed.culprits) == (None, None, ())
+    assert failed.collateral == (0, 1)
+    assert failed.reason.startswith("generation 1: no process has ended, but worker")
+    assert failed.reason.endswith(LINK)
+    assert [member.node for member in scene.job().generation.members] == ["a", "b"]
+
+
+@policies
+@pytest.mark.parametrize(("ranks", "after_s"), [((0,), 8), ((0, 1), 3)])
+def test_a_late_death_is_the_cause_of_a_failed_link(
+    policy: RestartPolicy, ranks: tuple[int, ...], after_s: int
+) -> None:
+    scene = interrupted(policy, *ranks)
+    assert failure_within(scene, after_s) is None
+    end = ProgramEnd(exit_code=-9, at=scene.wall_s)
+    scene.change(1, phase=WorkerPhase.PARKED, program_end=end, parked_at=scene.wall_s)
+    failed = failure_within(scene, 1)
+    assert failed is not None
+    assert failed.reason == "generation 1: worker 1 on node b killed by SIGKILL"

@@ -94,6 +94,8 @@ class DeviceGroup(Group):
         self._handle: c10d.ProcessGroup | None = None
         self._calling = threading.Lock()
         self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
+        self.launches = 0
+        """The number of calls into NCCL so far."""
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
         use_device(device)
@@ -229,6 +231,7 @@ class DeviceGroup(Group):
         with self._calling, paused():
             self.check()
             try:
+                self.launches += 1
                 began = self._mark()
                 yield
                 if began is not None and (ended := self._mark()) is not None:
