@@ -29,7 +29,7 @@ import struct
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -97,7 +97,7 @@ class Communicator(c10d.ProcessGroup):
         self._store, self._rank, self._ranks = store, rank, range(size)
         self._device = torch.device(standin_gpu.NAME, standin_gpu.current_device())
         self._aborted = threading.Event()
-        self._senders = ThreadPoolExecutor(max(1, size - 1), "standinccl-send")
+        self._last_sent: dict[int, Future[None]] = {}
         self._links: dict[int, socket.socket] = {}
         self._error = ErrorType.SUCCESS
         self._connecting = threading.Lock()
@@ -279,13 +279,13 @@ class Communicator(c10d.ProcessGroup):
             self._stand_still(aliases[len(kernel.sends) :])
             for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
                 if rank != self._rank:
-                    self._senders.submit(self._send, rank, [bytes(values.nbytes)])
+                    self._send(rank, [bytes(values.nbytes)])
             return
         outgoing: dict[int, list[bytes]] = {}
         for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
             outgoing.setdefault(rank, []).append(bytes(_bytes_of(values)))
         own = outgoing.pop(self._rank, [])
-        sending = [self._senders.submit(self._send, *one) for one in outgoing.items()]
+        sending = [self._send(*one) for one in outgoing.items()]
         outputs = aliases[len(kernel.sends) :]
         try:
             for output, (_, rank) in zip(outputs, kernel.receives, strict=True):
@@ -308,9 +308,22 @@ class Communicator(c10d.ProcessGroup):
         for output in outputs:
             _bytes_of(output)[:] = b"\xff" * output.nbytes
 
-    def _send(self, rank: int, messages: list[bytes]) -> None:
-        for message in messages:
-            self._links[rank].sendall(_NUMBER.pack(len(message)) + message)
+    def _send(self, rank: int, messages: list[bytes]) -> Future[None]:
+        """Send after the earlier messages to ``rank``, in a thread. An executor would refuse in an exit handler."""
+        earlier = [self._last_sent[rank]] if rank in self._last_sent else []
+        sent = self._last_sent[rank] = Future()
+
+        def send() -> None:
+            wait(earlier)
+            try:
+                for message in messages:
+                    self._links[rank].sendall(_NUMBER.pack(len(message)) + message)
+                sent.set_result(None)
+            except OSError as error:
+                sent.set_exception(error)
+
+        threading.Thread(target=send, name="standinccl-send", daemon=True).start()
+        return sent
 
     def _receive(self, output: Tensor, rank: int, own: list[bytes]) -> None:
         if rank == self._rank:
