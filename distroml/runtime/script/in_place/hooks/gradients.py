@@ -23,7 +23,7 @@ from distroml.runtime.script.in_place.hooks.group import (
     fill,
     on_host,
 )
-from distroml.runtime.script.in_place.hooks.placement import why_through_host
+from distroml.runtime.script.in_place.hooks.placement import choose_gpu, why_through_host
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training.communication.device import CPU, has_room
@@ -58,8 +58,11 @@ class GradientGroup(WaitingGroup):
         if devices != {CPU} and self.size() > 1:
             if reason := why_through_host(group, devices):
                 self._tell(f"gradients pass through host memory, since {reason}")
+                assert session.member is not None
+                session.member.holdings.gpu.why_unused = reason
             else:
-                self._device = self.channel.device = devices.pop()
+                self._device = devices.pop()
+                choose_gpu(group, self._device)
         self._fits_buckets = all(parameter.device == self._device for parameter in parameters)
         self._expects_backward = self._keeps_in_buckets = False
         self._buckets: set[int] = set()

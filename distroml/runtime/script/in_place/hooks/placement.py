@@ -9,6 +9,7 @@ import torch.distributed as c10d
 from torch import Tensor
 
 from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.script.in_place.session import session
 from distroml.runtime.training.communication.device import vendor
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
@@ -32,8 +33,14 @@ def on_gpu(group: WaitingGroup, tensors: list[Tensor], copies: int = 1) -> Tenso
         return None
     if tensor.is_conj() or tensor.is_neg() or why_through_host(group, {tensor.device}):
         return None
-    group.channel.device = tensor.device
+    choose_gpu(group, tensor.device)
     return tensor.data.contiguous().view(-1)  # autograd must not see the writes of a broadcast
+
+
+def choose_gpu(group: WaitingGroup, device: torch.device) -> None:
+    """Make ``device`` the GPU that this rank connects, both for collectives and in a recovery."""
+    assert session.member is not None
+    group.channel.device = session.member.holdings.gpu.device = device
 
 
 def why_through_host(group: WaitingGroup, devices: set[torch.device]) -> str:
