@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +25,7 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry,
 from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.loop import Loop
+from distroml.runtime.script.in_place.recovery.custody import Input
 from distroml.runtime.script.in_place.recovery.holdings import WORLD
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import Stream
@@ -144,7 +146,7 @@ class Channel:
             if self._top != loop.top:
                 self._top, self._count = loop.top, 0
             if self.name == WORLD:
-                operation.notes = loop.take_notes()
+                operation.notes, operation.comparison = loop.take_notes()
             position = (self.name, self._top), self._count, loop.sends_first_weights
             self._calls.append(
                 _Call(operation, deliver, plain, *position, stream, ready, future, waits)
@@ -173,7 +175,7 @@ class Channel:
         """
         if self._transport is not None:
             with suppress(CollectiveBroken):
-                self._transport.gather(b"")
+                self._transport.barrier()
             self._transport.disconnect_devices()
 
     def _wake(self) -> None:
@@ -271,8 +273,14 @@ class Channel:
         """Return the journal entry of ``call``, if there is one, after checking that the replay matches it."""
         with self._member.steady() as holdings:
             entry = holdings.journal.find(call.section, call.number)
-        if entry is not None:
-            self._loop.check_repeated(call.operation, entry, self.rank)
+            if entry is None:
+                return None
+            lost: Input | None
+            if self.name == WORLD:
+                lost = holdings.custody.input_of(self.rank, call.section[1], call.number)
+            else:
+                lost = Input(entry.digests[self.rank])
+        self._loop.check_repeated(call.operation, entry.signature, lost, self.rank)
         return entry
 
     def _complete(self, call: _Call) -> list[Entry]:
@@ -288,13 +296,15 @@ class Channel:
             group = member.open_group()
             if entry := self._replayed_entry(call):  # another rank had completed it
                 return [entry]
-            batch, memory = self._batch(call), None
+            batch, memory, keep = self._batch(call), None, None
+            if self.name == WORLD:
+                keep = partial(member.holdings.custody.keep, group, call.section[1], call.number)
             if operation.sent.is_cpu and operation.kept_on is not None:
                 memory = journal.host_memory(operation.sent.nbytes)
             try:
                 with member.within(self._timeout_of(operation), operation.kind.value):
                     entries, reason = self._transport_of(group).exchange(
-                        [queued.operation for queued in batch], self._loop.reason, memory
+                        [queued.operation for queued in batch], self._loop.reason, memory, keep
                     )
             except CollectiveBroken:
                 continue

@@ -14,10 +14,12 @@ from torch.nn.parallel import DistributedDataParallel
 from distroml.common.host.memory import own_memory
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script import log
+from distroml.runtime.script.in_place.collectives.headers import Comparison, compared
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry
 from distroml.runtime.script.in_place.collectives.operation import Operation
 from distroml.runtime.script.in_place.member import Member
-from distroml.runtime.script.in_place.recovery.holdings import Holdings, decode_notes
+from distroml.runtime.script.in_place.recovery.custody import Input, decode_notes
+from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State, why_lost
 from distroml.runtime.script.snapshots import pickling
 from distroml.runtime.script.snapshots.digests import checksum_of
@@ -175,13 +177,13 @@ class Loop:
                 return checksum_of(_parameters(self._snapshots.state))
         return None
 
-    def take_notes(self) -> bytes:
-        """Remove and serialize the pending per-rank state and checksums (``Note``).
+    def take_notes(self) -> tuple[bytes, Comparison | None]:
+        """Remove the pending per-rank state and checksums (``Note``), for the default group's next collective.
 
-        They are sent with the default group's next collective.
+        Return them serialized for this rank's holders, and what all ranks must learn from them.
         """
         notes, self._notes = self._notes, []
-        return msgspec.msgpack.encode(notes) if notes else b""
+        return (msgspec.msgpack.encode(notes), _comparison_of(notes)) if notes else (b"", None)
 
     def made_group(self) -> None:
         """Handle the creation of a process group, which disables recovery in place during training."""
@@ -203,12 +205,18 @@ class Loop:
                 "it makes collectives in several threads, whose order a new process could not repeat"
             )
 
-    def check_repeated(self, operation: Operation, entry: Entry, rank: int) -> None:
-        """Restart all ranks if a replayed collective differs from its journal entry.
+    def check_repeated(
+        self, operation: Operation, signature: str, lost: Input | None, rank: int
+    ) -> None:
+        """Restart all ranks if a replayed collective differs from the journaled one, or from the lost rank's input.
 
         ``rank`` is the rank within the collective's group.
         """
-        if difference := _difference(operation, entry, rank):
+        if lost is None:
+            self.member.restart(
+                f"no rank still has what rank {self.member.group.rank} sent after step {self.step}"
+            )
+        if difference := _difference(operation, signature, lost, rank):
             self.member.restart(
                 f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. The script has "
                 "state that was not carried, or does not compute the same twice"
@@ -217,16 +225,15 @@ class Loop:
     def check(self, entry: Entry) -> None:
         """Compare the ranks' checksums that came with a completed collective, and trim the journal.
 
-        This also stores the ranks' replicated values. It must run before the script gets the collective's result.
+        It must run before the script gets the collective's result.
         """
-        if any(entry.notes) and not self.reason:
-            notes = [decode_notes(data) for data in entry.notes]
-            self._compare(notes)
+        if (comparison := entry.comparison) is not None and not self.reason:
+            self._compare(comparison)
             if self._snapshots is not None:
-                self._replicate(self._snapshots, notes)
-                self._check_late_changes(notes)
-                if reason := max(note.why_copied for rank_notes in notes for note in rank_notes):
-                    self._snapshots.trained.conclude(reason)
+                self._replicate(self._snapshots, comparison)
+                self._check_late_changes(comparison.late)
+                if comparison.why_copied:
+                    self._snapshots.trained.conclude(comparison.why_copied)
         if entry.has_gradients:
             self._drop_last_step()
         if excess := self.member.holdings.journal.excess:
@@ -252,7 +259,7 @@ class Loop:
     def _drop_last_step(self) -> None:
         """Drop the previous step's memory snapshot and journal entries, once the current step can verify a replay."""
         with self.member.steady() as holdings:
-            if self.top - 1 in holdings.snapshots and holdings.note_of(0, self.top):
+            if self.top - 1 in holdings.snapshots and holdings.is_noted(self.top):
                 self._drop_before(holdings, self.top, reuses=True)
 
     def _drop_before(self, holdings: Holdings, top: int, *, reuses: bool = False) -> None:
@@ -260,22 +267,21 @@ class Loop:
         if self._snapshots is not None:
             self._snapshots.trained.drop_before(top)
 
-    def _compare(self, notes: list[list[Note]]) -> None:
-        if len({tuple(note.top for note in rank_notes) for rank_notes in notes}) > 1:
+    def _compare(self, comparison: Comparison) -> None:
+        if not comparison.are_together:
             self.fall_back("its ranks do not begin and end their steps together")
-        elif not all(map(_have_equal_weights, zip(*notes, strict=True))):
+        elif not comparison.are_equal:
             reason = f"its ranks have different weights or optimizer states after step {self.step}"
             if self.member.has_recovered:
                 self.member.restart(reason)
             if not self.has_ended:  # after training, one rank may do to its model what it likes
                 self.fall_back(reason)
 
-    def _replicate(self, snapshots: Snapshots, notes: list[list[Note]]) -> None:
-        if updates := [
-            note.logs for rank_notes in notes for note in rank_notes if note.top is not None
-        ]:
+    def _replicate(self, snapshots: Snapshots, comparison: Comparison) -> None:
+        custody, top = self.member.holdings.custody, comparison.tops[0]
+        if top is not None and (own := custody.logs_of(self.member.group.rank, top)):
             replicas = snapshots.replicas
-            lost = replicas.receive(updates, self.member.group.rank)
+            lost = replicas.receive(own, comparison.logs)
             log.at_risk(
                 "replicas",
                 why_lost(lost) if lost else "",
@@ -283,12 +289,11 @@ class Loop:
                 f"and {replicas.total_room_bytes >> 20} MiB in all",
             )
 
-    def _check_late_changes(self, notes: list[list[Note]]) -> None:
+    def _check_late_changes(self, late: set[str]) -> None:
         """Restart all ranks if this replacement process may have missed a change to a large variable.
 
         That is the case if another rank reports such a change as detected late, and this process has not made it.
         """
-        late = {name for rank_notes in notes for note in rank_notes for name in note.late}
         if self._changed_here is not None and (missed := late - self._changed_here):
             self.member.restart(
                 f"'{min(missed)}' is too large to be compared in each step, and had changed shortly before the failure"
@@ -341,10 +346,11 @@ class Loop:
         with member.steady() as holdings:
             snapshot, note = (
                 holdings.snapshots[holdings.top],
-                holdings.note_of(member.group.rank, holdings.top),
+                holdings.custody.note_of(member.group.rank, holdings.top),
             )
             tensors = holdings.tensors(snapshot.top)
-        assert note is not None
+        if note is None:
+            member.restart(f"no rank still has the state of rank {member.group.rank}")
         assert tensors is not None
         snapshots.restore(snapshot, tensors, note)
         self.top, self.is_joining = snapshot.top, False
@@ -393,24 +399,29 @@ def _trained(state: State) -> list[torch.Tensor]:
     return tensors
 
 
-def _difference(operation: Operation, entry: Entry, rank: int) -> str:
-    """Describe how a replayed collective differs from the lost rank's ``entry``; empty if it does not."""
-    if operation.signature != entry.signature:
-        return f"makes {operation.signature}, where the lost one made {entry.signature}"
-    own, lost = decode_notes(operation.notes), decode_notes(entry.notes[rank])
-    if [note.top for note in own] != [note.top for note in lost]:
+def _comparison_of(notes: list[Note]) -> Comparison:
+    return Comparison(
+        [note.top for note in notes],
+        [value for note in notes for value in (note.sample, note.checksum, note.frozen)],
+        {digest for note in notes for digest in note.logs.digests},
+        {name for note in notes for name in note.late},
+        max((note.why_copied for note in notes), default=""),
+    )
+
+
+def _difference(operation: Operation, signature: str, lost: Input, rank: int) -> str:
+    """Describe how a replayed collective differs from the lost rank's; empty if it does not."""
+    if operation.signature != signature:
+        return f"makes {operation.signature}, where the lost one made {signature}"
+    own_notes, lost_notes = decode_notes(operation.notes), decode_notes(lost.notes)
+    both = compared([_comparison_of(own_notes), _comparison_of(lost_notes)])
+    assert both is not None
+    if not both.are_together:
         return "has not ended the step where the lost one did"
-    for pair in zip(own, lost, strict=True):
-        if not _have_equal_weights(pair):
-            return "has other weights or another optimizer state than the lost one had"
-        if pair[0].generators != pair[1].generators:
-            return "has drawn other random numbers than the lost one"
-    if operation.is_repeatable and operation.digest(rank) != entry.digests[rank]:
+    if not both.are_equal:
+        return "has other weights or another optimizer state than the lost one had"
+    if [note.generators for note in own_notes] != [note.generators for note in lost_notes]:
+        return "has drawn other random numbers than the lost one"
+    if operation.is_repeatable and operation.digest(rank) != lost.digest:
         return f"sends other values in {operation.signature} than the lost one did"
     return ""
-
-
-def _have_equal_weights(notes: tuple[Note, ...]) -> bool:
-    checksums = {note.checksum for note in notes} - {None}
-    frozen = {note.frozen for note in notes} - {None}
-    return len({note.sample for note in notes}) == 1 and len(checksums) <= 1 and len(frozen) <= 1

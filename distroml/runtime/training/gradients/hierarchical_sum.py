@@ -8,6 +8,7 @@ work is only queued on the current stream.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -33,6 +34,7 @@ class _Stripe:
     shards: dict[int, tuple[Tensor, ...]]
     running: tuple[Tensor, ...]
     total: tuple[Tensor, ...]
+    add: Callable[..., Tensor]
 
 
 class HierarchicalSum:
@@ -65,8 +67,14 @@ class HierarchicalSum:
         """
         self.reduce_rows(bucket.rows[: len(self._topology.shards.mine), : bucket.count])
 
-    def reduce_rows(self, rows: Tensor, max_blocks: int = MAX_BLOCKS) -> None:
-        """Sum ``rows``, one per shard of this rank, over all ranks into the first row."""
+    def reduce_rows(
+        self, rows: Tensor, max_blocks: int = MAX_BLOCKS, add: Callable[..., Tensor] = torch.add
+    ) -> None:
+        """Sum ``rows``, one per shard of this rank, over all ranks into the first row.
+
+        Args:
+            add: the elementwise function, for reductions other than a sum.
+        """
         cut = rows.split(self._sizes(rows[0], self._stripes), dim=1)
         totals = tuple(stripe[0] for stripe in cut)
         blocks = min(max_blocks, -(-totals[0].nbytes // self._block_bytes))
@@ -76,7 +84,7 @@ class HierarchicalSum:
             sizes = self._sizes(total, blocks)
             parts = {shard: values.split(sizes) for shard, values in shards.items()}
             running = self._memory(number, None, total)
-            stripes.append(_Stripe(number, parts, running.split(sizes), total.split(sizes)))
+            stripes.append(_Stripe(number, parts, running.split(sizes), total.split(sizes), add))
         for turn in range(self._stops[0] - 1, self._stops[-1] + blocks):
             self._take_turn(turn, stripes, range(blocks))
         self._spread(totals)
@@ -135,7 +143,7 @@ class HierarchicalSum:
             if shard == 0:
                 running.copy_(stripe.shards[shard][block])
             else:
-                running.add_(stripe.shards[shard][block])
+                stripe.add(running, stripe.shards[shard][block], out=running)
         if stop == self._topology.last_adding:
             stripe.total[block].copy_(running)
 

@@ -68,7 +68,7 @@ wrapped = DistributedDataParallel(
 optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], lr=1e-3)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
 history: list[object] = []
-own = {"loss": 0.0}
+own = {"loss": 0.0, "log": steps.ByteLog("the losses") if "own_log" in FEATURES else None}
 state = steps.State(
     [wrapped],
     [optimizer],
@@ -93,6 +93,8 @@ for step in range(resumed.step if resumed else 0, STEPS):
     optimizer.step()
     scheduler.step()
     own["loss"] += loss.item()
+    if own["log"]:
+        own["log"].append(str(own["loss"]).encode())
     history.append(extras.after_update(FEATURES, step, model, loss.detach(), pairs))
     trap(f"end of {step}")
     if "saves" in FEATURES and step + 1 < STEPS:
@@ -105,6 +107,7 @@ trap("save")
 digest = hashlib.sha256()
 for tensor in [*model.state_dict().values(), *(one["exp_avg"] for one in optimizer.state.values())]:
     digest.update(hashlib.sha256(tensor.cpu().numpy().tobytes()).digest())
+own["log"] = own["log"] and [part.decode() for part in own["log"].parts]
 Path(f"result {rank}").write_text(json.dumps([digest.hexdigest(), own, history]))
 Path(f"name {rank}").write_text(name[0])
 dist.destroy_process_group()

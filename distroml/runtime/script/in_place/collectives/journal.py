@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from distroml.runtime.script.in_place.collectives.headers import Comparison
 from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.collectives.scratch import empty_bytes
 from distroml.runtime.training.communication.device import CPU
@@ -22,27 +23,32 @@ OPENING = 0
 
 Section = tuple[str, int]
 """A journal key (group name, step boundary) for the group's collectives up to the next boundary."""
+Reach = tuple[int, int]
+"""A position among the default group's collectives: a step boundary, and the number of collectives since."""
 
 
 class Entry(NamedTuple):
-    """The record of a completed collective. Each list has one item per rank of the group."""
+    """The record of a completed collective, which is the same on all ranks."""
 
     signature: str
     digests: list[int]
-    notes: list[bytes]
+    """The digest of each rank's input. It is empty for the default group, whose ranks have holders for that."""
     result: Tensor | None
     """The result as bytes (for gradients possibly on a GPU), or None for initial weights too large to store."""
+    comparison: Comparison | None = None
+    all_have_digests: bool = False
+    """Whether no rank's digest was 0."""
 
     @property
     def has_gradients(self) -> bool:
         """Whether the entry's digests depend on each rank's backward pass."""
         if self.signature == Kind.FIRST_GRADIENT.value:
-            return all(self.digests)
+            return self.all_have_digests
         return self.signature.startswith(Kind.GRADIENTS.value)
 
     @property
     def size_bytes(self) -> int:
-        return sum(map(len, self.notes)) + (0 if self.result is None else len(self.result))
+        return 0 if self.result is None else len(self.result)
 
     @property
     def gpu_bytes(self) -> int:

@@ -14,6 +14,7 @@ from enum import Enum
 import torch
 from torch import Tensor
 
+from distroml.runtime.script.in_place.collectives.headers import Comparison
 from distroml.runtime.script.snapshots.digests import digests_of, sum_of_words
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
 
@@ -73,7 +74,9 @@ class Operation:
     contents: bytes | None = None
     """Canonical bytes to digest instead of ``sent``, where equal values may serialize differently."""
     notes: bytes = b""
-    """Extra data for all other ranks, piggybacked to save a separate collective."""
+    """Extra data for this rank's holders, piggybacked to save a separate collective."""
+    comparison: Comparison | None = None
+    """What all ranks must learn from the ``notes``."""
     kept_on: torch.device | None = None
     """The device that stores a copy of the gradient sum, or None to store the sum in ``sent``."""
     timeout_s: float | None = None

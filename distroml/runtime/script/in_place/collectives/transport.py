@@ -2,14 +2,16 @@
 
 Large tensors on GPUs go through NCCL. Everything else uses shared memory on a single host, and Gloo otherwise.
 
-Each exchange starts with a header from every rank to every other. As a result, no rank is ever more than one exchange
-ahead, all know what each has sent, and ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
+Each exchange starts by merging a header from every rank. As a result, no rank is ever more than one exchange ahead, and
+ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 
 import msgspec
 import torch
@@ -19,9 +21,12 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.in_place.collectives.connecting import connect, disconnect
 from distroml.runtime.script.in_place.collectives.device_rounds import in_rounds
 from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
+from distroml.runtime.script.in_place.collectives.headers import Header, Parcel, merged
+from distroml.runtime.script.in_place.collectives.holders import holders_among, wards_of
 from distroml.runtime.script.in_place.collectives.journal import Entry
 from distroml.runtime.script.in_place.collectives.network import Network
 from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation, tensor_of
+from distroml.runtime.script.in_place.collectives.peers import SMALL_GROUP, Peers
 from distroml.runtime.script.in_place.collectives.scratch import Scratch, empty_bytes
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
@@ -30,27 +35,20 @@ from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_
 
 INLINE_BYTES = 8 * 1024
 """The size up to which a tensor is sent inside the header."""
-FIRST_BYTES = 24 * 1024
-"""The size of the first Gloo message, which fits a typical header including a rank's RNG states."""
+MAX_MERGED_BYTES = 256 * 1024
+"""The limit on the tensors of all ranks in a merged header, which the first ranks of the tree must handle."""
 SLOT_BYTES = 2**20
 """The chunk size for shared memory, small enough to stay in the CPU cache."""
 MAX_UNDIVIDED_BYTES = 4 * 2**20
 """The bucket size above which ranks split a shared-memory sum among them, at the cost of a barrier."""
-MAX_SHARING_RANKS = 8
-"""The largest group that uses shared memory, where each rank may read everything the others send."""
 SHARE_AFTER = 6
 """The number of collectives before shared memory is set up, so that the setup does not delay a recovery."""
 _SIZE = struct.Struct("q")
 _OF_ANY_SIZE = (Kind.OBJECTS, Kind.DECISION)
+_HEADER_AND_PARCEL = msgspec.msgpack.Decoder(tuple[Header, Parcel | None])
 
-
-class _Header(msgspec.Struct, array_like=True):
-    signatures: list[str]
-    """The signatures of the next collective, and of those that this rank could batch with it."""
-    digests: list[int]
-    falls_back: str
-    notes: bytes
-    inline: bytes
+Keep = Callable[[Mapping[int, Parcel]], None]
+"""Stores the parcels of a rank and of its wards."""
 
 
 class Transport:
@@ -66,11 +64,9 @@ class Transport:
     def __init__(
         self, group: RankGroup, members: Sequence[int], name: str, *, may_share: bool = False
     ) -> None:
-        self.group, self._peers = group, group.sub(members, name)
-        self._rank, self._size = self._peers.rank, len(members)
-        self._calls_to_sharing = (
-            SHARE_AFTER if may_share and self._size <= MAX_SHARING_RANKS else -1
-        )
+        self.group, self.peers = group, Peers(group.sub(members, name))
+        self._rank, self._size = self.peers.group.rank, len(members)
+        self._calls_to_sharing = SHARE_AFTER if may_share and self._size <= SMALL_GROUP else -1
         self._slots: list[list[Tensor]] = []
         """Double-buffered shared memory, indexed by buffer and rank. A barrier separates reading a slot from reusing
         it.
@@ -79,11 +75,17 @@ class Transport:
         self._turn = 0
         self._shared_sum = empty_bytes(0)
         """The buffer for sums that all ranks map. It is overwritten only after the next header exchange."""
-        self._network, self._sum = Network(self._peers, name), Scratch()
+        self._network, self._sum = Network(self.peers, name), Scratch()
         self._device_sum: DeviceSum | None = None
+        self._holders: list[int] = []
+        self._wards: list[int] = []
 
     def exchange(
-        self, operations: Sequence[Operation], falls_back: str, memory: Tensor | None
+        self,
+        operations: Sequence[Operation],
+        falls_back: str,
+        memory: Tensor | None,
+        keep: Keep | None = None,
     ) -> tuple[list[Entry], str]:
         """Execute as many of ``operations`` as are ready on all ranks.
 
@@ -94,36 +96,45 @@ class Transport:
             operations: one collective, or a batch of gradients on a GPU.
             memory: the output buffer for a gradient sum on the host. Without it, the sum is valid until the next
                 exchange.
+            keep: is called before the exchange can complete here and, unless the group is small, anywhere. Without it,
+                the entries have the digests of all ranks instead.
 
         Raises:
             DistroMLError: another rank is in a different collective.
         """
         self._share_when_due()
         first = operations[0]
-        is_small = first.sent.nbytes <= INLINE_BYTES or first.kind in _OF_ANY_SIZE
-        is_inline = is_small and first.sent.is_cpu and first.sends(self._rank)
-        signatures = [operation.signature for operation in operations]
         digests = [operation.digest(self._rank) for operation in operations]
-        inline = tensor_view(first.sent) if is_inline else b""
-        own = msgspec.msgpack.encode((signatures, digests, falls_back, first.notes, inline))
-        headers = [msgspec.msgpack.decode(row, type=_Header) for row in self.gather(own)]
-        reason = max(header.falls_back for header in headers)
-        common = list(zip(*(header.signatures for header in headers), strict=False))
-        for by_rank in common:
-            if len(set(by_rank)) > 1:
-                return [], self._why_apart(by_rank[self._rank], by_rank, reason)
+        own = Header(
+            [{operation.signature: self._rank} for operation in operations],
+            falls_back,
+            bool(digests[0]),
+            first.comparison,
+            self._inline(first),
+            [] if keep else [digests],
+        )
+        header = self._announce(own, first, Parcel(digests, first.notes), keep)
+        for operation, by_signature in zip(operations, header.signatures, strict=False):
+            if len(by_signature) > 1:
+                return [], self._why_apart(operation.signature, by_signature, header.falls_back)
         if not first.sent.is_cpu:
-            results = self._on_devices(operations[: len(common)])
-        elif is_small:
-            results = [first.combine([tensor_of(header.inline) for header in headers])]
-        else:
+            results = self._on_devices(operations[: len(header.signatures)])
+        elif header.inline is None:
             results = [self._large(first, memory)]
-        entries = []
-        for index, result in enumerate(results):
-            notes = [b"" if index else header.notes for header in headers]
-            digests = [header.digests[index] for header in headers]
-            entries.append(Entry(signatures[index], digests, notes, result))
-        return entries, reason
+        else:
+            rows = [*map(tensor_of, header.inline)]
+            results = [first.combine(rows) if len(rows) == self._size else rows[0]]
+        entries = [
+            Entry(
+                operations[index].signature,
+                [row[index] for row in header.digests],
+                result,
+                None if index else header.comparison,
+                header.all_have_digests,
+            )
+            for index, result in enumerate(results)
+        ]
+        return entries, header.falls_back
 
     def disconnect_devices(self) -> None:
         """Close the generation's group if it has connected GPUs, and wait for its kernels to finish."""
@@ -133,35 +144,68 @@ class Transport:
         """Return the ``data`` of every rank. The sizes may differ."""
         if self._slots and (rows := self._gather_shared(data)) is not None:
             return rows
-        first = (_SIZE.pack(len(data)) + data[:FIRST_BYTES]).ljust(_SIZE.size + FIRST_BYTES)
-        firsts = [tensor_view(row) for row in self._peers.all_gather(tensor_of(first))]
-        sizes = [_SIZE.unpack_from(view)[0] for view in firsts]
-        rows = [bytes(view[_SIZE.size :][:size]) for view, size in zip(firsts, sizes, strict=True)]
-        if max(sizes) <= FIRST_BYTES:
-            return rows
-        rests = [empty_bytes(max(0, size - FIRST_BYTES)) for size in sizes]
-        self._peers.all_gather_parts(rests, tensor_of(data[FIRST_BYTES:]))
-        return [row + rest.numpy().tobytes() for row, rest in zip(rows, rests, strict=True)]
+        return self.peers.gather(data)
 
-    def _why_apart(self, own: str, signatures: Sequence[str], reason: str) -> str:
+    def barrier(self) -> None:
+        if self._slots:
+            self._gather_shared(b"")
+        else:
+            self.peers.barrier()
+
+    def _inline(self, operation: Operation) -> list[bytes] | None:
+        """Return this rank's input for its header, or None if that is too large."""
+        if not operation.sent.is_cpu:
+            return None
+        room = INLINE_BYTES if operation.root is not None else MAX_MERGED_BYTES // self._size
+        is_of_any_size = self.peers.is_small and operation.kind in _OF_ANY_SIZE
+        if operation.sent.nbytes > min(room, INLINE_BYTES) and not is_of_any_size:
+            return None
+        # Of a first gradient's checksum, only the digest matters.
+        is_needed = operation.sends(self._rank) and operation.kind is not Kind.FIRST_GRADIENT
+        return [bytes(tensor_view(operation.sent)) if is_needed else b""]
+
+    def _announce(self, own: Header, first: Operation, parcel: Parcel, keep: Keep | None) -> Header:
+        """Hand this rank's parcel to its holders, and return the merged header of all ranks."""
+        if self.peers.is_small:
+            sent = msgspec.msgpack.encode((own, parcel if keep else None))
+            rows = [_HEADER_AND_PARCEL.decode(row) for row in self.gather(sent)]
+            if keep:
+                keep({rank: its for rank, (_, its) in enumerate(rows) if its is not None})
+            return merged([header for header, _ in rows])
+        if keep:
+            keep(self._swap_parcels(parcel))
+        return self.peers.merge(own, Header, merged, partial(_with_result, first))
+
+    def _swap_parcels(self, own: Parcel) -> dict[int, Parcel]:
+        if not self._holders:
+            holders = holders_among(self.peers)
+            self._holders, self._wards = holders[self._rank], wards_of(self._rank, holders)
+        sends = dict.fromkeys(self._holders, msgspec.msgpack.encode(own))
+        arrived = zip(self._wards, self.peers.swap(sends, self._wards), strict=True)
+        parcels = {ward: msgspec.msgpack.decode(data, type=Parcel) for ward, data in arrived}
+        return {self._rank: own, **parcels}
+
+    def _why_apart(self, own: str, signatures: Mapping[str, int], reason: str) -> str:
         """Handle ranks that are in different collectives: return a reason to disable recovery in place, or raise.
 
         A reason is returned for mismatches that involve an internal collective, which are not the script's fault.
-        ``own`` is this rank's entry in ``signatures``.
+        ``signatures`` has the first rank at each collective, and ``own`` is this rank's.
         """
         if Kind.EXIT.value in signatures and not reason:
             if own != Kind.EXIT.value:  # the rank that exited reports the cause
                 raise self.group.break_off(own, "connection closed by peer, whose script has ended")
         elif any(kind.value in signatures for kind in OURS):
             return reason or "its ranks do not begin their steps together"
-        at = next(at for at, signature in enumerate(signatures) if signature != own)
+        at, other = min((at, other) for other, at in signatures.items() if other != own)
         raise DistroMLError(
-            f"Rank {self.group.rank} is at {own} while rank {self._peers.ranks[at]} is at {signatures[at]}. All ranks of a "
+            f"Rank {self.group.rank} is at {own} while rank {self.peers.group.ranks[at]} is at {other}. All ranks of a "
             "group must make the same collectives in the same order."
         )
 
     def _large(self, operation: Operation, memory: Tensor | None) -> Tensor:
         sent = flat_bytes(operation.sent)
+        if operation.reduction is None and operation.kind not in (Kind.BROADCAST, Kind.GATHER):
+            return self._of_any_size(operation, sent)
         is_divided = operation.kind is Kind.GRADIENTS and len(sent) > MAX_UNDIVIDED_BYTES
         if is_divided and self._slots and self._share_sum(len(sent)):
             total = self._sum_divided(operation, sent)
@@ -177,21 +221,33 @@ class Transport:
                 memory.copy_(sent)
             self._network.broadcast(memory, operation.root)
         elif operation.reduction is None:
-            self._peers.all_gather_parts(memory.chunk(self._size), sent)
+            self._network.gather(sent, memory, [len(sent)] * self._size)
         else:
             self._network.reduce(operation, memory)
         return memory
+
+    def _of_any_size(self, operation: Operation, sent: Tensor) -> Tensor:
+        """Broadcast or gather bytes whose number only their sender knows."""
+        own = _SIZE.pack(len(sent) * operation.sends(self._rank))
+        sizes = [_SIZE.unpack(row)[0] for row in self.gather(own)]
+        result = empty_bytes(sum(sizes))
+        if operation.root is None:
+            self._network.gather(sent, result, sizes)
+        else:
+            is_root = operation.root == self._rank
+            self._network.broadcast(result.copy_(sent) if is_root else result, operation.root)
+        return result
 
     def _on_devices(self, operations: Sequence[Operation]) -> list[Tensor]:
         device = operations[0].sent.device
         devices = connect(self.group, device, self.gather)
         if self._device_sum is None:
-            self._device_sum = DeviceSum(devices, device, self.gather(self.group.host.encode()))
+            self._device_sum = DeviceSum(devices, device, self.peers.hosts())
 
         def confirm() -> None:
             self.group.wait_for(torch.accelerator.current_stream(device))
             # Another rank's abort can end this one's kernels with garbage, and without an error.
-            self.gather(b"")
+            self.barrier()
 
         if operations[0].kind is not Kind.GRADIENTS:
             return [in_rounds(operations[0], devices, self._device_sum, confirm)]
@@ -270,3 +326,14 @@ class Transport:
                 operation.reduce([*lower, own, *higher], result[begin:end])
         line.barrier()
         return total
+
+
+def _with_result(operation: Operation, header: Header) -> Header:
+    """Replace the inputs of all ranks in ``header`` with the result of ``operation``."""
+    if header.is_agreed and header.inline is not None:
+        with suppress(
+            RuntimeError
+        ):  # such as a bitwise AND of floats; then each rank gets the error itself
+            result = operation.combine([*map(tensor_of, header.inline)])
+            header.inline = [result.numpy().tobytes()]
+    return header

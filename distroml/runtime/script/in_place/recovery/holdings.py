@@ -6,12 +6,11 @@ from collections.abc import Callable
 from enum import Enum
 from functools import partial
 
-import msgspec
-
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
 from distroml.runtime.script.in_place.collectives.operation import BETWEEN_GPUS
+from distroml.runtime.script.in_place.recovery.custody import Custody
 from distroml.runtime.script.in_place.recovery.gpus import (
     Gather,
     Gpu,
@@ -20,7 +19,7 @@ from distroml.runtime.script.in_place.recovery.gpus import (
 )
 from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, RankSummary, Resume
 from distroml.runtime.script.in_place.recovery.transfer import send_value
-from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot, Tensors
+from distroml.runtime.script.in_place.state.snapshot import Snapshot, Tensors
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.striped_transfer import MAX_SENDERS
@@ -44,10 +43,10 @@ class Part(Enum):
 
 
 class Holdings:
-    """A rank's recovery data: the journal, and the memory snapshots of the last two step boundaries."""
+    """A rank's recovery data: the journal, its wards' state, and the memory snapshots of the last two step boundaries."""
 
     def __init__(self) -> None:
-        self.journal = Journal()
+        self.journal, self.custody = Journal(), Custody()
         self.snapshots: dict[int, Snapshot] = {}
         self.top = OPENING
         """The last step boundary that the script passed, or the one at which a replacement process will resume."""
@@ -66,17 +65,18 @@ class Holdings:
             boundary: snapshot for boundary, snapshot in self.snapshots.items() if boundary >= top
         }
         self.journal.drop_before(top, reuses=reuses)
+        self.custody.drop_before(top)
 
     def close(self) -> None:
         """Drop all snapshots and close the journal."""
         self.snapshots, self.tensors = {}, lambda top: None
         self.journal.close()
+        self.custody.close()
 
-    def note_of(self, rank: int, top: int) -> Note | None:
-        """Return the per-rank state and checksums that ``rank`` sent for step boundary ``top``, if they are journaled."""
+    def is_noted(self, top: int) -> bool:
+        """Return whether the journal shows that all ranks have sent their notes for step boundary ``top``."""
         entry = self.journal.find((WORLD, top), 0)
-        notes = decode_notes(entry.notes[rank]) if entry else []
-        return next((note for note in notes if note.top == top), None)
+        return entry is not None and entry.comparison is not None and top in entry.comparison.tops
 
     def standing(self, *, is_new: bool, obstacle: str) -> RankSummary:
         """Return a summary of this rank's recovery data, from which the ranks plan a recovery."""
@@ -84,13 +84,16 @@ class Holdings:
             return RankSummary(is_new=True, obstacle=obstacle, format=FORMAT)
         sections = self.journal.sections
         trained = self.journal.last_trained
+        ends = [(top, len(entries)) for (name, top), entries in sections.items() if name == WORLD]
         usable = {top: tensors for top in self.snapshots if (tensors := self.tensors(top))}
         return RankSummary(
             is_new=False,
             step_boundary=self.top,
             kept_from=self.journal.kept_from,
             snapshots=tuple(usable),
-            noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
+            noted=tuple(top for name, top in sections if name == WORLD and self.is_noted(top)),
+            reach=max(ends, default=(OPENING, 0)),
+            held=self.custody.reaches(),
             trained=OPENING if trained is None and self.journal.has_seen_gradients else trained,
             results=tuple((section, len(entries)) for section, entries in sections.items()),
             obstacle=obstacle,
@@ -106,6 +109,7 @@ class Holdings:
         Raises:
             CollectiveBroken: a rank is gone.
         """
+        self.custody.hand_over(group, plan.reach, plan.keepers)
         gloo = Delivery(on_progress=on_progress)
         missing = self._send_sections(
             group, plan, gloo, lambda section, at, entry: at >= plan.common.get(section, 0)
@@ -229,7 +233,3 @@ def _holders(plan: Resume) -> list[int]:
 
 def _point_of(snapshot: Snapshot) -> tuple[int, bytes]:
     return snapshot.step, snapshot.position
-
-
-def decode_notes(data: bytes) -> list[Note]:
-    return msgspec.msgpack.decode(data, type=list[Note]) if data else []

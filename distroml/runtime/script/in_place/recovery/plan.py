@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from distroml.runtime.script.in_place.collectives.journal import OPENING, Section
+from distroml.runtime.script.in_place.collectives.journal import OPENING, Reach, Section
 
 TOO_EARLY = "a rank was lost before the first step"
 CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
@@ -31,7 +31,11 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     snapshots: tuple[int, ...] = ()
     """The step boundaries whose memory snapshots this rank can send."""
     noted: tuple[int, ...] = ()
-    """The step boundaries for which this rank has the per-rank state (``Note``) of all ranks."""
+    """The step boundaries for which this rank knows that all ranks have sent their per-rank state (``Note``)."""
+    reach: Reach = (OPENING, 0)
+    """The end of the default group's collectives in this rank's journal."""
+    held: tuple[tuple[int, Reach], ...] = ()
+    """The ranks whose per-rank state this rank holds, each with the end of its record."""
     trained: int | None = None
     """The last step boundary followed by a journaled gradient exchange, or None if there never was one."""
     results: tuple[tuple[Section, int], ...] = ()
@@ -74,6 +78,10 @@ class Resume(NamedTuple):
     is_large: bool
     through_gpus: bool
     """Whether the newcomers get their tensors only when their scripts have chosen a GPU, and through that."""
+    reach: Reach
+    """The end of the default group's collectives that any rank has completed."""
+    keepers: list[list[int]]
+    """For each rank, the ranks that hold its per-rank state up to ``reach``."""
 
 
 def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
@@ -103,6 +111,13 @@ def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
                 or "no kept exchange of gradients could show that a new process computes the same"
             )
     top = tops[-1] if trained else tops[0]
+    reach = max(standing.reach for standing in standings)
+    keepers = _keepers(standings, reach)
+    if [] in keepers:
+        return Restart(
+            f"rank {keepers.index([])} was lost together with all ranks that held its random generators, buffers and "
+            "variables"
+        )
     holders = [rank for rank, standing in enumerate(standings) if top in standing.snapshots]
     source = max(holders, key=lambda rank: standings[rank].step_boundary)
     newcomers = [rank for rank, standing in enumerate(standings) if standing.is_new]
@@ -113,7 +128,18 @@ def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
     is_large = standings[source].weights_bytes > MAX_GLOO_BYTES
     through_gpus = bool(newcomers) and is_large and all(standing.has_gpu for standing in survivors)
     deliveries = _deliveries(standings, top)
-    return Resume(top, source, newcomers, deliveries, helpers, common, is_large, through_gpus)
+    return Resume(
+        top, source, newcomers, deliveries, helpers, common, is_large, through_gpus, reach, keepers
+    )
+
+
+def _keepers(standings: Sequence[RankSummary], reach: Reach) -> list[list[int]]:
+    keepers: list[list[int]] = [[] for _ in standings]
+    for rank, standing in enumerate(standings):
+        for ward, end in standing.held:
+            if end >= reach:
+                keepers[ward].append(rank)
+    return keepers
 
 
 def _deliveries(standings: Sequence[RankSummary], top: int) -> list[Delivery]:

@@ -1,8 +1,8 @@
-"""Incremental replication of each rank's larger values to all other ranks.
+"""Incremental replication of each rank's larger values to its holders.
 
-Values are append-only logs of bytes, identified by a digest of their contents. All ranks apply the same updates in the
-same order, so each knows what the others have, even after replacing a lost rank. A log that every rank has produced by
-itself, such as an average of the weights, need not be sent at all: it is part of each rank's memory snapshot.
+Values are append-only logs of bytes, identified by a digest of their contents. A rank applies its own updates as its
+holders do, so it knows what they have, even after replacing a lost rank. A log that every rank has produced by itself,
+such as an average of the weights, need not be sent at all: it is part of each rank's memory snapshot.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ import msgspec
 import torch
 from blake3 import blake3
 
+from distroml.runtime.script.in_place.collectives.peers import SMALL_GROUP
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 MAX_SENT_BYTES, MIN_SENT_BYTES = 64 * 2**20, 8 * 2**20
-"""The bytes that a rank may send per step: the total for all peers, and the minimum granted for each peer."""
+"""The bytes that a rank may send per step: the total for all holders, and the minimum granted for each."""
 MAX_REPLICATED_BYTES = 2**30
 """The limit on the total size of the replicas that one rank stores."""
 SPARE_BYTES = 2**20
@@ -103,25 +104,47 @@ class ByteLog:
 
 
 class Update(msgspec.Struct, array_like=True):
-    """The changes to a rank's logs, sent to the other ranks at a step boundary."""
+    """The changes to a rank's logs, sent to its holders at a step boundary."""
 
     sent: dict[bytes, tuple[bytes, list[bytes]]] = {}
     """The digest of the base version (or empty) and the parts added since, by the digest of each log."""
     withheld: list[bytes] = []
     """The digests of the logs that are only in this rank's snapshot."""
 
+    @property
+    def digests(self) -> set[bytes]:
+        return {*self.sent, *self.withheld}
+
 
 Versions = dict[bytes, Version]
 
 
-def updated(versions: Versions, updates: Iterable[Update]) -> Versions:
-    """Return the versions that exist after these updates. Those that no update mentions are dropped."""
+class Replicated(NamedTuple):
+    """A rank's logs at a step boundary, as its holders know them."""
+
+    versions: Versions
+    withheld: list[bytes]
+
+    def whole(self) -> Update:
+        """Return an update that needs no earlier version."""
+        sent = {
+            digest: (b"", version.parts[: version.length])
+            for digest, version in self.versions.items()
+        }
+        return Update(sent, self.withheld)
+
+
+def updated(versions: Versions, update: Update, ready: Versions | None = None) -> Versions:
+    """Return the versions that ``update`` sends, taken from ``ready`` if possible.
+
+    A log whose base is not in ``versions`` is left out, like one that was withheld.
+    """
     after: Versions = {}
-    for update in updates:
-        for digest, (base, parts) in update.sent.items():
-            if digest not in after:
-                before = versions[base] if base else Version(b"", [], 0, 0)
-                after[digest] = before if base == digest else before.extended(digest, parts)
+    for digest, (base, parts) in update.sent.items():
+        if ready and digest in ready:
+            after[digest] = ready[digest]
+        elif before := versions.get(base) if base else Version(b"", [], 0, 0):
+            after[digest] = before if base == digest else before.extended(digest, parts)
     return after
 
 
@@ -132,12 +155,14 @@ class _Change(NamedTuple):
 
 
 class Replicas:
-    """The store of the logs replicated by all ranks, which also selects the logs that this rank sends."""
+    """The selection of the logs that this rank sends to its holders."""
 
     def __init__(self, world_size: int) -> None:
         self.versions: Versions = {}
-        self.step_room_bytes = max(MIN_SENT_BYTES, MAX_SENT_BYTES // max(1, world_size - 1))
-        self.total_room_bytes = MAX_REPLICATED_BYTES // world_size
+        """The versions of this rank's logs that its holders have."""
+        copies = min(world_size, SMALL_GROUP)  # a larger group has no more holders than that
+        self.step_room_bytes = max(MIN_SENT_BYTES, MAX_SENT_BYTES // max(1, copies - 1))
+        self.total_room_bytes = MAX_REPLICATED_BYTES // copies
         self._needed: list[tuple[str, bytes]] = []
         self._private: set[bytes] = set()
         """The digests of this rank's logs that were missing on another rank at the last step boundary."""
@@ -170,14 +195,16 @@ class Replicas:
         self._needed = [(log.name, log.digest) for log in logs if log.need != "if there is room"]
         return update
 
-    def receive(self, updates: Sequence[Update], rank: int) -> list[str]:
-        """Apply the updates of all ranks, and return the names of this rank's logs that would be lost with it."""
-        self.versions = updated(self.versions, updates)
-        digests = [{*update.sent, *update.withheld} for update in updates]
-        everywhere = set.intersection(*digests)
-        self._private = digests[rank] - everywhere
+    def receive(self, own: Replicated, everywhere: set[bytes]) -> list[str]:
+        """Note what the holders have received, and return the names of this rank's logs that would be lost with it.
+
+        Args:
+            everywhere: the digests of the logs that all ranks have.
+        """
+        self.versions, digests = own.versions, {*own.versions, *own.withheld}
+        self._private = digests - everywhere
         # While a new process repeats steps, the update is the lost one's, whose logs may have other digests.
-        needed = [(name, digest) for name, digest in self._needed if digest in digests[rank]]
+        needed = [(name, digest) for name, digest in self._needed if digest in digests]
         self._is_shared = {name: digest in everywhere for name, digest in needed}
         return [
             name

@@ -1,7 +1,7 @@
 """The memory snapshot of a rank's state at a step boundary, in two parts.
 
 The state that is identical on all ranks is large and stays within each rank, as a ``Snapshot``. The state specific to a
-rank is small and is sent to all others, as a ``Note``. A newcomer needs the snapshot of any rank and the note of the
+rank is small and is sent to its holders, as a ``Note``. A newcomer needs the snapshot of any rank and the note of the
 rank that it replaces.
 """
 
@@ -85,7 +85,7 @@ class State:
 
 
 class Note(msgspec.Struct, array_like=True):
-    """The rank-specific state and the checksums that a rank sends to all others."""
+    """The rank-specific state and the checksums that a rank sends to its holders."""
 
     top: int | None
     """The step boundary, or None for a note that only compares weights, as at the end of training."""
@@ -119,8 +119,6 @@ class Snapshot(NamedTuple):
     position: bytes
     logs: Versions
     """The versions of the ``ByteLog`` values that this rank's own state refers to."""
-    replicas: Versions
-    """The logs that any rank had replicated before this step boundary."""
     shared: pickling.Sealed
 
 
@@ -209,7 +207,7 @@ class Snapshots:
             variable_bytes=sum(log.size_bytes for log in logs if log.need == "unless shared"),
         )
         return (
-            Snapshot(top, step, pickling.dumps(position), versions, self.replicas.versions, shared),
+            Snapshot(top, step, pickling.dumps(position), versions, shared),
             Note(top, *checks, zlib.crc32(generators), own, logs=self.replicas.offer(logs)),
         )
 
@@ -240,8 +238,8 @@ class Snapshots:
 
         If the state does not match them, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
-        self.replicas.versions = snapshot.replicas
-        versions = snapshot.replicas | snapshot.logs | updated(snapshot.replicas, [note.logs])
+        self.replicas.versions = updated({}, note.logs)
+        versions = snapshot.logs | self.replicas.versions
 
         def find(key: Any) -> Tensor | ByteLog | None:
             digest, name, need, tensor = key

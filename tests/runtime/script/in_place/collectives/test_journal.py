@@ -13,7 +13,7 @@ from distroml.runtime.script.in_place.collectives.operation import Kind
 def filled(*tops: int) -> Journal:
     kept = Journal()
     for top in tops:
-        kept.add(("world", top), Entry(Kind.GRADIENTS.value, [], [], torch.zeros(100).byte()))
+        kept.add(("world", top), Entry(Kind.GRADIENTS.value, [], torch.zeros(100).byte()))
     return kept
 
 
@@ -36,7 +36,7 @@ def test_gradients_that_ddp_may_still_read_are_not_overwritten(between_steps: bo
 def test_a_bucket_is_never_reused_and_is_copied_only_while_its_sum_is_kept() -> None:
     kept, buckets = Journal(), torch.ones(3, 100).byte().unbind()
     for top, bucket in zip((1, 2, 2), buckets, strict=True):
-        kept.add(("world", top), Entry(Kind.GRADIENTS.value, [], [], bucket), is_borrowed=True)
+        kept.add(("world", top), Entry(Kind.GRADIENTS.value, [], bucket), is_borrowed=True)
     kept.drop_before(2, reuses=True)
     kept.vacate({bucket.data_ptr() for bucket in buckets[:2]}, lambda: torch.device("cpu"))
     for bucket in buckets[:2]:

@@ -10,6 +10,7 @@ import torch
 from distroml.runtime.script.in_place.collectives import network
 from distroml.runtime.script.in_place.collectives.network import Network
 from distroml.runtime.script.in_place.collectives.operation import Kind, Operation
+from distroml.runtime.script.in_place.collectives.peers import Peers
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from tests.runtime.worker.rank_threads import run_ranks
 
@@ -22,7 +23,7 @@ def test_sums_are_in_the_order_of_ranks_and_take_the_bytes_of_a_ring(
     cases = [torch.randn(size, length).bfloat16() for length in (1, 10_007, 1001)]
 
     def add(group: RankGroup) -> int:
-        line = Network(group, "world")
+        line = Network(Peers(group), "world")
         for rows in cases:
             sent, total = rows[group.rank].clone(), torch.empty_like(rows[0])
             line.reduce(Operation(Kind.GRADIENTS, sent, None, "SUM"), total.view(torch.uint8))
@@ -40,7 +41,7 @@ def test_no_rank_sends_a_broadcast_more_than_once(size: int) -> None:
 
     def broadcast(group: RankGroup) -> int:
         values = expected * (group.rank == 1)
-        Network(group, "world").broadcast(values, 1)
+        Network(Peers(group), "world").broadcast(values, 1)
         assert torch.equal(values, expected)
         return group.bytes_sent
 

@@ -18,11 +18,12 @@ from distroml.runtime.script.in_place.recovery.plan import (
 NEW = RankSummary(is_new=True)
 
 
-def survivor(**changes: Any) -> RankSummary:
-    """By default it has completed the exchange of gradients after top 5."""
+def survivor(size: int = 2, **changes: Any) -> RankSummary:
+    """By default it has completed the exchange of gradients after top 5, and holds the state of all ``size`` ranks."""
     results = ((("world", 0), 3), (("world", 4), 2), (("world", 5), 1))
     usual = {"step_boundary": 5, "kept_from": 4, "snapshots": (4, 5), "noted": (4, 5), "trained": 5}
-    return RankSummary(is_new=False, **{**usual, "results": results, **changes})
+    held = {"reach": (5, 1), "held": tuple((rank, (5, 1)) for rank in range(size))}
+    return RankSummary(is_new=False, **{**usual, **held, "results": results, **changes})
 
 
 def test_new_ranks_start_from_the_top() -> None:
@@ -42,7 +43,7 @@ def test_a_newcomer_repeats_the_last_complete_exchange_of_gradients(
 
 
 def test_a_survivor_that_is_a_collective_behind_gets_its_result() -> None:
-    ahead = survivor(results=((("world", 0), 3), (("world", 4), 2), (("world", 5), 2)))
+    ahead = survivor(3, results=((("world", 0), 3), (("world", 4), 2), (("world", 5), 2)))
     decided = plan([survivor(), NEW, ahead])
     assert isinstance(decided, Resume)
     assert decided.deliveries == [
@@ -59,6 +60,8 @@ def test_a_survivor_that_is_a_collective_behind_gets_its_result() -> None:
         ([NEW, survivor(), survivor(kept_from=6, snapshots=())], "no rank has a complete"),
         ([NEW, survivor(), survivor(step_boundary=3, kept_from=2)], "no rank has a complete"),
         ([NEW, survivor(kept_from=5, snapshots=(5,), trained=0)], "no kept exchange"),
+        ([NEW, survivor(held=((1, (5, 1)),))], "rank 0 was lost together with all ranks that held"),
+        ([NEW, survivor(held=((0, (4, 2)), (1, (5, 1))))], "rank 0 was lost together"),
     ],
 )
 def test_ranks_restart_where_something_is_missing(

@@ -9,10 +9,13 @@ import msgspec
 import pytest
 
 from distroml.runtime.script import log
+from distroml.runtime.script.in_place.collectives.headers import Parcel
 from distroml.runtime.script.in_place.frameworks.shared.variables.carried import Variables
+from distroml.runtime.script.in_place.recovery.custody import Custody
 from distroml.runtime.script.in_place.state import replicas
-from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
+from distroml.runtime.script.in_place.state.snapshot import Snapshots, State
 from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.training.communication.backends.gloo import RankGroup
 from tests.runtime.script.in_place.state.undisturbed import Undisturbed
 
 ROOM_BYTES = 2**20
@@ -49,6 +52,7 @@ class Job:
     def __init__(self, start: Callable[[], Any], risks: dict[str, str]) -> None:
         self._start, self._risks = start, risks
         self.ranks = [Rank(start()), Rank(start())]
+        self._custody, self._top = Custody(), 0
         self.step()
 
     @property
@@ -59,11 +63,13 @@ class Job:
         for rank in self.ranks[: 1 if only_first else 2]:
             change(rank.script)
         other, own = (one.snapshots.take(1, 1, None, thorough=False) for one in self.ranks[::-1])
-        sent = [msgspec.msgpack.encode(note) for _, note in (own, other)]
-        self._survivors, self._notes = (
-            (other[0], self.ranks[1].snapshots.tensors(1)),
-            [msgspec.msgpack.decode(one, type=Note) for one in sent],
-        )
+        self._top += 1
+        notes = [msgspec.structs.replace(note, top=self._top) for _, note in (own, other)]
+        sent = [msgspec.msgpack.encode([note]) for note in notes]
+        parcels = {rank: Parcel([0], data) for rank, data in enumerate(sent)}
+        self._custody.keep(RankGroup(1, 0, 1, "", print), self._top, 0, parcels)
+        self._survivors = other[0], self.ranks[1].snapshots.tensors(1)
+        self._everywhere = notes[0].logs.digests & notes[1].logs.digests
         self._receive(1)
         self.risk = self._risks["variables"] + ", ".join(self._receive(0))
         self.sent_bytes = len(sent[0])
@@ -73,13 +79,15 @@ class Job:
         """Replace rank 0, and return the new process's objects."""
         new = self.ranks[0] = Rank(self._start())
         on_its_way(new.script)
-        new.snapshots.restore(*pickling.loads(pickling.dumps(self._survivors)), self._notes[0])
+        note = self._custody.note_of(0, self._top)
+        new.snapshots.restore(*pickling.loads(pickling.dumps(self._survivors)), note)
         new.snapshots.take(1, 1, None, thorough=False)
         self._receive(0)
         return new.script
 
     def _receive(self, rank: int) -> list[str]:
-        return self.ranks[rank].snapshots.replicas.receive([one.logs for one in self._notes], rank)
+        own = self._custody.logs_of(rank, self._top)
+        return self.ranks[rank].snapshots.replicas.receive(own, self._everywhere)
 
 
 Run = Callable[[Callable[[], Any]], Job]
