@@ -11,12 +11,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
 from distroml.runtime.script.in_place.collectives.operation import BETWEEN_GPUS
 from distroml.runtime.script.in_place.recovery.custody import Custody
-from distroml.runtime.script.in_place.recovery.gpus import (
-    Gather,
-    Gpu,
-    Landing,
-    homes_of,
-)
+from distroml.runtime.script.in_place.recovery.gpus import Gather, Gpu, Landing, homes_of
 from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, RankSummary, Resume
 from distroml.runtime.script.in_place.recovery.transfer import send_value
 from distroml.runtime.script.in_place.state.snapshot import Snapshot, Tensors
@@ -80,8 +75,9 @@ class Holdings:
 
     def standing(self, *, is_new: bool, obstacle: str) -> RankSummary:
         """Return a summary of this rank's recovery data, from which the ranks plan a recovery."""
-        if is_new:  # what it has from an interrupted transfer is incomplete
-            return RankSummary(is_new=True, obstacle=obstacle, format=FORMAT)
+        held = self.custody.reaches()
+        if is_new:  # after an interrupted transfer, only its records are complete
+            return RankSummary(is_new=True, held=held, obstacle=obstacle, format=FORMAT)
         sections = self.journal.sections
         trained = self.journal.last_trained
         ends = [(top, len(entries)) for (name, top), entries in sections.items() if name == WORLD]
@@ -93,7 +89,7 @@ class Holdings:
             snapshots=tuple(usable),
             noted=tuple(top for name, top in sections if name == WORLD and self.is_noted(top)),
             reach=max(ends, default=(OPENING, 0)),
-            held=self.custody.reaches(),
+            held=held,
             trained=OPENING if trained is None and self.journal.has_seen_gradients else trained,
             results=tuple((section, len(entries)) for section, entries in sections.items()),
             obstacle=obstacle,
