@@ -4,8 +4,8 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: always help venv demo docs dashboard dashboard-types check lint check-types check-dashboard sim soak chaos golden fuzz format bench clean
-.PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-slow test-area known-area test-all test-deploy test-chaos
-.PHONY: test-packages build-packages extras deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
+.PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-gpus test-slow test-area known-area test-all test-deploy test-chaos
+.PHONY: test-packages build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -21,6 +21,8 @@ VENV ?= .venv
 ARGS ?=
 # cpu, cu126, cu130, rocm or the URL of an index. Without it, a torch that is there stays, and a new one is pip's default.
 TORCH_BUILD ?=
+# The build of torch that runs on hollow GPUs. On Linux, pip's default is a build for CUDA.
+CUDA_TORCH ?= torch==2.14.1
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
 # For ci: its limit, which counts from the start of make.
@@ -43,12 +45,13 @@ STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 DOCS_STAMP := $(VENV)/.docs-installed
 EXTRAS_STAMP := $(VENV)/extras/.installed
+CUDA_STAMP := $(VENV)/cuda/.installed
 SHARDING_STAMP := $(VENV)/sharding/.installed
 OPTIMIZERS_STAMP := $(VENV)/optimizers/.installed
 TOOLS_STAMP := $(VENV)/tools/.installed
 ECS_STAMP := $(VENV)/ecs/node_modules/.package-lock.json
 NPM_STAMP := dashboard/node_modules/.package-lock.json
-FOR_INTEGRATION := $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compiler stacks
+FOR_INTEGRATION := $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compiler stacks cuda
 FOR_SLOW := $(FOR_INTEGRATION) $(SHARDING_STAMP) $(OPTIMIZERS_STAMP) etcd extras
 NPM := npm --silent --prefix dashboard
 BUILT_DASHBOARD := distroml/http/dashboard
@@ -81,7 +84,7 @@ test: lint test-quick ## ruff, the tests in process and a few real recoveries; n
 test-quick: $(STAMP) ## the same without ruff
 	@$(PYTEST) --tier=quick --dist each --split --max-worker-restart 0 $(ARGS)
 
-test-integration: $(FOR_INTEGRATION) ## one real case of each matrix, the longer tests in process, and the next three targets' tests
+test-integration: $(FOR_INTEGRATION) ## one real case of each matrix, the longer tests in process, and the next four targets' tests
 	@$(PYTEST) --tier=integration $(ARGS)
 
 test-dashboard: $(FRAMEWORKS_STAMP) $(NPM_STAMP) chromium ## the pages, in Chromium
@@ -92,6 +95,9 @@ test-frameworks: $(FRAMEWORKS_STAMP) ## the tests with Transformers, Lightning a
 
 test-namespaces: $(FRAMEWORKS_STAMP) network-tools ## the tests with namespaces, mounts and other users; needs root
 	@$(PYTEST) --tier=integration -m namespaces $(ARGS)
+
+test-gpus: $(FRAMEWORKS_STAMP) compiler cuda ## the tests on hollow GPUs, with torch's CUDA build; ARGS=--tier=slow runs the other cases
+	@$(PYTEST) --tier=integration tests/hollow $(ARGS)
 
 test-slow: $(FOR_SLOW) ## the other cases with real processes, mutants and benchmarks
 	@$(PYTEST) --tier=slow $(ARGS)
@@ -117,14 +123,14 @@ test-all: test ## everything, each test once
 # mypy reads the environment, so pip waits for it. tests/ci makes the large targets only if the tests that it chooses need them.
 ci: test ## what a build runs: test, check, sim, and then the tests that matter most, for CI_MINUTES in all
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-dashboard
-	@$(MAKE) --no-print-directory --jobs=2 build-packages sim ARGS=
+	@$(MAKE) --no-print-directory --jobs=2 cuda build-packages sim ARGS=
 	@$(BIN)/python -m tests.ci --started-at $(STARTED_AT) --minutes $(CI_MINUTES) --jobs $(JOBS) $(ARGS)
 
 record: $(FRAMEWORKS_STAMP) ## add this machine's durations and passes to the record by which builds choose their tests
 	@$(BIN)/python -m tests.ci --save-record
 
 build-packages:
-	@$(MAKE) --silent --jobs=1 $(filter-out stacks extras,$(FOR_SLOW))
+	@$(MAKE) --silent --jobs=1 $(filter-out stacks extras cuda,$(FOR_SLOW))
 
 # One after the other, since neither apt nor pip can run twice at a time. The stacks use neither, and are built meanwhile.
 test-packages:
@@ -207,6 +213,12 @@ define conda-install
 fi
 endef
 
+# Makes the target's folder an environment that also has the packages of the first.
+define layer-environment
+@$(BIN)/python -m venv --without-pip $(@D)
+@$(BIN)/python -c '$(SITE_PACKAGES)' > "$$($(@D)/bin/python -c '$(SITE_PACKAGES)')/base.pth"
+endef
+
 # Faults of the network and the tests with a proxy need these, and root; without them they are skipped, and chaos leaves them out.
 network-tools:
 	$(call apt-install,$(NETWORK_TOOLS),command -v ip && command -v tc && command -v nft && { command -v nginx || [ -d /run/systemd/system ]; })
@@ -215,7 +227,7 @@ network-tools:
 chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
 
-# For the stand-in for GPUs.
+# For the stand-in for GPUs, and for hollow GPUs.
 compiler:
 	$(call apt-install,g++,command -v g++)
 
@@ -223,6 +235,8 @@ stacks: $(STAMP) ## build the environments with the oldest and the newest Python
 	@$(BIN)/python -m tests.stacks.environments
 
 extras: $(EXTRAS_STAMP)
+
+cuda: $(CUDA_STAMP)
 
 # The peer of two benchmarks. As for nginx: where systemd runs, it would start as a service.
 etcd:
@@ -313,11 +327,18 @@ $(OPTIMIZERS_STAMP): $(FRAMEWORKS_STAMP)
 	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --upgrade --target $(@D) $(OPTIMIZER_PACKAGES)
 	@touch $@
 
+# For hollow GPUs. It takes 5 GB, and all other packages come from the first environment.
+$(CUDA_STAMP): $(STAMP)
+	@echo "Installing torch's CUDA build for tests into $(@D) ..."
+	$(layer-environment)
+	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --no-deps --ignore-installed -e .
+	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile $(CUDA_TORCH)
+	@touch $@
+
 # An environment of their own on top of the first, since TensorBoard and Transformers would import them in every test.
 $(EXTRAS_STAMP): $(FRAMEWORKS_STAMP)
 	@echo "Installing JAX and TensorFlow for tests into $(@D) ..."
-	@$(BIN)/python -m venv --without-pip $(@D)
-	@$(BIN)/python -c '$(SITE_PACKAGES)' > "$$($(@D)/bin/python -c '$(SITE_PACKAGES)')/base.pth"
+	$(layer-environment)
 	@$(subst $(BIN)/,$(@D)/bin/,$(INSTALL)) -e '.[jax,tensorflow]'
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(@D)/lib || true
 	@touch $@

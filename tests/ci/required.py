@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Mapping
 
 from tests.compat.releases import LAST
+from tests.suite.tiers import INTEGRATION
 
 _LAST = rf"\[(\d+-)?{LAST.commit}]"
 _PROGRAMS = r"programs/test_programs.py::test_program_recovers_in_place\w+"
@@ -29,15 +30,19 @@ REQUIRED = {
 
 The recoveries of a submitted script, of `distroml.elastic` and of adapters are in the quick tier.
 """
+HOLLOW_GPUS = "tests/hollow/"
+"""The folder whose whole integration tier every build runs."""
 
 
-def required_among(tests: Collection[str]) -> set[str]:
-    """Return the required tests.
+def required_among(tests: Mapping[str, str]) -> set[str]:
+    """Return the required ones among ``tests``, which has the tier of each.
 
     Raises:
         LookupError: no test matches one of the expressions, as after a test was renamed.
     """
-    required: set[str] = set()
+    required = {
+        test for test, tier in tests.items() if test.startswith(HOLLOW_GPUS) and tier == INTEGRATION
+    }
     for subject, expression in REQUIRED.items():
         if not (matching := {test for test in tests if re.match(f"tests/{expression}", test)}):
             raise LookupError(

@@ -90,7 +90,7 @@ def test_a_file_that_cannot_be_collected_fails_every_build(tmp_path, write, sour
 
 def test_a_required_test_that_was_renamed_fails_the_build():
     with pytest.raises(LookupError, match="Correct tests/ci/required"):
-        required_among([])
+        required_among({})
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,11 @@
 """Hollow GPUs, on which torch's real CUDA build runs without a GPU.
 
-A preloaded library (``library/``) takes the place of the CUDA runtime, the driver, cuBLAS and NCCL. All of torch above
-them is real, including ``ProcessGroupNCCL`` with its watchdog and monitor, and so is every branch that DistroML takes
+A preloaded library (``library/``) takes the place of the CUDA runtime, the driver, cuBLAS, cuDNN and NCCL. All of torch
+above them is real, including ``ProcessGroupNCCL`` with its watchdog and monitor, and so is every branch that DistroML takes
 for CUDA. Copies copy, streams and events keep their order, and collectives move bytes and wait for their peers.
 
 Kernels compute nothing, so a tensor is zero unless something was copied into it. Values are judged on the stand-in
-(``tests/standin``). There is no cuDNN, no Triton and no capture of CUDA graphs.
+(``tests/standin``). There is no Triton, no benchmark mode of cuDNN, and no capture of CUDA graphs.
 
 ``runs.py`` starts scripts on hollow GPUs and injects faults, as ``test_plain_script.py`` shows.
 """
@@ -80,6 +80,7 @@ class Host(standin.Smi):
             "LD_PRELOAD": str(library() / "libcuda.so.1"),
             "LD_LIBRARY_PATH": os.pathsep.join(libraries),
             "PYTORCH_NO_CUDA_MEMORY_CACHING": "1",  # or a tensor would start with another's values
+            "TORCH_CUDNN_V8_API_DISABLED": "1",
             "HOLLOW_GPUS": ",".join(self.uuids),
             "HOLLOW_HOST": str(self.directory),
             "HOLLOW_NETWORK": str(self.network.directory),

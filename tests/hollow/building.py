@@ -20,7 +20,7 @@ ENVIRONMENT = Path(os.environ.get("CUDA_VENV") or Path(sys.prefix, "cuda"))
 def python() -> str:
     """Return the interpreter that has torch's CUDA build, or skip the test if there is none."""
     if not (ENVIRONMENT / ".installed").exists():
-        pytest.skip("needs torch's CUDA build: run 'make cuda', on Linux with an x86 processor")
+        pytest.skip("needs torch's CUDA build: run 'make cuda'")
     return str(ENVIRONMENT / "bin/python")
 
 

@@ -17,6 +17,9 @@ SUCCEEDS(cublasGetMathMode) SUCCEEDS(cublasSetMathMode) SUCCEEDS(cublasGetPointe
 SUCCEEDS(cublasSgemmEx) SUCCEEDS(cublasSgemmStridedBatched) SUCCEEDS(cublasGemmStridedBatchedEx) SUCCEEDS(cublasLtMatmul)
 SUCCEEDS(cublasDgemm_v2) SUCCEEDS(cublasDgemmStridedBatched)
 SUCCEEDS(cublasSgemv_v2) SUCCEEDS(cublasDgemv_v2) SUCCEEDS(cublasSdot_v2) SUCCEEDS(cublasDdot_v2) SUCCEEDS(cublasDotEx)
+SUCCEEDS(cudnnCreate) SUCCEEDS(cudnnSetStream) SUCCEEDS(cudnnConvolutionForward) SUCCEEDS(cudnnConvolutionBackwardData)
+SUCCEEDS(cudnnConvolutionBackwardFilter) SUCCEEDS(cudnnBatchNormalizationForwardTrainingEx)
+SUCCEEDS(cudnnBatchNormalizationForwardInference) SUCCEEDS(cudnnBatchNormalizationBackwardEx)
 SUCCEEDS(ncclCommRegister) SUCCEEDS(ncclCommDeregister) SUCCEEDS(ncclRedOpDestroy)
 
 // Torch requires these of NVML.
