@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +15,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.memory.plans import Digest
 from distroml.runtime.script.memory.state import shards
 from distroml.runtime.script.memory.state.buckets import Buckets
+from distroml.runtime.script.memory.state.device import OwnDevice
 from distroml.runtime.script.snapshots import addresses, pickling
 from distroml.runtime.script.snapshots.digests import digests_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
@@ -30,6 +31,8 @@ from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
 
 _Find = Callable[[Digest], Tensor]
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 
 class Captured(NamedTuple):
@@ -66,6 +69,16 @@ def position_in(outline: Digest, find: _Find) -> Any:
     return pickling.loads(_outline(outline, find).position)
 
 
+def _on_own_device(
+    method: Callable[Concatenate[State, _P], _T],
+) -> Callable[Concatenate[State, _P], _T]:
+    def run(state: State, /, *arguments: _P.args, **named: _P.kwargs) -> _T:
+        with state._device.entered():
+            return method(state, *arguments, **named)
+
+    return run
+
+
 class State:
     """Everything that a loop's steps change, convertible to and from blobs. Create it before the first step.
 
@@ -90,7 +103,8 @@ class State:
         ]
         wrappers = [module for module in submodules if isinstance(module, DistributedDataParallel)]
         self._buckets = [Buckets(wrapper) for wrapper in wrappers]
-        self._randomness = Randomness({})
+        self._device = OwnDevice(self._with_gradients())
+        self._randomness = Randomness(self._device.other_generators)
         self._originals = addresses.Originals(self._roots() | self._buffers())
 
     @property
@@ -101,6 +115,7 @@ class State:
             optimizer for optimizer in dict.fromkeys(candidates) if isinstance(optimizer, Optimizer)
         ]
 
+    @_on_own_device
     def capture(self, position: object = None) -> Captured:
         """Return the current state and ``position`` as blobs, without copying the tensors.
 
@@ -138,6 +153,7 @@ class State:
         frozen = {digest for digest, tensor in blobs.items() if tensor.data_ptr() in constant}
         return Captured({digests_of([data])[0]: data, **blobs}, frozen)
 
+    @_on_own_device
     def restore(self, digest: Digest, find: _Find) -> None:
         """Load the state whose manifest has ``digest`` into the script's objects. ``find`` returns blobs by digest.
 
