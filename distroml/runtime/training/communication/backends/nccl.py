@@ -143,6 +143,12 @@ class DeviceGroup(Group):
         self._put_messages("connecting GPUs", sends, receives)
         self._finish()
 
+    def close(self) -> None:
+        """Free the communicator while the generation goes on. All ranks must have finished their last exchange."""
+        self._group.device_group = None
+        self._over.set()
+        self.drain()
+
     def drain(self) -> None:
         """Wait, after the group was closed, until the GPU is ready for another generation."""
         if self._is_watched:
