@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -96,24 +96,28 @@ class DeviceGroup(Group):
         self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
         self.launches = 0
         """The number of calls into NCCL so far."""
+        self._connected = {group.rank}
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
         use_device(device)
 
-    def open(self) -> None:
-        """Connect to the GPU of each other rank.
+    def open(self, peers: Iterable[int] | None = None) -> None:
+        """Connect to the GPUs of ``peers``, by default of all ranks. Each of them must name this rank too.
+
+        A further call adds peers. Every connection takes GPU memory, so a large group should name only those it needs.
 
         Raises:
             CollectiveBroken: a rank did not join in time or disconnected, or the group was aborted.
             InvalidSpec: torch has no collective library for this vendor's GPUs.
         """
         torch_compat.require(torch_compat.Part.GPUS)
+        ranks = sorted({*(self.ranks if peers is None else peers)} - self._connected)
         built = threading.Event()
         refusals: list[InvalidSpec] = []
 
         def build() -> None:
             try:
-                self._build()
+                self._build(ranks)
             except InvalidSpec as error:
                 refusals.append(error)
             except Exception as error:
@@ -132,16 +136,21 @@ class DeviceGroup(Group):
         self._group.check()
         self._is_open, self._group.device_group = True, self
 
-    def _build(self) -> None:
-        self._handle = connect(self._group, self._device)
-        threading.Thread(target=self._watch, name="nccl-watch", daemon=True).start()
-        self._is_watched = True
+    def _build(self, ranks: list[int]) -> None:
+        if not self._is_watched:
+            self._handle = connect(self._group, self._device)
+            threading.Thread(target=self._watch, name="nccl-watch", daemon=True).start()
+            self._is_watched = True
+        elif not ranks:
+            return
+        elif self._device != CPU:
+            torch.accelerator.set_device_index(self._device)
         # Two ranks connect at their first message, which would block the training thread if one of them had died.
         sent, received = torch.zeros(2, self.world_size, 1, device=self._device)
-        others = [rank for rank in range(self.world_size) if rank != self.rank]
-        sends, receives = ([(rows[rank], rank) for rank in others] for rows in (sent, received))
+        sends, receives = ([(rows[rank], rank) for rank in ranks] for rows in (sent, received))
         self._put_messages("connecting GPUs", sends, receives)
         self._finish()
+        self._connected.update(ranks)
 
     def close(self) -> None:
         """Free the communicator while the generation goes on. All ranks must have finished their last exchange."""
