@@ -280,7 +280,8 @@ class Member:
         group.open()
         met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
         own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step
-        messages = transport.gather(msgspec.msgpack.encode(own))
+        # Between all pairs, as in every version, so that ranks of different versions can read it.
+        messages = transport.peers.gather_directly(msgspec.msgpack.encode(own))
         rows = [
             msgspec.msgpack.decode(message, type=tuple[RankSummary, int]) for message in messages
         ]
