@@ -35,6 +35,11 @@ LAST_LINES = 20
 LAST_LINE_CHARS = 300
 _NATIVE_FRAME = re.compile(r"(\[rank\d+\]: ?)?frame #\d+: ")
 """A line of torch's C++ stack traces, which would push the error above them out of the last lines."""
+_DUMP_BEGINS = "Fatal Python error: "
+_DUMP = re.compile(
+    r'(Current t|T)hread 0x|  (File "|<no Python|\.\.\.|Garbage-coll)|Extension modules: |$'
+)
+"""A line of the stacks that Python prints when it aborts, which come after the error that has caused the abort."""
 KEPT_FILES = 16
 """The number of exited workers' log files retained per run."""
 KEPT_RUNS = 64
@@ -98,12 +103,16 @@ class LogTail:
         self._bar_told = ""
         self._bar_due_s: float | None = None
         self._last: deque[str] = deque(maxlen=LAST_LINES)
+        self._abort_error: list[str] = []
+        """The line that names an uncaught C++ exception, as long as only Python's stacks have followed it."""
 
     @property
     def last_lines(self) -> tuple[str, ...]:
         """The most recent lines, truncated to ``LAST_LINE_CHARS``, for use in failure reports."""
         limit = LAST_LINE_CHARS
-        return tuple(line if len(line) <= limit else f"{line[: limit - 1]}…" for line in self._last)
+        hidden = [line for line in self._abort_error if line not in self._last]
+        lines = [*hidden, *list(self._last)[len(hidden) :]]
+        return tuple(line if len(line) <= limit else f"{line[: limit - 1]}…" for line in lines)
 
     def poll(self, *, final: bool = False) -> list[str]:
         """Return the complete lines written since the last call; with ``final``, an unfinished one too.
@@ -127,8 +136,17 @@ class LogTail:
                 texts += self._end_line()
                 self._line.add(other)
         texts += self._end_line() if final and self._line.begun else self._moving_bar()
-        self._last.extend(text for text in texts if not _NATIVE_FRAME.match(text))
+        for text in texts:
+            self._remember(text)
         return texts
+
+    def _remember(self, line: str) -> None:
+        if line.startswith(_DUMP_BEGINS):
+            self._abort_error = [earlier for earlier in self._last if "what():" in earlier][-1:]
+        elif self._abort_error and not _DUMP.match(line):
+            self._abort_error = []
+        if not _NATIVE_FRAME.match(line):
+            self._last.append(line)
 
     def _masked(self, read: bytes, final: bool) -> str:
         text = self._held + self._decoder.decode(read, final)

@@ -126,6 +126,20 @@ def test_native_stack_frames_do_not_push_an_error_out_of_the_last_lines(output: 
     assert output.tail.last_lines == ("  what():  CUDA error: unknown error",)
 
 
+def test_the_error_before_an_abort_outlasts_the_stacks_of_all_threads(output: Output) -> None:
+    error = "  what():  CUDA error: uncorrectable ECC error encountered"
+    thread = 'Thread 0x00007f2f (most recent call first):\n  File "a.py", line 4 in run\n\n'
+    output.write(
+        f"{error}\nFatal Python error: Aborted\n\n{thread * LAST_LINES}Extension modules: x\n"
+    )
+    output.tail.poll()
+    first, *others = output.tail.last_lines
+    assert (first, len(others), others[-1]) == (error, LAST_LINES - 1, "Extension modules: x")
+    output.write("the next start\n")
+    output.tail.poll()
+    assert error not in output.tail.last_lines
+
+
 def test_one_look_takes_a_bounded_part(output: Output, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_tail, "MAX_READ_BYTES", 10)
     output.write("1234\n5678\n90\n")
