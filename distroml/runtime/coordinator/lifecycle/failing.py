@@ -49,7 +49,9 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     blame,
     gather,
     gpu_of,
+    is_interruption,
     ranks_text,
+    without_blame,
 )
 from distroml.runtime.coordinator.lifecycle.fatal_errors import (
     fatal_reason,
@@ -139,8 +141,8 @@ def fail_generation(
     """
     job, number = run.job, run.generation.number
     marks = _mark_corrupt_checkpoint(turn, run, evidence)
-    if scripts.is_interruption(job, evidence):
-        verdict = scripts.without_blame(run, verdict)
+    if is_interruption(job, evidence):
+        verdict = without_blame(verdict, all_ranks(run.generation, job.outgoing))
     verdict = scripts.explained(turn, run, verdict) if job.spec.script else _checked(run, verdict)
     policy = _policy_of(turn, job)
     owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus

@@ -17,6 +17,7 @@ from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
+    GPU_LINK,
     INSTALLED_OVER,
     STORE_OUTDATED,
     WorkerFact,
@@ -195,6 +196,31 @@ def blame(
         observed_at=min(root.felt_at or root.at, wall_s),
         reason=shortened(_sentence(root, together), MAX_REASON_BYTES),
         echoes_only=root.echo,
+    )
+
+
+def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
+    """Return whether only a link has failed, so that all failed ranks are alive and wait for the next generation."""
+    reasons = [sign.fact.parked_reason for sign in evidence if sign.fact and _waits(sign)]
+    if not reasons or len(reasons) < len(evidence):
+        return False
+    return job.spec.in_place or any(reason.startswith(GPU_LINK) for reason in reasons)
+
+
+def _waits(sign: Evidence) -> bool:
+    return sign.echo and sign.fact is not None and sign.fact.failure is None
+
+
+def without_blame(verdict: Blame, ranks: Sequence[int]) -> Blame:
+    """Return the verdict on an interruption. Both ends of a link report it, so the first one is not at fault."""
+    first = verdict.cause
+    reason = f"no process has ended, but worker {first.rank} on node {first.node} {first.error}"
+    return replace(
+        verdict,
+        cause=replace(first, rank=None, node=None, pid=None),
+        collateral=tuple(ranks),
+        culprits=(),
+        reason=shortened(reason, MAX_REASON_BYTES),
     )
 
 

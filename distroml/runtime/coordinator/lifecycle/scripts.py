@@ -29,7 +29,7 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
     Blame,
     Evidence,
-    all_ranks,
+    is_interruption,
     ranks_text,
     signal_name,
 )
@@ -75,36 +75,10 @@ def holds_state(fact: WorkerFact) -> bool:
     return fact.marks.holds_state and fact.program_end is None
 
 
-def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
-    """Return whether all failed ranks are alive and wait to recover in place, as after a failed link."""
-    return (
-        job.spec.in_place
-        and bool(evidence)
-        and all(sign.echo and sign.fact and _is_waiting(sign.fact) for sign in evidence)
-    )
-
-
-def _is_waiting(fact: WorkerFact) -> bool:
-    return fact.phase is WorkerPhase.PARKED and fact.exit_code is None and fact.failure is None
-
-
-def without_blame(run: RunView, verdict: Blame) -> Blame:
-    """Return the verdict on an interruption. Both ends of a link report it, so the first one is not at fault."""
-    first = verdict.cause
-    reason = f"no process has ended, but worker {first.rank} on node {first.node} {first.error}"
-    return replace(
-        verdict,
-        cause=replace(first, rank=None, node=None, pid=None),
-        collateral=tuple(all_ranks(run.generation, run.job.outgoing)),
-        culprits=(),
-        reason=shortened(reason, MAX_REASON_BYTES),
-    )
-
-
 def awaits_late_cause(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> bool:
-    """Return whether an interruption may still turn out to be the failure of a process or a host."""
+    """Return whether a script's interruption may still turn out to be the failure of a process or a host."""
     since_s = sighting_of(run.job, turn.facts).failing_since_s
-    if since_s is None or not is_interruption(run.job, evidence):
+    if since_s is None or not run.job.spec.in_place or not is_interruption(run.job, evidence):
         return False
     have_all_left = len(evidence) >= len(run.generation.members)
     wait_s = turn.settings.suspect_echo_wait_s if have_all_left else EXIT_S
