@@ -38,6 +38,9 @@ std::string member_file(const ncclComm& comm, int rank) { return comm.folder + "
 
 ncclResult_t create(Lock& lock, ncclComm_t* out, const std::string& folder, int size, int rank, int device, bool is_blocking) {
   if (use(device)) return ncclUnhandledCudaError;
+  // NCCL opens every GPU that NVML counts, visible or not.
+  for (const std::string& uuid : uuids_of_host())
+    if (exists(fault("lost-" + uuid))) return ncclSystemError;
   ncclComm& comm = *(*out = new ncclComm{folder, rank, size, device, is_blocking, injected("link-failures"), injected(stall_of(device))});
   // NCCL reads each of its variables once in a process.
   static const std::string nvls = variable("NCCL_NVLS_ENABLE");
