@@ -153,7 +153,7 @@ def test_survivors_outlive_the_monitor_of_their_scripts_group(start):
     run.disturb()
     run.ends()
     assert run.steps(0) == run.steps(1) == [ALL_STEPS], run.err
-    assert "should dump" not in run.err.partition("the training is over")[2]
+    assert "TCPStore" not in run.err.partition("the training is over")[2]
     # A group that the script made now would have torchrun's error handling.
     assert {line for line in run.out.splitlines() if line.startswith("TORCH_NCCL_")} == {
         *(f"{name}={value}" for name, value in own.items()),

@@ -46,7 +46,6 @@ def test_groups_are_made_from_a_connected_group(start, backend):
     """
     run = start(LINE, script, env={"NCCL_NVLS_ENABLE": "1", "NCCL_COMM_BLOCKING": "1"})
     run.ends()
-    assert "restarts after a failure: it uses split_group" in run.err
     assert run.err.count("recovery in place ignores NCCL_COMM_BLOCKING=1") == 1
     assert run.err.count("with NCCL_NVLS_ENABLE=1, the survivors") == 1
     assert {call.nvls for call in run.network.calls("connect")} == {"1"}

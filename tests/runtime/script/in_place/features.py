@@ -192,6 +192,14 @@ def _messages(loss: Tensor) -> None:
         assert dist.recv(loss) == 0
 
 
+def _ring(loss: Tensor) -> None:
+    other, received = 1 - dist.get_rank(), torch.empty_like(loss)
+    messages = [dist.P2POp(dist.isend, loss, other), dist.P2POp(dist.irecv, received, other)]
+    for work in dist.batch_isend_irecv(messages):
+        work.wait()
+    loss += received
+
+
 def _functional(loss: Tensor) -> None:
     gather = getattr(functional, "all_gather_single", functional.all_gather_tensor)
     gathered = gather(loss.view(1), 0, dist.group.WORLD)
@@ -213,6 +221,7 @@ _reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_ten
 UNCOVERED = {
     "fsdp": _fsdp,
     "messages": _messages,
+    "ring": _ring,
     "functional": _functional,
     "coalesced": _coalesced,
     "reduce_scatter": lambda loss: _reduce_scatter(loss.view(1), loss.repeat(2)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import threading
@@ -240,15 +241,21 @@ def test_each_vendor_gets_its_own_backend(
 
     def make(store: c10d.Store, rank: int, size: int, given: object) -> c10d.ProcessGroupGloo:
         assert given is options
+        handling.append(os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"])
         return c10d.ProcessGroupGloo(store, rank, size, gloo_options("127.0.0.1", 20, 1))
 
-    make.Options = lambda: options
+    make.Options, handling = lambda: options, []
+    monkeypatch.setattr(os, "environ", {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"})
     monkeypatch.setattr(c10d, f"ProcessGroup{name}", make, raising=False)
     for call in ("set_device_index", "empty_cache"):
         monkeypatch.setattr(torch.accelerator, call, lambda *_: None, raising=False)
     alone = RankGroup(1, 0, 1, "127.0.0.1", lambda key, value: None)
     handle = nccl.connect(alone, torch.device(kind, 0))
     assert (handle.name(), options.config.blocking) == (name.lower(), blocking)
+    # Only this group goes without NCCL's watchdog, and not those that a script makes later.
+    assert handling == ["0" if name == "NCCL" else "1"]
+    assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "1"
+    assert "CUBLAS_WORKSPACE_CONFIG" not in os.environ
 
 
 def test_intels_backend_gets_no_options_where_it_takes_none(
