@@ -241,3 +241,24 @@ def test_a_late_death_is_the_cause_of_a_failed_link(
     failed = failure_within(scene, 1)
     assert failed is not None
     assert failed.reason == "generation 1: worker 1 on node b killed by SIGKILL"
+
+
+@policies
+def test_a_link_that_stays_dead_ends_the_run(
+    policy: RestartPolicy,
+) -> None:
+    scene, has_restarted = interrupted(policy, 0, 1), False
+    for _ in range(10):
+        failure_within(scene, 5)
+        if scene.job().status is JobStatus.FAILED:
+            break
+        if scene.job().status is JobStatus.RECOVERING:
+            next_nodes(scene)
+        attempt = scene.job().last_attempt
+        has_restarted |= bool(attempt and attempt.given_up)
+        scene.train(10, marks=Marks(holds_state=True, has_survived=not has_restarted))
+        for rank in range(2):
+            scene.change(rank, phase=WorkerPhase.PARKED, parked_reason=LINK, parked_at=scene.wall_s)
+    assert scene.job().status is JobStatus.FAILED
+    assert has_restarted == (policy is not RestartPolicy.COUNTED)  # which counts attempts too
+    assert LINK in scene.job().reason
