@@ -141,9 +141,9 @@ def fail_generation(
     """
     job, number = run.job, run.generation.number
     marks = _mark_corrupt_checkpoint(turn, run, evidence)
-    if is_interruption(job, evidence):
-        verdict = without_blame(verdict, all_ranks(run.generation, job.outgoing))
     verdict = scripts.explained(turn, run, verdict) if job.spec.script else _checked(run, verdict)
+    if verdict.echoes_only and is_interruption(job, evidence):
+        verdict = without_blame(verdict, all_ranks(run.generation, job.outgoing))
     policy = _policy_of(turn, job)
     owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus
     verdict = (_with_hosts_gpus if owns_hosts else _with_gpus)(turn, run, verdict, evidence)

@@ -208,16 +208,16 @@ def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
 
 
 def _waits(sign: Evidence) -> bool:
-    return sign.echo and sign.fact is not None and sign.fact.failure is None
+    fact = sign.fact
+    return sign.echo and fact is not None and fact.failure is None and fact.exit_code is None
 
 
 def without_blame(verdict: Blame, ranks: Sequence[int]) -> Blame:
     """Return the verdict on an interruption. Both ends of a link report it, so the first one is not at fault."""
-    first = verdict.cause
-    reason = f"no process has ended, but worker {first.rank} on node {first.node} {first.error}"
+    reason = f"no process has ended, but {verdict.reason}"
     return replace(
         verdict,
-        cause=replace(first, rank=None, node=None, pid=None),
+        cause=replace(verdict.cause, rank=None, node=None, pid=None),
         collateral=tuple(ranks),
         culprits=(),
         reason=shortened(reason, MAX_REASON_BYTES),

@@ -80,7 +80,8 @@ def awaits_late_cause(turn: Turn, run: RunView, evidence: Sequence[Evidence]) ->
     since_s = sighting_of(run.job, turn.facts).failing_since_s
     if since_s is None or not run.job.spec.in_place or not is_interruption(run.job, evidence):
         return False
-    have_all_left = len(evidence) >= len(run.generation.members)
+    finished = sum(fact.outcome is not None for fact in run.ranks.values())
+    have_all_left = len(evidence) + finished >= len(run.generation.members)
     wait_s = turn.settings.suspect_echo_wait_s if have_all_left else EXIT_S
     return turn.now.monotonic_s - since_s < wait_s
 

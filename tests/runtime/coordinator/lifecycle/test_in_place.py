@@ -13,6 +13,7 @@ from distroml.model.layout.script_facts import ScriptFact
 from distroml.model.reports import GIVEN_UP, Marks, ProgramEnd, WorkerPhase
 from distroml.runtime.agent.assignment import next_join
 from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from tests.runtime.coordinator.scenes import Scene, names, only
 
 HOLDS = Marks(holds_state=True, stepped_at=5000.0)
@@ -262,3 +263,14 @@ def test_a_link_that_stays_dead_ends_the_run(
     assert scene.job().status is JobStatus.FAILED
     assert has_restarted == (policy is not RestartPolicy.COUNTED)  # which counts attempts too
     assert LINK in scene.job().reason
+
+
+def test_a_crash_while_a_host_is_silent_is_no_failed_link() -> None:
+    scene = interrupted(RestartPolicy.EXTERNAL, 0)
+    scene.health["b"] = (Health.SUSPECT, "silent")
+    scene.change(1, phase=WorkerPhase.PARKED, program_end=ProgramEnd(exit_code=-6, at=scene.wall_s))
+    assert failure_within(scene, 5) is None
+    del scene.health["b"]
+    failed = failure_within(scene, 5)
+    assert failed is not None
+    assert "no process has ended" not in failed.reason
