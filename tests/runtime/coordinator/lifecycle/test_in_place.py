@@ -270,7 +270,7 @@ def test_a_crash_while_a_host_is_silent_is_no_failed_link() -> None:
     scene.health["b"] = (Health.SUSPECT, "silent")
     scene.change(1, phase=WorkerPhase.PARKED, program_end=ProgramEnd(exit_code=-6, at=scene.wall_s))
     assert failure_within(scene, 5) is None
-    del scene.health["b"]
+    scene.health["b"] = (Health.ALIVE, "heard")
     failed = failure_within(scene, 5)
     assert failed is not None
     assert "no process has ended" not in failed.reason
