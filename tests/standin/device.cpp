@@ -603,6 +603,11 @@ const char* standin_uuid(int index) {
   auto visible = visible_uuids();
   return size_t(index) < visible.size() ? (uuid = visible[index]).c_str() : nullptr;
 }
+void standin_pin(const char* begin, size_t size) {  // a size of 0 unpins
+  Lock lock(timeline.mutex);
+  if (size) PinnedMemory::sizes[begin] = size;
+  else PinnedMemory::sizes.erase(begin);
+}
 void standin_on_wait(void (*callback)(const char*)) { timeline.on_wait = callback; }
 void standin_collective_done(int64_t tick) {
   Lock lock(timeline.mutex);

@@ -11,6 +11,7 @@ from string import Template
 from distroml.errors import InvalidSpec
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
 from distroml.runtime.script.inside.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
+from distroml.runtime.script.processes.addresses import with_defaults
 from distroml.runtime.script.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
 from distroml.spec.gpus import VISIBLE_GPUS
@@ -49,7 +50,8 @@ def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greet
     inherited = {name: value for name, value in host.environ.items() if name != KEY_VARIABLE}
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
-    return Greeting(defaults | cluster.variables | inherited, ranks, cluster.store, role)
+    environment = with_defaults(defaults | cluster.variables, inherited)
+    return Greeting(environment, ranks, cluster.store, role)
 
 
 def _endpoint_port(line: Line) -> int:

@@ -152,9 +152,9 @@ def snapshot_taken(every: int) -> None:
         rank.snapshot_taken(every)
 
 
-def is_at_risk() -> bool:
-    """Return whether any ``at_risk`` report is still active."""
-    return (rank := _rank()) is not None and rank.is_at_risk()
+def is_at_risk(but_for: str) -> bool:
+    """Return whether an ``at_risk`` report of any other source is still active."""
+    return (rank := _rank()) is not None and rank.is_at_risk(but_for)
 
 
 def _checked(step: SupportsIndex) -> int:

@@ -8,6 +8,8 @@ import os
 import pickle
 import struct
 import zlib
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -16,7 +18,7 @@ from torch import Tensor
 
 from distroml.common.host.capacity import meminfo
 from distroml.common.host.memory import memory_files
-from distroml.runtime.script.memory.plans import Blobs, Digest, Label
+from distroml.runtime.script.memory.plans import Digest, Holding, Label
 
 INDEX_BYTES: Final = 256 * 2**20
 """The size of each of the two index areas at the start of the file. Only written pages use memory."""
@@ -27,7 +29,7 @@ _HEADER: Final = struct.Struct("qqI")
 
 @dataclass
 class _Index:
-    snapshots: dict[Label, Blobs] = field(default_factory=dict)
+    snapshots: dict[Label, Holding] = field(default_factory=dict)
     extents: dict[Digest, tuple[int, int]] = field(default_factory=dict)
     """The offset and the size of each blob."""
     free: dict[int, list[int]] = field(default_factory=dict)
@@ -57,17 +59,27 @@ class Arena:
         return cls(descriptor)
 
     @property
-    def snapshots(self) -> dict[Label, Blobs]:
+    def snapshots(self) -> dict[Label, Holding]:
         """The completely written blobs that this arena holds for each memory snapshot."""
         return self._index.snapshots
 
     @property
     def held(self) -> set[Digest]:
-        return {digest for blobs in self.snapshots.values() for digest in blobs}
+        return {digest for holding in self.snapshots.values() for digest in holding.blobs}
 
-    @property
-    def reusable_bytes(self) -> int:
-        return sum(capacity * len(offsets) for capacity, offsets in self._index.free.items())
+    def growth_bytes(self, sizes: Iterable[int]) -> int:
+        """Return how much more memory the arena would use with new blobs of these sizes."""
+        free = self._index.free
+        return sum(
+            size * max(0, count - len(free.get(size, ())))
+            for size, count in Counter(map(_capacity_for, sizes)).items()
+        )
+
+    def seal(self) -> Tensor:
+        """Return the whole pages with all extents so far. Later extents begin after them."""
+        index = self._index
+        index.end += -index.end % mmap.PAGESIZE
+        return torch.frombuffer(self._memory, dtype=torch.uint8)[2 * INDEX_BYTES : index.end]
 
     def reload(self) -> None:
         """Load the newer of the two indexes, ignoring one that was only partly written."""
@@ -84,7 +96,12 @@ class Arena:
         offset, size = self._index.extents[digest]
         return torch.frombuffer(self._memory, dtype=torch.uint8, count=size, offset=offset)
 
-    def allocate(self, digest: Digest, size: int) -> Tensor:
+    def buffer(self, digest: Digest) -> memoryview:
+        """Return the same bytes as ``view``, for code without torch."""
+        offset, size = self._index.extents[digest]
+        return memoryview(self._memory)[offset : offset + size]
+
+    def allocate(self, digest: Digest, size: int) -> memoryview:
         """Return the buffer for a new blob, which becomes valid once ``record`` has listed it."""
         index, capacity = self._index, _capacity_for(size)
         if digest not in index.extents:
@@ -92,28 +109,42 @@ class Arena:
                 index.free.setdefault(capacity, []).append(index.end)
                 index.end += capacity
             index.extents[digest] = index.free[capacity].pop(), size
-        return self.view(digest)
+        return self.buffer(digest)
 
-    def record(self, label: Label, blobs: Blobs) -> None:
-        """Commit ``blobs`` as this arena's part of the snapshot ``label``."""
-        self.snapshots[label] = blobs
+    def rename(self, placeholder: bytes, digest: Digest) -> None:
+        """Give its digest to a blob that was allocated before the digest was known. The arena must not hold it yet."""
+        extents = self._index.extents
+        if digest in extents:
+            self._free(digest)
+        extents[digest] = extents.pop(placeholder)
+
+    def record(self, label: Label, holding: Holding) -> None:
+        """Commit ``holding`` as a further part of the snapshot ``label``."""
+        blobs, pieces = self.snapshots.get(label, (set(), {}))
+        self.snapshots[label] = Holding(blobs | holding.blobs, pieces | holding.pieces)
+        self._commit()
+
+    def drop(self, digests: set[Digest]) -> None:
+        """Remove blobs from all snapshots."""
+        for holding in self.snapshots.values():
+            holding.blobs.difference_update(digests)
         self._commit()
 
     def retain(self, label: Label | None) -> None:
         """Drop all snapshots except ``label``, and make their space reusable."""
         index = self._index
-        index.snapshots = {key: blobs for key, blobs in index.snapshots.items() if key == label}
+        index.snapshots = {key: held for key, held in index.snapshots.items() if key == label}
         for digest in index.extents.keys() - self.held:
-            offset, size = index.extents.pop(digest)
-            index.free.setdefault(_capacity_for(size), []).append(offset)
+            self._free(digest)
         self._commit()
 
     def absorb(self, other: Arena) -> None:
         """Copy all snapshots from another arena, which no rank has taken over."""
-        for label, blobs in other.snapshots.items():
-            for digest in blobs.keys() - self.held:
-                self.allocate(digest, blobs[digest][0]).copy_(other.view(digest))
-            self.record(label, self.snapshots.get(label, {}) | blobs)
+        for label, holding in other.snapshots.items():
+            for digest in holding.blobs - self.held:
+                data = other.buffer(digest)
+                self.allocate(digest, len(data))[:] = data
+            self.record(label, holding)
 
     def clear(self) -> None:
         """Drop all snapshots, and return their memory to the system."""
@@ -125,6 +156,10 @@ class Arena:
         os.close(self.descriptor)
         with contextlib.suppress(BufferError):  # a remaining view unmaps it when it is freed
             self._memory.close()
+
+    def _free(self, digest: Digest) -> None:
+        offset, size = self._index.extents.pop(digest)
+        self._index.free.setdefault(_capacity_for(size), []).append(offset)
 
     def _commit(self) -> None:
         index = self._index

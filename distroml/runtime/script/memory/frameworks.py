@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -16,7 +17,7 @@ from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.logs.keeper import Logs
 from distroml.runtime.script.in_place.state.snapshot import Scanning
 from distroml.runtime.script.inside.imports import wrap
-from distroml.runtime.script.memory.peers import Peers
+from distroml.runtime.script.memory.network.peers import Peers
 from distroml.runtime.script.memory.training import Training, begin, report
 
 T = TypeVar("T")
@@ -34,7 +35,7 @@ class FromMemory:
     """
 
     _peers: Peers
-    """A separate group for the broadcasts of ``decide``, because another thread may be using the snapshots' group."""
+    """A separate group for the broadcasts of ``decide``."""
 
     def __init__(self) -> None:
         self.is_between_steps, self._is_active, self._pid = True, True, os.getpid()
@@ -92,8 +93,9 @@ class FromMemory:
                 self._snapshot_top,
                 self._top,
             )
-            for top in [boundary for boundary in decisions if 0 < boundary < oldest]:
-                del decisions[top]
+            if not training.follows_failure:
+                for top in [boundary for boundary in decisions if 0 < boundary < oldest]:
+                    del decisions[top]
 
     def end_of_training(self) -> None:
         if self._training is not None and self._state is not None and self.is_active:
@@ -106,7 +108,7 @@ class FromMemory:
     def check_for_saves(self) -> None:
         if self._training is not None and self._state is not None and self.is_active:
             with self._training.unless_late():
-                self._has_saved |= any(self._peers.gather(log.has_saved()))
+                self._has_saved |= self._peers.agree(log.has_saved(), any)
 
     def weights_loaded(self) -> None:
         """Do nothing: all ranks of a restart load the same files."""
@@ -118,7 +120,7 @@ class FromMemory:
         index, self._decided = min(self._decided, len(decisions)), self._decided + 1
         if index == len(decisions):
             with training.unless_late():
-                decisions.append(self._peers.gather(pickle.dumps(value))[0])
+                decisions.append(self._peers.agree(pickle.dumps(value), itemgetter(0)))
                 training.write_notes()
                 self._peers.barrier()  # no rank acts on it before all nodes have it
         if index == len(decisions):

@@ -37,6 +37,12 @@ def merged(found: Sequence[Notes], generation: int) -> Notes:
     return notes
 
 
+def newest(found: Sequence[Sequence[Notes]]) -> list[Notes]:
+    """Reduce the records of several nodes to at most one, from which ``merged`` gives the same result."""
+    records = [notes for node_notes in found for notes in node_notes]
+    return [merged(records, max(notes.generation for notes in records))] if records else []
+
+
 def read(directory: Path) -> list[Notes]:
     """Return the memory snapshot metadata written by all ranks that have run on this node."""
     notes = []

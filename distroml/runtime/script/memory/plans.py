@@ -1,14 +1,15 @@
 """Pure planning for memory snapshots: where blobs are stored, which to resume from, and the interval.
 
 Blobs are content-addressed, so data that is identical across ranks or unchanged is deduplicated without special rules.
+Only the ranks of one node, or a rank and its buddy, compare blobs. Plans for all ranks deal in pieces, of which a rank
+has few.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 
@@ -18,9 +19,10 @@ _ROUND_INTERVALS: Final = tuple(
     digit * 10**power for power in range(7) for digit in (1, 2, 3, 5, 7)
 )
 
+K = TypeVar("K", bound=Hashable)
 Digest = bytes
-Blobs = dict[Digest, tuple[int, int]]
-"""The size of each blob and a bitmask of the ranks whose state includes it, by digest."""
+PieceKey = tuple[int, tuple[int, ...]]
+"""The rank that first stored a piece, and the ranks whose state includes its blobs."""
 
 
 class Seat(Struct, frozen=True, kw_only=True):
@@ -45,134 +47,201 @@ class Label(NamedTuple):
     """The identifier of a memory snapshot. Later snapshots sort higher."""
 
     generation: int
+    serial: int
     step: int
-    outlines: tuple[Digest, ...]
-    """The digest of each rank's outline, the blob that describes its state."""
-    blob_count: int
+    rank_count: int
+    piece_count: int
+
+
+class Piece(NamedTuple):
+    """The blobs that one rank stores for the same users. A node has a piece if its arenas together hold the blobs."""
+
+    sizes: dict[Digest, int]
+    outlines: dict[int, Digest]
+    """Those of the blobs that describe a rank's state, by rank."""
+    frozen: set[Digest]
+
+
+Pieces = dict[PieceKey, Piece]
+
+
+class Holding(NamedTuple):
+    """What one arena has of a memory snapshot."""
+
+    blobs: set[Digest]
+    pieces: Pieces
+    """The pieces that it reports after a restart. Some of their blobs may be in the node's other arenas."""
 
 
 class Offer(NamedTuple):
-    """A rank's blobs and free memory, from which a new memory snapshot is planned."""
+    """A rank's blobs, from which its node's part of a new memory snapshot is planned."""
 
     sizes: dict[Digest, int]
-    """The size of each blob of the rank's state, starting with the manifest that describes the others."""
-    held: Collection[Digest]
-    """The blobs that the rank's in-memory file already holds."""
-    room_bytes: int
-    """The free memory on the rank's node."""
-    reusable_bytes: int = 0
-    """The reusable space within the rank's in-memory file."""
+    """The size of each blob of the rank's state, starting with the outline."""
+    held: Collection[Digest] = ()
+    """The blobs that the rank's arena already holds."""
+    copied: Collection[Digest] = ()
+    """The blobs that the rank copies in any case."""
     frozen: Collection[Digest] = ()
     """The blobs that are not expected to change."""
 
 
-class Move(NamedTuple):
-    """A blob that one rank sends to another."""
+class Pairing(NamedTuple):
+    """The ranks that a rank sends its pieces to, and those that send theirs to it."""
 
-    digest: Digest
-    source: int
-    target: int
+    targets: list[int]
+    sources: list[int]
 
 
-class Plan(NamedTuple):
-    """The blobs that each rank stores for a memory snapshot, and the transfers between ranks.
+class Recovery(NamedTuple):
+    """A rank's part in bringing the pieces of a snapshot to the nodes that now run their users."""
 
-    A rank copies from its own state the blobs that it neither holds already nor receives.
+    label: Label | None
+    sends: dict[int, list[PieceKey]]
+    sources: list[int]
+
+
+def pair(seat: Seat, fingerprints: Sequence[Hashable]) -> list[Pairing]:
+    """Give each rank a buddy in another failure domain, if possible one whose weights have the same fingerprint.
+
+    Such a buddy has most blobs already, so they are neither sent nor stored again.
     """
+    buddies, domains = list(seat.buddies), seat.domains
+    for twins in _grouped(range(len(buddies)), fingerprints).values():
+        groups = sorted(_grouped(twins, domains).values(), key=len, reverse=True)
+        ring, shift = [rank for group in groups for rank in group], len(groups[0])
+        for index, rank in enumerate(ring if len(groups) > 1 else ()):
+            if fingerprints[buddies[rank]] != fingerprints[rank]:
+                # The largest domain comes first, and may have more ranks than all others.
+                ahead = shift + index % (len(ring) - shift) if index < shift else index - shift
+                buddies[rank] = ring[ahead]
+    pairings = [Pairing([], []) for _ in buddies]
+    for rank, buddy in enumerate(buddies):
+        if domains[buddy] != domains[rank]:
+            pairings[rank].targets.append(buddy)
+            pairings[buddy].sources.append(rank)
+    return pairings
 
-    kept: list[Blobs]
-    moves: list[Move]
-    blob_count: int
 
-
-def plan_snapshot(offers: Sequence[Offer], seat: Seat) -> Plan:
-    """Plan to store each blob once on every node that uses it, and in a second failure domain if possible."""
+def share_out(team: Sequence[int], offers: Sequence[Offer]) -> list[Pieces]:
+    """Divide the blobs of one node's ranks among them, so that each is stored once."""
+    offered = dict(zip(team, offers, strict=True))
     users: dict[Digest, list[int]] = defaultdict(list)
-    holders: dict[tuple[Digest, int], int] = {}
-    for rank, offer in enumerate(offers):
+    keepers: dict[Digest, int] = {}
+    for rank, offer in offered.items():
         for digest in offer.sizes:
             users[digest].append(rank)
-        holders.update(((digest, seat.nodes[rank]), rank) for digest in offer.held)
-    plan, load = Plan([{} for _ in offers], [], len(users)), Counter[int]()
-    for digest, ranks in users.items():
-        blob = offers[ranks[0]].sizes[digest], sum(1 << rank for rank in ranks)
-        keepers = [
-            holders.get((digest, node), min(team, key=load.__getitem__))
-            for node, team in _by_node(ranks, seat).items()
-        ]
-        buddy = seat.buddies[keepers[0]]
-        if seat.domains[buddy] != seat.domains[ranks[0]] and _in_one_domain(ranks, seat):
-            keepers.append(holders.get((digest, seat.nodes[buddy]), buddy))
-            if (digest, seat.nodes[buddy]) not in holders:
-                plan.moves.append(Move(digest, keepers[0], buddy))
-        for rank in keepers:
-            plan.kept[rank][digest] = blob
-            load[rank] += blob[0]
-    return plan
-
-
-def shortage(offers: Sequence[Offer], plan: Plan, seat: Seat) -> tuple[int, int] | None:
-    """Return (needed, free) bytes for a node with too little memory for the plan, or None.
-
-    A snapshot is written next to the previous one, so changing data needs room twice.
-    """
+        keepers.update(dict.fromkeys(offer.copied, rank))
+    for rank, offer in offered.items():
+        keepers.update(dict.fromkeys(offer.held, rank))
+    outlines = {rank: next(iter(offer.sizes)) for rank, offer in offered.items()}
     frozen = {digest for offer in offers for digest in offer.frozen}
-    needed: Counter[int] = Counter()
-    for rank, (offer, assigned) in enumerate(zip(offers, plan.kept, strict=True)):
-        new = {digest: size for digest, (size, _) in assigned.items() if digest not in offer.held}
-        second = (
-            0 if offer.held else sum(size for digest, size in new.items() if digest not in frozen)
-        )
-        needed[seat.nodes[rank]] += max(0, sum(new.values()) + second - offer.reusable_bytes)
-    rooms = (
-        (needed[node], offer.room_bytes) for node, offer in zip(seat.nodes, offers, strict=True)
-    )
-    return next(((need, room) for need, room in rooms if need > max(0, room)), None)
+    shares: dict[int, Pieces] = {rank: {} for rank in team}
+    load = dict.fromkeys(team, 0)
+    for digest, ranks in users.items():
+        keeper = keepers[digest] if digest in keepers else min(ranks, key=load.__getitem__)
+        if (piece := shares[keeper].get(key := (keeper, tuple(ranks)))) is None:
+            piece = shares[keeper][key] = Piece({}, {}, set())
+        piece.sizes[digest] = offered[ranks[0]].sizes[digest]
+        piece.outlines.update((rank, digest) for rank in ranks if outlines[rank] == digest)
+        if digest in frozen:
+            piece.frozen.add(digest)
+        load[keeper] += piece.sizes[digest]
+    return list(shares.values())
 
 
-def newest_whole(holdings: Sequence[Mapping[Label, Blobs]]) -> Label | None:
-    """Return the newest snapshot that is complete across the ranks and has their world size, or None."""
-    for label in sorted({label for snapshots in holdings for label in snapshots}, reverse=True):
-        digests = {digest for snapshots in holdings for digest in snapshots.get(label, ())}
-        if len(digests) == label.blob_count and len(label.outlines) == len(holdings):
-            return label
-    return None
+def take_in(
+    requests: Sequence[tuple[Collection[Digest], Collection[Digest]]],
+) -> list[tuple[set[Digest], set[Digest]]]:
+    """Decide which rank of a node stores each blob that other nodes offer.
 
+    Args:
+        requests: for each rank, the blobs that it has and those that it is offered.
 
-def plan_recovery(held: Sequence[Blobs], seat: Seat) -> Plan:
-    """Plan the transfers that bring each blob of a snapshot to the nodes that now run the ranks needing it."""
-    holders: dict[Digest, list[int]] = defaultdict(list)
-    for rank, blobs in enumerate(held):
-        for digest in blobs:
-            holders[digest].append(rank)
-    plan, load = Plan([dict(rank_blobs) for rank_blobs in held], [], len(holders)), Counter[int]()
-    for digest, sources in holders.items():
-        size, bits = blob = held[sources[0]][digest]
-        teams = _by_node([rank for rank in range(len(held)) if bits >> rank & 1], seat)
-        for node in sorted(teams.keys() - {seat.nodes[rank] for rank in sources}):
-            source, target = (min(ranks, key=load.__getitem__) for ranks in (sources, teams[node]))
-            plan.moves.append(Move(digest, source, target))
-            plan.kept[target][digest] = blob
-            load.update({source: size, target: size})
-    return plan
-
-
-def interval(cost_s: float, step_s: float, present: int) -> int:
-    """Return a round number of steps between memory snapshots that keeps their cost within ``COST_SHARE``.
-
-    The current interval, ``present``, is lowered only by half or more, so that timing noise does not keep changing it.
+    Returns:
+        For each rank, the blobs that it has and must keep, and those that it must fetch.
     """
-    least = math.ceil(cost_s / (COST_SHARE * max(step_s, 1e-6)))
-    wanted = next((steps for steps in _ROUND_INTERVALS if steps >= least), _ROUND_INTERVALS[-1])
-    return present if present / 2 < wanted <= present else wanted
+    homes = {digest: index for index, (present, _) in enumerate(requests) for digest in present}
+    answers = [(set[Digest](), set[Digest]()) for _ in requests]
+    fetched = set[Digest]()
+    for (_, offered), (_, fetches) in zip(requests, answers, strict=True):
+        for digest in offered:
+            if digest in homes:
+                answers[homes[digest]][0].add(digest)
+            elif digest not in fetched:
+                fetched.add(digest)
+                fetches.add(digest)
+    return answers
 
 
-def _by_node(ranks: Sequence[int], seat: Seat) -> dict[int, list[int]]:
-    teams: dict[int, list[int]] = defaultdict(list)
+def sizes_in(pieces: Pieces) -> dict[Digest, int]:
+    return {digest: size for piece in pieces.values() for digest, size in piece.sizes.items()}
+
+
+def whole_pieces(arenas: Sequence[Mapping[Label, Holding]]) -> list[dict[Label, list[PieceKey]]]:
+    """Return those pieces of each of a node's arenas whose blobs are all on the node, by snapshot."""
+    blobs: dict[Label, set[Digest]] = defaultdict(set)
+    for snapshots in arenas:
+        for label, holding in snapshots.items():
+            blobs[label] |= holding.blobs
+    return [
+        {
+            label: [key for key, piece in pieces.items() if blobs[label].issuperset(piece.sizes)]
+            for label, (_, pieces) in snapshots.items()
+        }
+        for snapshots in arenas
+    ]
+
+
+def plan_recovery(
+    nodes: Sequence[int], reports: Sequence[Mapping[Label, Collection[PieceKey]]]
+) -> list[Recovery]:
+    """Choose the newest snapshot that is whole and has as many ranks, and plan the transfers of its pieces.
+
+    Args:
+        reports: each rank's result of ``whole_pieces``.
+    """
+    found: dict[Label, dict[PieceKey, list[int]]] = defaultdict(lambda: defaultdict(list))
+    for rank, report in enumerate(reports):
+        for listed, keys in report.items():
+            for key in keys:
+                found[listed][key].append(rank)
+    whole = (at for at in found if (at.rank_count, at.piece_count) == (len(nodes), len(found[at])))
+    label = max(whole, default=None)
+    recoveries, load = [Recovery(label, {}, []) for _ in nodes], Counter[int]()
+    for key, holders in found[label].items() if label else ():
+        keeper, users = key
+        teams = _grouped(users, nodes)
+        for node in sorted(teams.keys() - {nodes[rank] for rank in holders}):
+            source = min(holders, key=load.__getitem__)
+            target = keeper if keeper in teams[node] else min(teams[node], key=load.__getitem__)
+            if target not in recoveries[source].sends:
+                recoveries[target].sources.append(source)
+            recoveries[source].sends.setdefault(target, []).append(key)
+            load.update((source, target))
+    return recoveries
+
+
+def interval(blocking_s: float, sending_s: float, step_s: float, present: int) -> int:
+    """Return a round number of steps between memory snapshots.
+
+    It keeps ``blocking_s`` within ``COST_SHARE``, and leaves between one and two times ``sending_s`` for the work in
+    the background. The current interval, ``present``, is lowered only if it is twice what either needs, so that timing
+    noise does not keep changing it.
+    """
+    step_s = max(step_s, 1e-6)
+    affordable, sending = _round(blocking_s / (COST_SHARE * step_s)), sending_s / step_s
+    wanted = max(affordable, _round(sending))
+    is_close = present < 2 * affordable or present <= 2 * sending
+    return present if wanted <= present and is_close else wanted
+
+
+def _round(least: float) -> int:
+    return next((steps for steps in _ROUND_INTERVALS if steps >= least), _ROUND_INTERVALS[-1])
+
+
+def _grouped(ranks: Iterable[int], keys: Sequence[K]) -> dict[K, list[int]]:
+    groups: dict[K, list[int]] = defaultdict(list)
     for rank in ranks:
-        teams[seat.nodes[rank]].append(rank)
-    return teams
-
-
-def _in_one_domain(ranks: Sequence[int], seat: Seat) -> bool:
-    return len({seat.domains[rank] for rank in ranks}) == 1
+        groups[keys[rank]].append(rank)
+    return groups

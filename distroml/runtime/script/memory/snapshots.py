@@ -1,27 +1,37 @@
 """Taking, replicating and recovering the memory snapshots of all ranks.
 
 Invariant: a snapshot is dropped only once a newer one is complete on all nodes that should have it.
+
+Which rank copies a tensor depends on the digests. If they come from a device and the layout has stayed the same, a rank
+does not wait for them. It copies the same slots as before, and the background thread finds out whether that sufficed.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+import torch
 from torch import Tensor
 
-from distroml.common.host.capacity import capacity
+from distroml.common.host.capacity import capacity, meminfo
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError
-from distroml.runtime.script.memory import keeper, plans
+from distroml.runtime.script.memory import keeper, placement, plans
 from distroml.runtime.script.memory.arena import Arena
-from distroml.runtime.script.memory.peers import Peers
-from distroml.runtime.script.memory.plans import Digest, Label, Offer, Plan, Seat
-from distroml.runtime.script.snapshots.digests import digests_of
-from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+from distroml.runtime.script.memory.network.peers import Network, Peers
+from distroml.runtime.script.memory.placement import Transfers
+from distroml.runtime.script.memory.plans import Digest, Holding, Label, Offer, Pairing, Seat
+from distroml.runtime.script.memory.staging.copies import Copies
+from distroml.runtime.script.memory.staging.digests import ROW_BYTES
+from distroml.runtime.script.memory.staging.streams import has_streams
+from distroml.runtime.script.memory.state.tensors import Captured
+from distroml.runtime.script.snapshots.digests import digest_of, digests_of
 
 RESERVE_SHARE: Final = 0.05
 """The share of a node's memory that snapshots leave free."""
@@ -37,6 +47,29 @@ class TooLittleMemory(DistroMLError):
         )
 
 
+class _Draft(NamedTuple):
+    """A snapshot whose digests are under way. It does not keep the script's tensors from being freed."""
+
+    step: int
+    order: list[int]
+    """The index among the captured tensors of each slot. Large tensors come first, so small ones shift no slot."""
+    sizes: list[int]
+    frozen: Collection[int]
+    outline: Callable[[Sequence[Digest]], bytearray]
+
+
+class _Plan(NamedTuple):
+    """What this rank stores and sends for a snapshot."""
+
+    label: Label
+    own: Holding
+    transfers: Transfers
+    slots: dict[Digest, int]
+    """The large tensors that the arena lacks."""
+    contents: dict[Digest, memoryview]
+    """The other blobs that it lacks."""
+
+
 class Snapshots:
     """One rank's access to the job's distributed store of memory snapshots.
 
@@ -48,92 +81,127 @@ class Snapshots:
 
     def __init__(self, directory: Path, seat: Seat) -> None:
         self._directory, self._seat = directory, seat
-        self.peers = Peers(seat, "snapshots")
+        self.network = Network(seat)
+        self._peers = Peers(self.network)
         self._thread = ThreadPoolExecutor(1, "distroml-snapshots")
         self._mirroring: Future[None] | None = None
-        self._next: tuple[Label, Plan] | None = None
-        self.mirror_s = 0.0
-        """How long the last copy to other nodes took."""
-        self._team = [rank for rank, node in enumerate(seat.nodes) if node == seat.nodes[seat.rank]]
+        self._label: Label | None = None
+        """The newest snapshot that is complete."""
+        self._serial = 0
+        self.sending_s = 0.0
+        """How long the background thread took for the last snapshot."""
+        self.follows_failure = False
+        """Whether the snapshot before the last one has turned out incomplete."""
+        self._has_failed = False
+        self._pairing = Pairing([], [])
+        self._paired_for: list[int] | None = None
+        """The sizes of the parameters when the buddies were chosen."""
+        self._layout: list[tuple[int, torch.device]] | None = None
+        self._usual: set[int] | None = None
+        """The slots that this rank has had to copy since the layout's second snapshot. The first copies frozen ones too."""
         self._arena, self._beside = self._open_arenas()
+        self.copies = Copies(self._arena)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether this rank's background thread is still at the last snapshot."""
+        return self._mirroring is not None and not self._mirroring.done()
 
     def recover(self) -> tuple[Label | None, bool]:
         """Find the newest complete snapshot, and fetch the blobs that are missing on this node.
 
         Return its label (or None), and whether there were any snapshots, even incomplete ones.
         """
-        arena, verified = self._arena, set[Label]()
+        arena, peers, verified = self._arena, self._peers, set[Label]()
+        held_bytes = sum(len(arena.buffer(digest)) for digest in arena.held)
+        most_bytes, had_any = peers.agree((held_bytes, bool(arena.snapshots)), _largest)
+        self._allow_for(most_bytes)
         while True:
-            holdings = self.peers.gather(arena.snapshots)
-            self._allow_for(
-                sum(size for blobs in held.values() for size, _ in blobs.values())
-                for held in holdings
+            report = peers.team.ask(arena.snapshots, plans.whole_pieces)
+            label, sends, sources = peers.ask(
+                report, partial(plans.plan_recovery, self._seat.nodes)
             )
-            label = plans.newest_whole(holdings)
             if label is None or label in verified:
                 break
             self._drop_damaged(label)
             verified.add(label)
         arena.retain(label)
+        self._label = label
         if label is not None:
-            plan = plans.plan_recovery(
-                [snapshots.get(label, {}) for snapshots in holdings], self._seat
-            )
-            self._exchange(label, plan)
-        return label, any(holdings)
+            peers.team.barrier()  # their indexes stay as they are until the ranks have negotiated
+            homes = self._homes()
+            outgoing = {
+                target: {key: arena.snapshots[label].pieces[key] for key in keys}
+                for target, keys in sends.items()
+            }
+            self._exchange(label, placement.negotiate(peers, arena.held, outgoing, sources), homes)
+        return label, bool(had_any)
 
-    def blobs(self) -> Callable[[Digest], Tensor]:
-        """Return a lookup function for this node's blobs, valid from ``recover`` until the next ``take``."""
-        for arena in self._beside:
-            arena.reload()
-        homes = {digest: arena for arena in (*self._beside, self._arena) for digest in arena.held}
-        return lambda digest: homes[digest].view(digest)
+    def blobs(self) -> tuple[Digest, Callable[[Digest], Tensor]]:
+        """Return this rank's outline and a lookup function for blobs, valid from ``recover`` until the next ``take``."""
+        assert self._label is not None
+        homes, rank = self._homes(), self._seat.rank
+        holdings = (arena.snapshots.get(self._label) for arena in (self._arena, *self._beside))
+        pieces = (piece for held in filter(None, holdings) for piece in held.pieces.values())
+        outline = next(piece.outlines[rank] for piece in pieces if rank in piece.outlines)
+        return outline, lambda digest: homes[digest].view(digest)
 
-    def take(
-        self, step: int, blobs: Mapping[Digest, Tensor] | None, frozen: Collection[Digest]
-    ) -> bool:
-        """Store this rank's blobs as the memory snapshot of ``step``, and return whether it was taken.
+    def take(self, step: int, captured: Captured | None) -> bool:
+        """Store this rank's state as the memory snapshot of ``step``, and send it to other nodes in the background.
 
-        Args:
-            blobs: the state's tensors by digest, starting with the manifest. If any rank passes None, no snapshot is
-                taken and the previous one stays.
-            frozen: the blobs that are not expected to change.
+        Return whether it was taken. If any rank passes None, it is not, and the previous one stays.
 
         Raises:
-            TooLittleMemory: a node has too little free memory. Nothing was copied.
+            TooLittleMemory: a node has too little free memory. Nothing was copied, and the previous snapshot stays.
         """
         self.wait()
-        arena, held = self._arena, self._arena.held
-        sizes = {digest: tensor.nbytes for digest, tensor in (blobs or {}).items()}
-        own = Offer(sizes, held, _room_bytes(), arena.reusable_bytes, () if held else frozen)
-        self._allow_for([sum(sizes.values())])
-        offers = self.peers.gather(own)
-        self._allow_for(sum(offer.sizes.values()) for offer in offers)
-        if blobs is None or not all(offer.sizes for offer in offers):
+        given = captured.tensors if captured else []
+        order = sorted(range(len(given)), key=lambda index: given[index].nbytes < ROW_BYTES)
+        tensors = [given[index] for index in order]
+        sizes = [tensor.nbytes for tensor in tensors]
+        large = [tensor for tensor in tensors if tensor.nbytes >= ROW_BYTES]
+        layout = [(tensor.nbytes, tensor.device) for tensor in large]
+        weights = [tensor.nbytes for tensor in given[: captured.parameter_count if captured else 0]]
+        is_routine = layout == self._layout and self._is_routine(tensors)
+        self._allow_for(sum(sizes))
+        is_refused, needs_buddies, needs_digests, most_bytes = self._peers.agree(
+            (captured is None, weights != self._paired_for, not is_routine, sum(sizes)), _largest
+        )
+        self._allow_for(most_bytes)
+        if captured is None or is_refused:
             return False
-        plan = plans.plan_snapshot(offers, self._seat)
-        if short := plans.shortage(offers, plan, self._seat):
-            raise TooLittleMemory(*short)
-        outlines = tuple(next(iter(offer.sizes)) for offer in offers)
-        label = Label(self._seat.generation, step, outlines, plan.blob_count)
-        here = {
-            digest: blob
-            for digest, blob in plan.kept[self._seat.rank].items()
-            if digest in held or digest in blobs
-        }
-        for digest in here.keys() - held:
-            arena.allocate(digest, sizes[digest]).copy_(flat_bytes(blobs[digest]))
-        arena.record(label, here)
-        self._next = label, plan
+        draft = _Draft(step, order, sizes, captured.frozen, captured.outline)
+        self._serial += 1
+        if layout != self._layout:
+            self._usual = None
+            self.copies.forget()
+        self.copies.begin(tensors)
+        if needs_digests or needs_buddies:
+            self.copies.digests.wait()
+            digests = self.copies.digests.result()
+            if needs_buddies:
+                self._choose_buddies(_unsorted(digests, order)[: len(weights)])
+                self._paired_for = weights
+            plan = self._plan(draft, digests, copied=None)
+            assert plan is not None
+            slots = {*plan.slots.values(), *(self._usual or ())}
+            self.copies.start(tensors, self._reserve(slots, sizes), may_be_late=False)
+            if layout == self._layout and self.copies.uses_devices:
+                self._usual = slots
+                self.copies.try_out(large, digests)
+            self._layout = layout
+            if not self.copies.uses_devices:
+                self._store(plan)  # a script that fails in its next step finds it
+            finish = partial(self._finish, plan)
+        else:
+            self.copies.start(tensors, self._reserve(self._usual or (), sizes), may_be_late=True)
+            finish = partial(self._finish_routine, draft)
+        self.follows_failure, self._has_failed = self._has_failed, False
+        self._mirroring = self._thread.submit(self._in_background, finish)
         return True
 
-    def mirror(self) -> None:
-        """Send the snapshot that was just taken to other nodes, in the background."""
-        assert self._next is not None
-        self._mirroring = self._thread.submit(self._mirror, *self._next)
-
     def wait(self) -> None:
-        """Wait until the last snapshot has been replicated to all nodes that should have it."""
+        """Wait until the last snapshot has been replicated to all nodes that should have it, or has failed."""
         if (mirroring := self._mirroring) is not None:
             self._mirroring = None
             mirroring.result()
@@ -141,37 +209,149 @@ class Snapshots:
     def clear(self) -> None:
         """Drop all snapshots, and free their memory."""
         self.wait()
+        self.copies.release()
         self._arena.clear()
+        self._label = self._layout = None
 
-    def _allow_for(self, bytes_by_rank: Iterable[int]) -> None:
-        """Extend the timeouts by the time in which a node handles that much for each of its ranks."""
-        self.peers.busy_bytes = max(self.peers.busy_bytes, max(bytes_by_rank) * len(self._team))
+    def _is_routine(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether this rank can copy its usual slots, and spare the host a wait for the digests."""
+        if self._usual is None or self._has_failed or not any(map(has_streams, tensors)):
+            return False
+        return not self._arena.growth_bytes(tensors[slot].nbytes for slot in self._usual)
 
-    def _mirror(self, label: Label, plan: Plan) -> None:
+    def _choose_buddies(self, weights: Sequence[Digest]) -> None:
+        fingerprint = digest_of(len(weights), memoryview(b"".join(weights)))
+        self._pairing = self._peers.ask(fingerprint, partial(plans.pair, self._seat))
+
+    def _plan(self, draft: _Draft, digests: list[Digest], copied: set[int] | None) -> _Plan | None:
+        """Settle with the other ranks who stores what. Return None if a blob that is needed was not ``copied``.
+
+        Args:
+            copied: the slots that have a good copy, or None if any slot can still be copied.
+
+        Raises:
+            TooLittleMemory: a node has no room for the plan.
+        """
+        held, usual = self._arena.held, self._usual or set()
+        outline = draft.outline(_unsorted(digests, draft.order))
+        (outline_digest,) = digests_of([torch.frombuffer(outline, dtype=torch.uint8)])
+        slots = {
+            digests[slot]: slot for slot in (*range(len(digests)), *usual) if draft.sizes[slot]
+        }
+        sizes = {outline_digest: len(outline)} | {key: draft.sizes[at] for key, at in slots.items()}
+        frozen = {key for key, at in slots.items() if not held and draft.order[at] in draft.frozen}
+        offer = Offer(sizes, held, {digests[slot] for slot in usual}, frozen)
+        own, transfers = placement.place(self._peers, self._pairing, offer)
+        large, contents = {}, {}
+        for digest in own.blobs - held:
+            if digest == outline_digest:
+                contents[digest] = memoryview(outline)
+            elif sizes[digest] < ROW_BYTES:
+                contents[digest] = self.copies.digests.contents(slots[digest])
+            else:
+                large[digest] = slots[digest]
+        unreserved = {*large.values(), *usual} if copied is None else ()
+        new = [
+            *((digests[slot], draft.sizes[slot]) for slot in unreserved),
+            *((digest, len(data)) for digest, data in contents.items()),
+            *(blob for wanted in transfers.receives.values() for blob in wanted.items()),
+        ]
+        needed = self._arena.growth_bytes(size for _, size in new)
+        if not held:  # the next snapshot is written beside this one
+            pieces = *own.pieces.values(), *transfers.holding.pieces.values()
+            frozen = {digest for piece in pieces for digest in piece.frozen}
+            needed += sum(size for digest, size in new if digest not in frozen)
+        missed = set() if copied is None else {*large.values()} - copied
+        if self._usual is not None:
+            self._usual |= missed
+        shortage = self._peers.team.ask(needed, _shortage)
+        is_missed, shortage, piece_count = self._peers.agree(
+            (bool(missed), shortage, len(own.pieces)), _verdict
+        )
+        if shortage:
+            raise TooLittleMemory(*shortage)
+        seat = self._seat
+        label = Label(seat.generation, self._serial, draft.step, len(seat.nodes), piece_count)
+        return None if is_missed else _Plan(label, own, transfers, large, contents)
+
+    def _reserve(self, slots: Collection[int], sizes: Sequence[int]) -> dict[int, Tensor]:
+        for slot in slots:
+            self._arena.allocate(_placeholder(slot), sizes[slot])
+        return {slot: self._arena.view(_placeholder(slot)) for slot in slots}
+
+    def _store(self, plan: _Plan) -> None:
+        """Commit this rank's share of its node's blobs, whose copies have arrived."""
+        for digest, slot in plan.slots.items():
+            self._arena.rename(_placeholder(slot), digest)
+        for digest, data in plan.contents.items():
+            self._arena.allocate(digest, len(data))[:] = data
+        self._arena.record(plan.label, plan.own)
+
+    def _in_background(self, finish: Callable[[], None]) -> None:
         began_s = time.monotonic()
-        self._exchange(label, plan)
-        self._arena.retain(label)
-        self.mirror_s = time.monotonic() - began_s
+        try:
+            with self.network.in_time():
+                self.copies.wait(self.network.links.check)
+            finish()
+        except BaseException as error:
+            self.network.links.abort(str(error))  # or the other ranks would wait for this one
+            raise
+        self._arena.retain(self._label)
+        if not self._has_failed:
+            self.sending_s = time.monotonic() - began_s
 
-    def _exchange(self, label: Label, plan: Plan) -> None:
-        """Run the plan's transfers, and wait until all ranks have committed their blobs."""
-        arena, assigned = self._arena, plan.kept[self._seat.rank]
-        self.peers.move(plan.moves, lambda digest: arena.allocate(digest, assigned[digest][0]))
-        arena.record(label, assigned)
-        self.peers.barrier()
+    def _finish_routine(self, draft: _Draft) -> None:
+        digests, plan = self.copies.digests.result(), None
+        # The next snapshot reports a shortage, if it lasts.
+        with suppress(TooLittleMemory):
+            plan = self._plan(draft, digests, (self._usual or set()) - self.copies.torn(digests))
+        if plan is None:
+            self._has_failed = True
+        else:
+            self._finish(plan)
+
+    def _finish(self, plan: _Plan) -> None:
+        arena = self._arena
+        if plan.label not in arena.snapshots:
+            self._store(plan)
+        self._exchange(plan.label, plan.transfers, dict.fromkeys(plan.own.blobs, arena))
+        self._label = plan.label
+
+    def _exchange(self, label: Label, transfers: Transfers, homes: dict[Digest, Arena]) -> None:
+        """Run the transfers, and wait until all ranks have committed their blobs."""
+        sends, receives, holding = transfers
+        self._peers.move(
+            {rank: [homes[key].buffer(key) for key in keys] for rank, keys in sends.items()},
+            {
+                rank: [self._arena.allocate(*blob) for blob in sizes.items()]
+                for rank, sizes in receives.items()
+            },
+        )
+        if holding.blobs or holding.pieces:
+            self._arena.record(label, holding)
+        self._peers.barrier()
+
+    def _homes(self) -> dict[Digest, Arena]:
+        """Return the arena of each blob on this node."""
+        for arena in self._beside:
+            arena.reload()
+        return {digest: arena for arena in (*self._beside, self._arena) for digest in arena.held}
+
+    def _allow_for(self, rank_bytes: int) -> None:
+        """Extend the timeouts by the time in which a node handles that much for each of its ranks."""
+        network = self.network
+        network.busy_bytes = max(network.busy_bytes, rank_bytes * len(network.team))
 
     def _drop_damaged(self, label: Label) -> None:
-        arena, blobs = self._arena, self._arena.snapshots.get(label, {})
+        arena = self._arena
+        blobs = [*arena.snapshots[label].blobs] if label in arena.snapshots else []
         digests = digests_of([arena.view(digest) for digest in blobs])
         if damaged := {digest for digest, now in zip(blobs, digests, strict=True) if digest != now}:
-            for stored_label, listed in list(arena.snapshots.items()):
-                arena.record(
-                    stored_label, {key: blob for key, blob in listed.items() if key not in damaged}
-                )
+            arena.drop(damaged)
 
     def _open_arenas(self) -> tuple[Arena, list[Arena]]:
         """Open this rank's in-memory snapshot file and those of the node's other ranks, creating missing ones."""
-        index, count = self._team.index(self._seat.rank), len(self._team)
+        index, count = self.network.team.index(self._seat.rank), len(self.network.team)
         if index == 0:
             _, files = keeper.ask(self._directory, self._seat.rank)
             arenas = [*map(Arena, files), *(Arena.create() for _ in range(count - len(files)))]
@@ -180,11 +360,42 @@ class Snapshots:
             keeper.hand_over(self._directory, [arena.descriptor for arena in arenas[:count]])
             for arena in arenas:
                 arena.close()
-        self.peers.barrier()
+        self._peers.team.barrier()
         arenas = [*map(Arena, keeper.ask(self._directory, self._seat.rank)[1])]
         return arenas.pop(index), arenas
 
 
+def _placeholder(slot: int) -> bytes:
+    return b"slot %d" % slot
+
+
+def _unsorted(digests: Sequence[Digest], order: Sequence[int]) -> list[Digest]:
+    """Return the digests of the slots in the order of the captured tensors."""
+    return [digest for _, digest in sorted(zip(order, digests, strict=True))]
+
+
+def _largest(values: list[tuple[int, ...]]) -> tuple[int, ...]:
+    return tuple(map(max, zip(*values, strict=True)))
+
+
+def _shortage(needs: list[int]) -> list[tuple[int, ...]]:
+    """Return for each rank of a node its needed and free bytes if it is short of memory, and else nothing."""
+    if needed := sum(needs):
+        room = _room_bytes()
+        if needed > room:
+            return [(needed, room)] * len(needs)
+    return [()] * len(needs)
+
+
 def _room_bytes() -> int:
     limits = capacity()
-    return int(limits.memory_bytes * (1 - RESERVE_SHARE)) - memory_in_use(limits)
+    free = limits.memory_bytes - memory_in_use(limits)
+    # A control group's limit may exceed what the host has left.
+    return min(free, meminfo().get("MemAvailable", free)) - int(limits.memory_bytes * RESERVE_SHARE)
+
+
+def _verdict(
+    verdicts: list[tuple[bool, tuple[int, ...], int]],
+) -> tuple[bool, tuple[int, ...], int]:
+    misses, shortages, piece_counts = zip(*verdicts, strict=True)
+    return any(misses), max(shortages), sum(piece_counts)

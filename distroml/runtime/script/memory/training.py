@@ -16,7 +16,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script import log
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.memory import keeper, notes, plans
-from distroml.runtime.script.memory.peers import Peers
+from distroml.runtime.script.memory.network.peers import Peers
 from distroml.runtime.script.memory.plans import Label, Seat
 from distroml.runtime.script.memory.snapshots import Snapshots, TooLittleMemory
 from distroml.runtime.script.memory.state.tensors import State, position_in
@@ -109,14 +109,23 @@ class Training:
         self.snapshot_count = 0
         self._step = self._last_step = self._due_step = 0
         self._last_s = time.monotonic()
-        self._has_given_up = False
+        self._waited_s = 0.0
+        """How long the script has waited for the background thread since the last snapshot."""
+        self._is_measured = self._has_given_up = False
+        self._retry_steps = 0
+        """The steps until the next attempt while memory is short, and else 0."""
         self._hooks: list[Any] = []
-        self._groups = [self._snapshots.peers]
+        self._peers = self.connect("script")
+        """The group for the script's own thread, because another thread may be using the snapshots' group."""
+
+    @property
+    def follows_failure(self) -> bool:
+        """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
+        return self._snapshots.follows_failure
 
     def connect(self, name: str) -> Peers:
         """Return another group of all ranks, for use within ``unless_late``."""
-        self._groups.append(Peers(self.seat, name))
-        return self._groups[-1]
+        return Peers(self._snapshots.network, name)
 
     @contextmanager
     def unless_late(self) -> Iterator[None]:
@@ -131,8 +140,7 @@ class Training:
             if not timeouts.are_applied():
                 raise
             self._has_given_up = True
-            for peers in self._groups:
-                peers.abort(str(error))
+            self._snapshots.network.links.abort(str(error))
             if timeouts.is_timeout(str(error)):
                 report(
                     "a rank has kept the others waiting for longer than the script's timeout; "
@@ -154,12 +162,11 @@ class Training:
         It is dropped if it is outside that range, or if earlier starts made no progress from it.
         """
         label, had_any = self._snapshots.recover()
-        gathered = self._snapshots.peers.gather(notes.read(self._directory))
         reason = "no snapshot in memory is whole for these ranks"
         if label is not None:
-            known = notes.merged(
-                [item for node_notes in gathered for item in node_notes], label.generation
-            )
+            is_first = self.seat.rank == self._snapshots.network.team[0]
+            found = notes.read(self._directory) if is_first else []
+            known = notes.merged(self._peers.agree(found, notes.newest), label.generation)
             if not first <= label.step <= last:
                 reason = f"the snapshot of step {label.step} is not among the steps of this loop"
             elif known.attempts >= (1 if self.seat.failed_at_start else MAX_ATTEMPTS):
@@ -175,14 +182,14 @@ class Training:
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
         assert self.label is not None
-        return position_in(self.label.outlines[self.seat.rank], self._snapshots.blobs())
+        return position_in(*self._snapshots.blobs())
 
     def resume(self, step: int, position: object = None) -> int:
         """Load the selected snapshot and return its step, or return ``step`` if there is none."""
         label, self.label = self.label, None
         self._step = self._last_step = step if label is None else label.step
         if label is not None:
-            self._restore(label.outlines[self.seat.rank])
+            self._restore()
             self._say(f"the state of step {label.step} comes from memory")
         log.count_steps(lambda: self._step)
         log.loop_resumes(self._step)
@@ -193,20 +200,21 @@ class Training:
             optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
         ]
         self._due_step, self._last_s = self._step + 1, time.monotonic()
-        for peers in self._groups:
-            peers.is_dispensable = True
+        self._snapshots.network.is_dispensable = True
         return self._step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
         """Report a step, and take a snapshot if the caller or the interval asks for one."""
         self._step = completed
+        self._snapshots.copies.join()  # the step may have had no update
         log.loop_stepped(completed)
         if self.notes.attempts:
             self.notes.attempts = 0
             self.write_notes()
         if not self._has_given_up and (is_due or completed >= self._due_step):
             with self.unless_late():
-                self._snapshot(position)
+                if is_due or self._is_strict or self._is_idle():
+                    self._snapshot(position)
 
     def end(self) -> None:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
@@ -214,6 +222,7 @@ class Training:
             self._hooks.pop().remove()
         log.count_steps(None)
         log.loop_ended()
+        self._snapshots.copies.join()
         self._await_mirror()
 
     def give_up(self, why: str) -> None:
@@ -228,10 +237,25 @@ class Training:
     def write_notes(self) -> None:
         notes.write(self._directory, self.seat.rank, self.notes)
 
+    @property
+    def _is_strict(self) -> bool:
+        """Whether the interval is a promise, for which the script waits if the previous snapshot is still under way."""
+        return self._is_set or (self._is_measured and self._every == 1)
+
+    def _is_idle(self) -> bool:
+        """Return whether all ranks have sent the last snapshot. If not, put off the next."""
+        if not self._peers.agree(self._snapshots.is_busy, any):
+            return True
+        self._due_step = self._step + max(1, (self._step - self._last_step) // 4)
+        return False
+
     def _before_update(self, *_: object) -> None:
-        """Wait for replication before an update if every step is snapshotted, which bounds the loss to one step."""
-        if self._every == 1:
+        """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
+        self._snapshots.copies.before_update()
+        if self._every == 1 and self._is_strict:
+            began_s = time.monotonic()
             self._await_mirror()
+            self._waited_s += time.monotonic() - began_s
 
     def _await_mirror(self) -> None:
         with self.unless_late():
@@ -239,48 +263,63 @@ class Training:
 
     def _snapshot(self, position: object) -> None:
         log.await_saves()  # a restart from this snapshot would not write them again
-        snapshots, began_s = self._snapshots, time.monotonic()
-        captured = None
-        try:
-            captured = self._state.capture(position)
-            report("")
-        except Exception as error:  # the script's own state_dict may raise anything
-            report(f"its state cannot be copied ({type(error).__name__}: {error})")
-        # An incomplete snapshot would change the result. The previous one is still valid.
-        blobs, frozen = captured if captured and not log.is_at_risk() else (None, ())
-        try:
-            is_taken = snapshots.take(self._step, blobs, frozen)
-        except TooLittleMemory as error:
-            self.give_up(f"{error}; free memory, or spread the job over more nodes")
-            return
+        snapshots, ended_s = self._snapshots, time.monotonic()
+        snapshots.wait()  # not charged: only a set interval or a save brings the script here early
+        sending_s, began_s = snapshots.sending_s, time.monotonic()
+        is_taken = self._take(position)
         is_measurable = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
-        if not self._is_set and is_measurable and self._step > self._last_step:
-            step_s = (began_s - self._last_s) / (self._step - self._last_step)
-            cost_s = time.monotonic() - began_s + snapshots.mirror_s
-            self._every = max(snapshots.peers.gather(plans.interval(cost_s, step_s, self._every)))
+        steps = self._step - self._last_step
+        if steps > 0 and (self._retry_steps or (is_measurable and not self._is_set)):
+            step_s = (ended_s - self._last_s - self._waited_s) / steps
+            blocking_s = max(
+                time.monotonic() - began_s + self._waited_s, snapshots.copies.stalled_s
+            )
+            every = self._peers.agree(
+                plans.interval(blocking_s, sending_s, step_s, self._every), max
+            )
+            if self._retry_steps:  # soon at first, and then within the share of the time
+                self._retry_steps = min(self._retry_steps, every)
+            else:
+                self._every, self._is_measured = every, True
         if is_taken:
             self.snapshot_count += 1
-            snapshots.mirror()
-            log.snapshot_taken(self._every)
-        self._last_step, self._last_s = self._step, time.monotonic()
-        self._due_step = self._step + self._every
+            log.snapshot_taken(self._every if self._is_strict else max(2, self._every))
+        self._last_step, self._last_s, self._waited_s = self._step, time.monotonic(), 0.0
+        self._due_step = self._step + max(self._every, self._retry_steps)
 
-    def _restore(self, outline: plans.Digest) -> None:
-        """Load the memory snapshot whose manifest has the digest ``outline``, together with all other ranks.
+    def _take(self, position: object) -> bool:
+        """Take a snapshot if all ranks can, and report this rank's reason if not."""
+        captured, problem = None, ""
+        try:
+            captured = self._state.capture(position)
+        except Exception as error:  # the script's own state_dict may raise anything
+            problem = f"its state cannot be copied ({type(error).__name__}: {error})"
+        try:
+            # An incomplete snapshot would change the result. The previous one is still valid.
+            is_taken = self._snapshots.take(
+                self._step, None if log.is_at_risk(_SOURCE) else captured
+            )
+        except TooLittleMemory as error:
+            if not self._retry_steps:  # once, although the figures change
+                report(f"{error}; free memory, or spread the job over more nodes")
+            self._retry_steps = 2 * self._retry_steps or 1
+            return False
+        self._retry_steps = 0
+        report(problem)
+        return is_taken
+
+    def _restore(self) -> None:
+        """Load the selected snapshot, together with all other ranks.
 
         If any rank fails, all drop the snapshot and raise, so that the next start uses the script's own checkpoint.
         """
-        problem = ""
+        problems = []
         try:
-            self._state.restore(outline, self._snapshots.blobs())
+            self._state.restore(*self._snapshots.blobs())
         except Exception as error:
-            problem = f"{type(error).__name__}: {error}"
-        problems = self._snapshots.peers.gather(problem)
-        if any(problems):
+            problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
+        for rank, problem in self._peers.agree(problems, _first):
             self._snapshots.clear()
-            rank, problem = next(
-                (index, message) for index, message in enumerate(problems) if message
-            )
             raise DistroMLError(
                 f"DistroML cannot load its snapshot on rank {rank} ({problem}). The next start uses the script's own save."
             )
@@ -288,3 +327,7 @@ class Training:
     def _say(self, text: str) -> None:
         if self.seat.rank == 0:
             say(f"distroml: {text}")
+
+
+def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:
+    return min(filter(None, problems), default=[])

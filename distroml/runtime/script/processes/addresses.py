@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import os
 import socket
+from collections.abc import Mapping
 
 import msgspec
 from msgspec import Struct
@@ -22,7 +23,9 @@ from distroml.runtime.workspace.workdir.layout import RunDirectory
 
 SIOCGIFADDR = 0x8915
 IPV6_ADDRESSES = "/proc/net/if_inet6"
-NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+GLOO_INTERFACE, NCCL_INTERFACE = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
+DEFAULT_INTERFACE = "DISTROML_DEFAULT_INTERFACE"
+"""The variable with the value that DistroML has given to Gloo's, because the user gave it none."""
 NCCL_FILES = ("/etc/nccl.conf", "~/.nccl.conf")
 
 
@@ -130,6 +133,27 @@ def interface_of(host: str) -> str | None:
             if addresses == [wanted] and not ipv4.get(name):
                 return name
     return None
+
+
+def addresses_by_interface() -> dict[str, str]:
+    """Return the address that Gloo would pick for each interface that has one, in the kernel's order."""
+    ipv6, found = dict[str, list[bytes]](), dict[str, str]()
+    with contextlib.suppress(OSError):
+        ipv6 = _global_ipv6()
+    with contextlib.suppress(OSError):
+        for _, name in sorted(socket.if_nameindex()):
+            if address := _first_ipv4(name):
+                found[name] = socket.inet_ntoa(address)
+            elif name in ipv6:
+                found[name] = socket.inet_ntop(socket.AF_INET6, ipv6[name][0])
+    return found
+
+
+def with_defaults(defaults: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Return the user's variables over DistroML's ``defaults``, and mark Gloo's interface if it is only a default."""
+    is_default = GLOO_INTERFACE in defaults and GLOO_INTERFACE not in given
+    mark = {DEFAULT_INTERFACE: defaults[GLOO_INTERFACE]} if is_default else {}
+    return {**defaults, **given, **mark}
 
 
 def _first_ipv4(interface: str) -> bytes:

@@ -17,7 +17,12 @@ from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.inside.in_place.originals import Originals
 from distroml.runtime.script.processes import torchrun_env
-from distroml.runtime.script.processes.addresses import LastStart, interface_of, nccl_defaults
+from distroml.runtime.script.processes.addresses import (
+    LastStart,
+    interface_of,
+    nccl_defaults,
+    with_defaults,
+)
 from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
 from distroml.runtime.script.processes.generation_lock import await_earlier_processes
 from distroml.runtime.script.processes.launcher_link import LauncherLink
@@ -261,7 +266,8 @@ class ProcessManager:
         interface = interface_of(join.host)
         defaults = torchrun_env.defaults(join, interface, has_accelerator=has_accelerator)
         defaults |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
-        environment = defaults | self._variables | torchrun_env.of_rank(self._plan, join)
+        environment = with_defaults(defaults, self._variables)
+        environment |= torchrun_env.of_rank(self._plan, join)
         return Launch(
             torchrun_env.command(words, self._python),
             environment,

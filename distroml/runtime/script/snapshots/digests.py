@@ -34,9 +34,14 @@ def digests_of(tensors: Sequence[Tensor]) -> list[bytes]:
         for index, copy in zip(indices, copies, strict=True):
             summaries[index] = copy
     return [
-        blake3(tensor.nbytes.to_bytes(8)).update(tensor_view(summary)).digest(DIGEST_BYTES)
+        digest_of(tensor.nbytes, tensor_view(summary))
         for tensor, summary in zip(tensors, summaries, strict=True)
     ]
+
+
+def digest_of(size_bytes: int, summary: memoryview) -> bytes:
+    """Return the digest of a tensor of that size from its sums."""
+    return blake3(size_bytes.to_bytes(8)).update(summary).digest(DIGEST_BYTES)
 
 
 def checksum_of(tensors: Iterable[Tensor]) -> int:

@@ -21,6 +21,7 @@ from distroml.runtime.script.in_place.state import snapshot as in_place
 from distroml.runtime.script.memory.state.objects import ScriptObjects
 from distroml.runtime.script.memory.state.tensors import State
 from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots.digests import digests_of
 from tests.runtime.script.in_place.state.undisturbed import Undisturbed
 
 
@@ -95,7 +96,10 @@ def from_memory(script: Script) -> SimpleNamespace:
     state = State({"model": script.model}, {"optimizer": script.optimizer}, objects)
 
     def save() -> Any:
-        blobs = state.capture().blobs
+        captured = state.capture()
+        digests = digests_of(captured.tensors)
+        outline = torch.frombuffer(captured.outline(digests), dtype=torch.uint8)
+        blobs = {b"outline": outline} | dict(zip(digests, captured.tensors, strict=True))
         return {
             key: one.detach().clone().reshape(-1).view(torch.uint8) for key, one in blobs.items()
         }

@@ -6,16 +6,16 @@ import pytest
 
 from distroml.runtime.script.memory import keeper
 from distroml.runtime.script.memory.arena import INDEX_BYTES, Arena
-from distroml.runtime.script.memory.plans import Label
+from distroml.runtime.script.memory.plans import Holding, Label
 
 
 def write(arena, step, *, records=True):
     """Write a snapshot of a blob that changes and one that does not."""
-    label, blobs = Label(1, step, (), 2), {b"frozen": (4096, 1), bytes([step]): (2**20, 1)}
+    label, blobs = Label(1, step, step, 1, 1), {b"frozen": 4096, bytes([step]): 2**20}
     for digest in blobs.keys() - arena.held:
-        arena.allocate(digest, blobs[digest][0]).fill_(digest[0])
+        arena.allocate(digest, blobs[digest])[:] = digest[:1] * blobs[digest]
     if records:
-        arena.record(label, blobs)
+        arena.record(label, Holding(set(blobs), {}))
     return label
 
 

@@ -54,6 +54,7 @@ DAMAGE = (
 FAILS_WHEN_RESUMED = (
     """x = torch.randn(4); assert os.environ.setdefault("FIRST", str(step)) == "0" """
 )
+ROOM_LATER = f"{DRAWS}; snapshots.RESERVE_SHARE = int(step < 2)"
 CASES = {
     "damaged": (DAMAGE, STEPS, DRAWS, "no snapshot in memory is whole"),
     "no step from it": ("", STEPS, FAILS_WHEN_RESUMED, "made no step from the snapshot"),
@@ -64,6 +65,7 @@ CASES = {
     "zip": ("", "step, x in zip(steps(20, **state), loader)", "", "pass through zip"),
     "second loop": ("list(steps(2, **state))", STEPS, DRAWS, "a second loop"),
     "no room": (NO_ROOM, STEPS, DRAWS, "GiB to spare"),
+    "room later": (NO_ROOM, STEPS, ROOM_LATER, "resumed from step 9"),
 }  # fmt: skip
 
 

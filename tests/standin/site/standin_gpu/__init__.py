@@ -138,6 +138,20 @@ current_stream = torch.accelerator.current_stream
 synchronize = torch.accelerator.synchronize
 
 
+def cudart() -> SimpleNamespace:
+    """Return the calls that pin existing memory. With ``STANDIN_CANNOT_PIN``, they report a lack of memory."""
+
+    def register(address: int, size: int, flags: int) -> int:
+        if os.environ.get("STANDIN_CANNOT_PIN"):
+            return 2
+        native.standin_pin(ctypes.c_void_p(address), ctypes.c_size_t(size))
+        return 0
+
+    return SimpleNamespace(
+        cudaHostRegister=register, cudaHostUnregister=lambda at: register(at, 0, 0)
+    )
+
+
 def get_device_name(device=None) -> str:
     return os.environ.get("STANDIN_MODEL", "Stand-in GPU")
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import torch
@@ -13,11 +14,11 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.memory.plans import Digest
+from distroml.runtime.script.memory.staging.digests import digests_now
 from distroml.runtime.script.memory.state import shards
 from distroml.runtime.script.memory.state.buckets import Buckets
 from distroml.runtime.script.memory.state.device import OwnDevice
 from distroml.runtime.script.snapshots import addresses, pickling
-from distroml.runtime.script.snapshots.digests import digests_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
 from distroml.runtime.script.snapshots.optimizers import (
     innermost,
@@ -36,11 +37,15 @@ _T = TypeVar("_T")
 
 
 class Captured(NamedTuple):
-    """A rank's state as blobs. They alias the script's tensors, so copy them before it continues."""
+    """A rank's state. Its tensors are the script's own, so copy them before the script changes them."""
 
-    blobs: dict[Digest, Tensor]
-    """The blobs by digest, starting with the manifest that describes the others."""
-    frozen: set[Digest]
+    tensors: list[Tensor]
+    parameter_count: int
+    """The number of leading ``tensors`` that are parameters."""
+    frozen: set[int]
+    """The indices of those that need no gradient."""
+    outline: Callable[[Sequence[Digest]], bytearray]
+    """A function that returns the manifest, given the digests of the tensors."""
 
 
 class _Outline(NamedTuple):
@@ -117,7 +122,7 @@ class State:
 
     @_on_own_device
     def capture(self, position: object = None) -> Captured:
-        """Return the current state and ``position`` as blobs, without copying the tensors.
+        """Return the current state and ``position``, without copying the tensors.
 
         If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
@@ -127,11 +132,10 @@ class State:
         others = apart.dumps(self._other_parts(state))
         for tensor in apart.tensors:
             pickling.check_storable(tensor)
-        named = [*zip(digests_of(apart.tensors), apart.tensors, strict=True)]
         outline = _Outline(
             pickling.dumps(position),
             [buckets.state_dict() for buckets in self._buckets],
-            [(digest, tensor.dtype, tuple(tensor.shape)) for digest, tensor in named],
+            [(b"", tensor.dtype, tuple(tensor.shape)) for tensor in apart.tensors],
             [*state.parameters],
             self._originals.replaced(self._roots() | {addresses.BUFFERS: state.buffers}),
             models,
@@ -140,8 +144,6 @@ class State:
             others,
             trained_count,
         )
-        data = torch.frombuffer(bytearray(pickle.dumps((*outline,))), dtype=torch.uint8)
-        blobs = {digest: tensor for digest, tensor in named if tensor.numel()}
         parameters = (
             parameter for module in self._modules.values() for parameter in module.parameters()
         )
@@ -150,8 +152,8 @@ class State:
             for parameter in parameters
             if not parameter.requires_grad
         }
-        frozen = {digest for digest, tensor in blobs.items() if tensor.data_ptr() in constant}
-        return Captured({digests_of([data])[0]: data, **blobs}, frozen)
+        frozen = {at for at, tensor in enumerate(apart.tensors) if tensor.data_ptr() in constant}
+        return Captured(apart.tensors, len(state.parameters), frozen, partial(_pickled, outline))
 
     @_on_own_device
     def restore(self, digest: Digest, find: _Find) -> None:
@@ -263,7 +265,7 @@ class State:
         This catches a ``load_state_dict`` that ignores or changes its input.
         """
         apart, *_ = self._take_apart(*self._read())
-        if set(digests_of(apart.tensors)) != expected:
+        if set(digests_now(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
     def _with_gradients(self) -> list[nn.Parameter]:
@@ -291,6 +293,11 @@ class State:
         # Add new buffers only now, because the script's variables refer to the initial buffers by index.
         state.add_buffers(saved["buffers"], saved["persistent"])
         self._randomness.load_state_dict(saved["generators"])  # last, since loading draws numbers
+
+
+def _pickled(outline: _Outline, digests: Sequence[Digest]) -> bytearray:
+    tensors = [(digest, *form[1:]) for digest, form in zip(digests, outline.tensors, strict=True)]
+    return bytearray(pickle.dumps((*outline._replace(tensors=tensors),)))
 
 
 def _outline(digest: Digest, find: _Find) -> _Outline:

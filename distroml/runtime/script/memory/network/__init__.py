@@ -1,0 +1,1 @@
+"""The connections over which the ranks plan and copy memory snapshots, apart from the script's process groups."""

@@ -1,0 +1,69 @@
+"""The side streams on which snapshots leave the devices, and the events that order them.
+
+They are those of the device's own module, such as ``torch.cuda.Event``. Torch's generic ones set the thread's former
+device after each call, which opens a context on GPU 0 in a script that has never chosen a device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch import Tensor
+
+Events = dict[torch.device, torch.Event]
+
+
+def has_streams(tensor: Tensor) -> bool:
+    """Return whether a tensor is on torch's accelerator."""
+    if tensor.is_cpu:
+        return False
+    accelerator = torch.accelerator.current_accelerator()
+    return accelerator is not None and accelerator.type == tensor.device.type
+
+
+class SideStreams:
+    """One side stream for each device that a snapshot has used."""
+
+    def __init__(self) -> None:
+        self.by_device: dict[torch.device, torch.Stream] = {}
+
+    def add(self, tensors: Iterable[Tensor]) -> None:
+        for device in {tensor.device for tensor in tensors if has_streams(tensor)}:
+            if device not in self.by_device:
+                self.by_device[device] = torch.get_device_module(device).Stream(device)
+
+    @contextmanager
+    def current(self) -> Iterator[None]:
+        """Queue the block's work on the side streams, after all that the script has queued."""
+        with ExitStack() as stack:
+            for device, stream in self.by_device.items():
+                stack.enter_context(torch.accelerator.device_index(device.index))
+                stream.wait_stream(_current_stream(device))
+                stack.enter_context(torch.get_device_module(device).stream(stream))
+            yield
+
+    def mark(self) -> Events:
+        """Record an event on each device's current stream."""
+        return {
+            device: _current_stream(device).record_event(
+                torch.get_device_module(device).Event(enable_timing=True)
+            )
+            for device in self.by_device
+        }
+
+
+def queue_behind(events: Events) -> None:
+    """Make the devices' current streams wait for ``events``. The host does not wait."""
+    for device, event in events.items():
+        _current_stream(device).wait_event(event)
+
+
+def have_passed(events: Events) -> bool:
+    return all(event.query() for event in events.values())
+
+
+def _current_stream(device: torch.device) -> torch.Stream:
+    stream: torch.Stream = torch.get_device_module(device).current_stream(device)
+    return stream
