@@ -113,7 +113,7 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     )
     if policy is RestartPolicy.EXTERNAL and scripts.awaited_news(turn, run, evidence):
         return None
-    if scripts.awaits_late_cause(turn, run, evidence):
+    if _awaits_late_cause(turn, run, evidence):
         return None
     if (verdict.echoes_only or is_final) and failing_s is not None:
         suspect = turn.survey.suspects(run.generation.members)
@@ -124,6 +124,20 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
         if turn.now.monotonic_s - failing_s < wait_s:
             return None
     return verdict
+
+
+def _awaits_late_cause(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> bool:
+    """Return whether an interruption may still turn out to be the failure of a process, a GPU or a host.
+
+    A rank whose GPU has failed closes its connections at once, but may take seconds to report its error.
+    """
+    since_s = sighting_of(run.job, turn.facts).failing_since_s
+    if since_s is None or not is_interruption(run.job, evidence):
+        return False
+    finished = sum(fact.outcome is not None for fact in run.ranks.values())
+    have_all_left = len(evidence) + finished >= len(run.generation.members)
+    wait_s = turn.settings.suspect_echo_wait_s if have_all_left else scripts.EXIT_S
+    return turn.now.monotonic_s - since_s < wait_s
 
 
 def fail_when_known(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[Decision]:

@@ -17,7 +17,6 @@ from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
-    GPU_LINK,
     INSTALLED_OVER,
     STORE_OUTDATED,
     WorkerFact,
@@ -200,11 +199,9 @@ def blame(
 
 
 def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
-    """Return whether only a link has failed, so that all failed ranks are alive and wait for the next generation."""
-    reasons = [sign.fact.parked_reason for sign in evidence if sign.fact and _waits(sign)]
-    if not reasons or len(reasons) < len(evidence):
-        return False
-    return job.spec.in_place or any(reason.startswith(GPU_LINK) for reason in reasons)
+    """Return whether all failed ranks are alive and wait for the next generation, as after a failed link of GPUs."""
+    may_be_link = job.spec.in_place or job.spec.resources.gpus_per_worker > 0
+    return may_be_link and bool(evidence) and all(map(_waits, evidence))
 
 
 def _waits(sign: Evidence) -> bool:

@@ -29,7 +29,6 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
     Blame,
     Evidence,
-    is_interruption,
     ranks_text,
     signal_name,
 )
@@ -73,17 +72,6 @@ _LEFT_EARLY = (
 def holds_state(fact: WorkerFact) -> bool:
     """Return whether a rank's script supports recovery in place and is alive with its state."""
     return fact.marks.holds_state and fact.program_end is None
-
-
-def awaits_late_cause(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> bool:
-    """Return whether a script's interruption may still turn out to be the failure of a process or a host."""
-    since_s = sighting_of(run.job, turn.facts).failing_since_s
-    if since_s is None or not run.job.spec.in_place or not is_interruption(run.job, evidence):
-        return False
-    finished = sum(fact.outcome is not None for fact in run.ranks.values())
-    have_all_left = len(evidence) + finished >= len(run.generation.members)
-    wait_s = turn.settings.suspect_echo_wait_s if have_all_left else EXIT_S
-    return turn.now.monotonic_s - since_s < wait_s
 
 
 def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:

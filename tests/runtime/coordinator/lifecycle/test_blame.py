@@ -73,13 +73,3 @@ def test_worker_that_misses_a_planned_change_is_blamed_by_its_id() -> None:
     failed = only(scene.turn(after_s=scene.settings.start_deadline_s), c.FailGeneration)
     assert (failed.cause.rank, failed.cause.node) == (0, "b")
     assert failed.culprits == (Culprit("b", ON_B),)
-
-
-def test_nobody_is_blamed_for_a_failed_link_between_gpus() -> None:
-    scene = Scene("a", "b", slots=1).running("a", "b")
-    scene.train()
-    reason = "the link between the GPUs of generation 1 failed: COMM_ERROR"
-    for rank in (0, 1):
-        scene.change(rank, phase=WorkerPhase.PARKED, parked_reason=reason, parked_at=scene.wall_s)
-    failed = only([*scene.step(), *scene.step(after_s=1.0)], c.FailGeneration)
-    assert (failed.cause.rank, failed.culprits, failed.collateral) == (None, (), (0, 1))

@@ -232,3 +232,26 @@ def test_a_rank_that_fails_while_it_is_moved_off_its_gpu_is_not_waited_for(parks
     failure = only(scene.step(), c.FailGeneration)
     assert [one.index for one in failure.cause.gpus] == [1]
     assert Culprit("a", 99) not in failure.culprits
+
+
+def parks(scene: Scene, rank: int, reason: str) -> None:
+    scene.change(rank, phase=WorkerPhase.PARKED, parked_reason=reason, parked_at=scene.wall_s)
+
+
+def test_a_failed_link_between_gpus_kills_no_worker() -> None:
+    scene = running()
+    for rank in (0, 1):
+        parks(scene, rank, "the link between the GPUs of generation 1 failed: COMM_ERROR")
+    for _ in range(6):
+        scene.step(after_s=1.0)
+    (incident,) = scene.job().incidents
+    assert (incident.cause.rank, incident.culprits) == (None, ())
+
+
+def test_a_device_error_that_is_reported_late_is_still_the_cause() -> None:
+    scene = running()
+    parks(scene, 0, "barrier of generation 1 failed: [Errno 32] Broken pipe")
+    decide(scene)
+    breaks(scene)
+    (incident,) = scene.job().incidents
+    assert (incident.cause.rank, len(incident.culprits)) == (1, 1)

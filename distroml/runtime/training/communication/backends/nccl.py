@@ -26,7 +26,6 @@ import torch.distributed as c10d
 from torch import Tensor
 
 from distroml.errors import InvalidSpec
-from distroml.model.reports import GPU_LINK
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends import renamed
@@ -185,7 +184,7 @@ class DeviceGroup(Group):
             while not self._over.wait(WATCH_S):
                 with inside_torch():
                     if error := self._error():
-                        self._group.break_off(GPU_LINK, error)
+                        self._group.break_off("the link between the GPUs", error)
                     late = self._late_exchange()
                 if late is not awaited:
                     waiting.close()
