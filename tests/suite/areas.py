@@ -41,7 +41,7 @@ AREAS = {
     "datasets": """
         */datasets/ */test_*dataset examples/test_registered integration/test_chats
         integration/test_registry""",
-    "gpus": "runtime/accelerators/ standin/ hollow/ *gpu *nccl *selftest",
+    "gpus": "runtime/accelerators/ standin/ hollow/ gpu_lines/ *gpu *nccl *selftest",
     "api": """
         http/ client/ cli/ sdk/ portability/ test_without_torch integration/test_older_clients""",
     "security": """
