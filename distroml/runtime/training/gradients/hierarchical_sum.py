@@ -59,6 +59,16 @@ class HierarchicalSum:
         self._stops = [i for i, stop in enumerate(topology.way) if group.rank in stop.ranks]
         self._scratch: dict[tuple[int, int | None, torch.dtype], Tensor] = {}
 
+    @property
+    def peers(self) -> set[int]:
+        """The ranks with which this one exchanges messages: those of its host, and its like on the adjacent hosts."""
+        way = self._topology.way
+        adjacent = [
+            way[at] for stop in self._stops for at in (stop - 1, stop + 1) if 0 <= at < len(way)
+        ]
+        beyond = {_adder(stop.ranks, stripe) for stop in adjacent for stripe in self._mine}
+        return {*self._topology.neighbours, *beyond} - {self._group.rank}
+
     def reduce(self, bucket: Bucket) -> None:
         """Sum ``bucket`` over all logical shards into its first row.
 

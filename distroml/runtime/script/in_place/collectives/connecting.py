@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import queue
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import Future, wait
 
 import msgspec
 import torch
 
+from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 
@@ -19,9 +20,14 @@ _devices: dict[RankGroup, DeviceGroup] = {}
 
 
 def connect(
-    group: RankGroup, device: torch.device, gather: Callable[[bytes], list[bytes]]
+    group: RankGroup,
+    device: torch.device,
+    gather: Callable[[bytes], list[bytes]],
+    parties: Collection[int] = (),
 ) -> DeviceGroup:
     """Return the group of the generation's GPUs. All ranks make the first call together, which connects them.
+
+    Only the pairs that sums use are connected, and in addition all pairs of ``parties``.
 
     Raises:
         CollectiveBroken: a rank is gone, or the GPUs did not connect in time.
@@ -30,7 +36,10 @@ def connect(
         for former in [known for known in list(_devices) if known.broken]:
             disconnect(former)
         devices = _devices[group] = DeviceGroup(group, device)
-        _open(devices, group, gather)
+        hosts = gather(group.host.encode())
+        _open(devices, DeviceSum(devices, device, hosts).peers, group, gather)
+    if group.rank in parties:
+        devices.open(parties)
     return devices
 
 
@@ -42,7 +51,9 @@ def disconnect(group: RankGroup) -> None:
         _devices.pop(group, None)
 
 
-def _open(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], list[bytes]]) -> None:
+def _open(
+    devices: DeviceGroup, peers: set[int], group: RankGroup, gather: Callable[[bytes], list[bytes]]
+) -> None:
     """Open ``devices`` on all ranks, exchanging their rendezvous keys through ``gather``.
 
     Nodes relay keys only until a rank trains, and which GPU a script uses is not known before that.
@@ -52,7 +63,7 @@ def _open(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], list
 
     def open_devices() -> None:
         try:
-            devices.open()
+            devices.open(peers)
             opened.set_result(None)
         except BaseException as error:
             opened.set_exception(error)

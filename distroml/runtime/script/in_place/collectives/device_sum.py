@@ -16,6 +16,8 @@ from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 
 LAUNCHES_PER_BUCKET = 2
 """The number of collective launches in a flat sum of one bucket. DDP itself needs one."""
+MAX_FLAT_RANKS = 32
+"""The largest group that may use a flat sum, in which each GPU sends to every other."""
 MAX_BATCH_BYTES = 512 * 2**20
 """The size limit for a batch of pending buckets. A GPU needs free memory for about twice a batch."""
 
@@ -35,6 +37,13 @@ class DeviceSum:
         self._row, self._received = Scratch(device), Scratch(device)
         self._topology = Topology(hosts, LogicalShards(size, line.rank, size))
         self._hierarchical = HierarchicalSum(line, self._topology, for_devices=True, widens=False)
+
+    @property
+    def peers(self) -> set[int]:
+        """The ranks with which any batch may make this one exchange messages."""
+        if self._line.world_size > MAX_FLAT_RANKS:
+            return self._hierarchical.peers
+        return {*range(self._line.world_size)} - {self._line.rank}
 
     def enqueue(self, buckets: Sequence[Tensor]) -> Sequence[Tensor]:
         """Enqueue the summation of flat tensors of one dtype on the current stream, and return the sums.
@@ -69,8 +78,12 @@ def hierarchical_blocks(topology: Topology, buckets: int) -> int:
     A hierarchical sum sends less between hosts, but needs up to one launch per block and per hop, and must fit the
     batch's budget of launches. Batches grow when the links fall behind the backward pass, so it is chosen when
     bandwidth matters. With fewer blocks than links, most links would be idle.
+
+    Above ``MAX_FLAT_RANKS`` it is always chosen. A block for each host then keeps a third of the links busy.
     """
     size = topology.shards.world_size
     saves_bytes = topology.hierarchical_bytes(size, size) < topology.flat_bytes(size)
     blocks = LAUNCHES_PER_BUCKET * buckets - len(topology.way)
+    if size > MAX_FLAT_RANKS:
+        return max(blocks, len(topology.hosts))
     return blocks if saves_bytes and blocks >= len(topology.hosts) - 1 else 0

@@ -35,8 +35,8 @@ from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_
 
 INLINE_BYTES = 8 * 1024
 """The size up to which a tensor is sent inside the header."""
-MAX_MERGED_BYTES = 256 * 1024
-"""The limit on the tensors of all ranks in a merged header, which the first ranks of the tree must handle."""
+MAX_REDUCED_BYTES, MAX_GATHERED_BYTES = 256 * 1024, 16 * 1024
+"""The limits on all ranks' tensors together in a header that is merged in a tree. A gather's also come down again."""
 SLOT_BYTES = 2**20
 """The chunk size for shared memory, small enough to stay in the CPU cache."""
 MAX_UNDIVIDED_BYTES = 4 * 2**20
@@ -156,13 +156,16 @@ class Transport:
         """Return this rank's input for its header, or None if that is too large."""
         if not operation.sent.is_cpu:
             return None
-        room = INLINE_BYTES if operation.root is not None else MAX_MERGED_BYTES // self._size
-        is_of_any_size = self.peers.is_small and operation.kind in _OF_ANY_SIZE
-        if operation.sent.nbytes > min(room, INLINE_BYTES) and not is_of_any_size:
-            return None
         # Of a first gradient's checksum, only the digest matters.
-        is_needed = operation.sends(self._rank) and operation.kind is not Kind.FIRST_GRADIENT
-        return [bytes(tensor_view(operation.sent)) if is_needed else b""]
+        if not operation.sends(self._rank) or operation.kind is Kind.FIRST_GRADIENT:
+            return [b""]
+        room = INLINE_BYTES
+        if self.peers.is_small and operation.kind in _OF_ANY_SIZE:
+            room = operation.sent.nbytes
+        elif not self.peers.is_small and operation.root is None:
+            total = MAX_GATHERED_BYTES if operation.reduction is None else MAX_REDUCED_BYTES
+            room = min(room, total // self._size)
+        return [bytes(tensor_view(operation.sent))] if operation.sent.nbytes <= room else None
 
     def _announce(self, own: Header, first: Operation, parcel: Parcel, keep: Keep | None) -> Header:
         """Hand this rank's parcel to its holders, and return the merged header of all ranks."""

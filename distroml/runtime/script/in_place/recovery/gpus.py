@@ -52,7 +52,7 @@ class Gpu:
         reason = max(gather(self._obstacle(group.rank).encode())).decode()
         if device is not None and not reason:
             Stream(device).enter_thread()
-            connect(group, device, gather)  # first, since NCCL takes memory too
+            connect(group, device, gather, parties)  # first, since NCCL takes memory too
             own = largest_round(device) if group.rank in parties else DEVICE_ROUND_BYTES
             sizes = [msgspec.msgpack.decode(row) for row in gather(msgspec.msgpack.encode(own))]
             if not (round_bytes := min(sizes)):

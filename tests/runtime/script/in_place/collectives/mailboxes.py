@@ -28,7 +28,7 @@ class MailGroup(Group):
         self.reset()
 
     def reset(self) -> None:
-        self.messages, self.received_bytes = 0, 0
+        self.messages = 0
         self.sent_to, self.talked_to = Counter[int](), set[int]()
 
     def on(self, device):
@@ -45,7 +45,6 @@ class MailGroup(Group):
             for buffer, rank in receives:
                 values = self._box(rank, self.rank, route).get(timeout=TIMEOUT_S)
                 buffer[: len(values)].copy_(values)
-                self.received_bytes += len(values)
 
         return SimpleNamespace(wait=wait)
 

@@ -59,12 +59,12 @@ def enqueue(call, *arguments):
     return sums
 
 
-def connect(call, devices):
+def connect(call, *arguments):
     """Inject a fault only now, since the script's own group would have taken it."""
     for name in FEATURES:
         if name.startswith("fault-") and rank == 0 and not session.has_recovered:
             Path(os.environ["STANDIN_HOST"], name).touch()
-    call(devices)
+    call(*arguments)
 
 
 def batch_of_all_buckets(call, channel, first):
