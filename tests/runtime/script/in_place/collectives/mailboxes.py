@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from distroml.runtime.training.communication.collectives import Group
 
-TIMEOUT_S = 30.0
+TIMEOUT_S = 60.0
 Result = TypeVar("Result")
 
 

@@ -19,10 +19,11 @@ from torch.utils.checkpoint import checkpoint
 
 from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.channel import Channel
-from distroml.runtime.script.in_place.collectives import transport
+from distroml.runtime.script.in_place.collectives import device_sum, transport
 from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.hooks import gradients
+from distroml.runtime.script.in_place.recovery import plan
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.inside.imports import wrap
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
@@ -75,9 +76,9 @@ def batch_of_all_buckets(call, channel, first):
     return call(channel, first)
 
 
-def reduce_rows(call, *arguments):
+def reduce_rows(call, *arguments, **named):
     trap(f"hierarchical {step}")
-    call(*arguments)
+    call(*arguments, **named)
 
 
 def copied_sums() -> list[str]:
@@ -95,6 +96,8 @@ wrap(DeviceSum, "enqueue", enqueue)
 wrap(HierarchicalSum, "reduce_rows", reduce_rows)
 if "batches" in FEATURES:
     wrap(Channel, "_batch", batch_of_all_buckets)
+if "as_if_large" in FEATURES:
+    device_sum.MAX_FLAT_RANKS = plan.MAX_GLOO_BYTES = 0
 if "full" in FEATURES:
     gradients.ROOM_FOR_COPIES = 10**9
 device, dtype = torch.device("cpu"), torch.bfloat16 if "bf16" in FEATURES else torch.float32

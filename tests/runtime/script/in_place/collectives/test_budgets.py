@@ -169,6 +169,7 @@ def test_large_collectives_over_gloo_have_few_peers_and_the_bytes_of_a_ring(
     def work(group: MailGroup) -> list[tuple[int, int]]:
         line, found = Transport(group, group.ranks, "world"), []
         line.peers.hosts()
+        group.reset()
         for operation in (
             Operation(Kind.GRADIENTS, sent, None, "SUM"),
             Operation(Kind.BROADCAST, sent, 0),

@@ -11,12 +11,12 @@ import pytest
 
 from distroml.runtime.control.messages import Join
 from distroml.runtime.script.in_place.collectives.holders import spread_holders
-from tests.runtime.script.in_place.ranks import RESTART, Forkserver, Ranks
+from tests.runtime.script.in_place.ranks import KILLS, RESTART, Forkserver, Ranks
 from tests.runtime.script.in_place.test_recovery import SCRIPT, assert_in_place, results
 
 pytestmark = pytest.mark.slow
 
-SIZE = 9
+SIZE, STEPS = 9, 4 * KILLS
 HOSTS = [rank // 3 for rank in range(SIZE)]
 HOLDERS = spread_holders(HOSTS, ())[4]
 """Of rank 4, in the first generation."""
@@ -26,7 +26,8 @@ class Job(Ranks):
     """Has three ranks on each host. With ``moves``, rank 0 is on a spare host after the first generation."""
 
     def __init__(self, server: Forkserver, folder: Path, *, moves: bool = False) -> None:
-        super().__init__(server, folder, SIZE, SCRIPT, "own_log", environ={"WIDTH": "64"})
+        sizes = {"WIDTH": "64", "STEPS": str(STEPS)}
+        super().__init__(server, folder, SIZE, SCRIPT, "own_log", "groups", environ=sizes)
         self._moves = moves
 
     def _join(self, rank: int) -> Join:
@@ -64,6 +65,14 @@ def test_a_rank_is_replaced_after_all_its_first_holders_were(
         assert_in_place(job, SIZE + len(traps) + 3)
 
 
+def test_kills_at_random_moments(server: Forkserver, calm: list[Any], tmp_path: Path) -> None:
+    with Job(server, tmp_path / "job", moves=True) as job:
+        assert results(job, kills=KILLS, seed=1, within_s=0.05) == calm
+        assert job.kills
+        assert_in_place(job, SIZE + job.kills)
+
+
+@pytest.mark.integration
 def test_one_holder_is_enough(server: Forkserver, calm: list[Any], tmp_path: Path) -> None:
     with Job(server, tmp_path / "job") as job:
         job.lose_together([4, *HOLDERS[1:]], "end of 3")

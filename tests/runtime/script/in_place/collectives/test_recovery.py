@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from distroml.runtime.control.messages import Abort, Join, Rendezvous
+from distroml.runtime.script.in_place.recovery.holdings import OVER_GLOO
 from distroml.runtime.script.log import NOT_IN_PLACE
 from distroml.runtime.training.communication.backends import nccl
 from tests.runtime.script.in_place.ranks import Forkserver, Ranks
@@ -62,7 +63,7 @@ Calm = Callable[[str], str]
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Forkserver]:
-    with Forkserver(environ=Host(tmp_path_factory.mktemp("host"), 4).environ(ROOT)) as started:
+    with Forkserver(environ=Host(tmp_path_factory.mktemp("host"), 9).environ(ROOT)) as started:
         yield started
 
 
@@ -167,6 +168,13 @@ def test_gpus_on_two_hosts_add_as_cpus_do(start: Start, dtype: str) -> None:
     assert job.digest((2, "hierarchical 2"), (0, "after gradients 4")) == expected
     job.assert_replaced(2)
     assert start(f"device {dtype}", 3).digest() == start(dtype, 3).digest()
+
+
+def test_gpus_that_are_not_all_connected_add_and_recover_as_cpus_do(start: Start) -> None:
+    job = start("device bf16 as_if_large", 9)
+    assert job.digest((4, "hierarchical 2"), (8, "launched 4")) == start("bf16", 9).digest()
+    job.assert_replaced(2)
+    assert OVER_GLOO not in job.log
 
 
 @pytest.mark.parametrize("features", ["falls_back", "falls_back device"])
