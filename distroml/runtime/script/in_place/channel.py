@@ -321,6 +321,8 @@ class Channel:
             if reason:
                 self.has_fallen_back = True
                 self._loop.fall_back(reason)
+                if self.name == WORLD and not member.has_recovered:  # torch's own group takes over
+                    self._transport_of(group).release_devices()
             return entries
 
     def _timeout_of(self, operation: Operation) -> float | None:

@@ -51,6 +51,12 @@ def disconnect(group: RankGroup) -> None:
         _devices.pop(group, None)
 
 
+def release(group: RankGroup) -> None:
+    """Free the memory of the generation's GPU group, which no rank will use again. Its Gloo group stays open."""
+    if (devices := _devices.pop(group, None)) is not None:
+        devices.close()
+
+
 def _open(
     devices: DeviceGroup, peers: set[int], group: RankGroup, gather: Callable[[bytes], list[bytes]]
 ) -> None:

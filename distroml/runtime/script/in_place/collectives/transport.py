@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.in_place.collectives.connecting import connect, disconnect
+from distroml.runtime.script.in_place.collectives.connecting import connect, disconnect, release
 from distroml.runtime.script.in_place.collectives.device_rounds import in_rounds
 from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.script.in_place.collectives.headers import Header, Parcel, merged
@@ -139,6 +139,11 @@ class Transport:
     def disconnect_devices(self) -> None:
         """Close the generation's group if it has connected GPUs, and wait for its kernels to finish."""
         disconnect(self.group)
+
+    def release_devices(self) -> None:
+        """Free the communicator and the buffers on the GPU, after the last exchange of all ranks."""
+        self._device_sum = None
+        release(self.group)
 
     def gather(self, data: bytes) -> list[bytes]:
         """Return the ``data`` of every rank. The sizes may differ."""

@@ -124,6 +124,11 @@ digest = [b""]
 state = steps.State(
     [wrapped], [optimizer], own={"digest": steps.Accessors(digest.copy, digest.extend)}
 )
+if "falls_back" in FEATURES:
+    assert session.member.group.device_group is not None
+    steps.fall_back("it shards its model after the broadcast")
+    dist.all_reduce(torch.zeros(1, device=device))
+    assert session.member.group.device_group is None
 resumed = steps.steer()
 for step in range(resumed.step if resumed else 0, STEPS):
     if steps.is_active():

@@ -71,6 +71,14 @@ def test_a_kill_during_the_first_broadcast_restarts_all_ranks(start: Start, calm
     assert job.restarts == 1, job.log
 
 
+def test_a_script_that_falls_back_gets_the_communicators_memory_back(
+    start: Start, calm: Calm
+) -> None:
+    job = start(2, "falls_back")
+    assert job.digest() == calm(2)
+    assert job.generation == 1, job.log
+
+
 def test_zeros_from_a_root_whose_link_has_failed_reach_no_buffer(start: Start, calm: Calm) -> None:
     job = start(2, "link_fails_in_broadcast")
     assert job.digest() == calm(2)
