@@ -16,7 +16,7 @@ from tests.runtime.script.in_place.test_recovery import SCRIPT, assert_in_place,
 
 pytestmark = pytest.mark.slow
 
-SIZE, STEPS = 9, 4 * KILLS
+SIZE, STEPS = 9, 5 + KILLS
 HOSTS = [rank // 3 for rank in range(SIZE)]
 HOLDERS = spread_holders(HOSTS, ())[4]
 """Of rank 4, in the first generation."""
@@ -27,7 +27,7 @@ class Job(Ranks):
 
     def __init__(self, server: Forkserver, folder: Path, *, moves: bool = False) -> None:
         sizes = {"WIDTH": "64", "STEPS": str(STEPS)}
-        super().__init__(server, folder, SIZE, SCRIPT, "own_log", "groups", environ=sizes)
+        super().__init__(server, folder, SIZE, SCRIPT, "own_log", environ=sizes)
         self._moves = moves
 
     def _join(self, rank: int) -> Join:
