@@ -30,6 +30,7 @@ from distroml.runtime.control.relay_wire import (
 )
 from distroml.runtime.control.worker_side.link import PROGRESS_INTERVAL_S, end_process
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.threads import enter_device
 
 ORDER_TIMEOUT_S = 10.0
 """The time that an exiting rank waits for its worker to be notified of the reason."""
@@ -103,10 +104,12 @@ class WorkerLink:
 
     def _pulse(self) -> None:
         while not self._left.wait(PROGRESS_INTERVAL_S):
+            enter_device()
             self.report()
 
     def _listen(self) -> None:
         for message in self._channel.messages(ToScript):
+            enter_device()
             self._take(message)
         if not self._left.is_set():
             end_process("the script has lost the connection to its worker")

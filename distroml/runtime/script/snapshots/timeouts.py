@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from distroml.runtime.script.inside.line import LAUNCHER, SILENCE
+from distroml.runtime.training.communication.threads import enter_device
 
 POLL_S: Final = 0.2
 _TIMED_OUT: Final = "Timed out waiting"
@@ -42,6 +43,7 @@ class Watchdog:
     def _watch(self) -> None:
         while True:
             time.sleep(POLL_S)
+            enter_device()
             for key, (ends_s, expire) in self._waits.copy().items():
                 if time.monotonic() >= ends_s and self._waits.pop(key, None) is not None:
                     expire()

@@ -58,6 +58,7 @@ class GroupThreads:
         _wait_while(lambda: any(thread.is_alive() for thread in self._threads), self._deadline_s)
 
     def _run(self, work: Callable[[], None]) -> None:
+        enter_device()
         work()  # as a method, so that this object stays registered while a thread outlives its group
 
 
@@ -71,7 +72,7 @@ def enter_device() -> None:
     """Make the process's GPU, if it has one, the current device of this background thread.
 
     A new thread's device is 0. Torch returns to that one after it has freed an event, which creates a context of half a
-    gigabyte there (https://github.com/pytorch/pytorch/issues/135279).
+    gigabyte there (https://github.com/pytorch/pytorch/issues/135279). Any thread may free one, in a garbage collection.
     """
     if _device:
         with suppress(RuntimeError):  # a broken GPU is reported by the work that needs it

@@ -39,7 +39,7 @@ from distroml.runtime.training.communication.collectives import (
 )
 from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.communication.stopwatch import paused
-from distroml.runtime.training.communication.threads import enter_device, inside_torch, use_device
+from distroml.runtime.training.communication.threads import inside_torch, use_device
 
 PREFIX = "nccl"
 """The prefix of NCCL's keys in the generation's rendezvous store."""
@@ -176,6 +176,8 @@ class DeviceGroup(Group):
             with inside_torch():
                 self._abort()
         finally:
+            # Free the events here. Any thread may drop this object, also one whose device is still 0.
+            self._under_way = deque(maxlen=MAX_UNDER_WAY)
             self._drained.set()
 
     def _watch_until_over(self) -> None:
@@ -237,7 +239,6 @@ class DeviceGroup(Group):
             self._calling.release()  # later calls find the group broken
         with suppress(RuntimeError):  # only whether the exchanges finish matters
             handle.abort()
-        enter_device()
 
     @contextmanager
     def _launching(self, operation: str) -> Iterator[None]:
@@ -256,7 +257,8 @@ class DeviceGroup(Group):
 
     def _make_room(self) -> None:
         """Wait for the oldest exchange to finish if ``MAX_UNDER_WAY`` are being tracked."""
-        if len(self._under_way) == MAX_UNDER_WAY and not (end := self._under_way[0].ended).query():
+        under_way = self._under_way
+        if len(under_way) == MAX_UNDER_WAY and not (end := under_way[0].ended).query():
             self.wait_for(end)
 
     def _mark(self) -> torch.Event | None:
