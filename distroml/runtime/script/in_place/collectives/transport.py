@@ -339,9 +339,8 @@ class Transport:
 def _with_result(operation: Operation, header: Header) -> Header:
     """Replace the inputs of all ranks in ``header`` with the result of ``operation``."""
     if header.is_agreed and header.inline is not None:
-        with suppress(
-            RuntimeError
-        ):  # such as a bitwise AND of floats; then each rank gets the error itself
+        # Torch refuses some, such as a bitwise AND of floats. Each rank then gets that error itself.
+        with suppress(RuntimeError):
             result = operation.combine([*map(tensor_of, header.inline)])
             header.inline = [result.numpy().tobytes()]
     return header
