@@ -9,7 +9,7 @@ from typing import Final
 
 from distroml.consensus.transport.frames import Address
 from distroml.node.config.own_entry import addresses_of, is_local, is_wildcard
-from distroml.runtime.script.processes.addresses import interface_of
+from distroml.runtime.accelerators.interfaces import interface_of
 from distroml.security.trust import is_loopback
 
 CONNECT_TIMEOUT_S: Final = 1.0

@@ -19,6 +19,7 @@ from distroml.common.host.memory import own_memory
 from distroml.model.jobs.health import Anomaly, Remedy
 from distroml.model.layout.placement import layout_of
 from distroml.model.reports import Marks, WorkerOutcome, WorkerPhase
+from distroml.runtime.accelerators.interfaces import interface_of, nccl_defaults
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import AnomalyFound, Join
 from distroml.runtime.control.worker_side.console import say
@@ -26,7 +27,6 @@ from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink, Position, end_process
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
-from distroml.runtime.script.processes.addresses import interface_of, nccl_defaults
 from distroml.runtime.training.batches.indexed import BatchSource
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.checkpointing.digest import state_digest

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from distroml.common.host.process_tree import cleaner_of
+from distroml.runtime.accelerators.interfaces import interface_of, nccl_defaults, with_defaults
 from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
@@ -17,12 +18,7 @@ from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.inside.in_place.originals import Originals
 from distroml.runtime.script.processes import torchrun_env
-from distroml.runtime.script.processes.addresses import (
-    LastStart,
-    interface_of,
-    nccl_defaults,
-    with_defaults,
-)
+from distroml.runtime.script.processes.addresses import LastStart
 from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
 from distroml.runtime.script.processes.generation_lock import await_earlier_processes
 from distroml.runtime.script.processes.launcher_link import LauncherLink

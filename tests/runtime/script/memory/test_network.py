@@ -5,9 +5,9 @@ import socket
 import pytest
 
 from distroml.model.reports import is_peer_connection_error
+from distroml.runtime.accelerators.interfaces import with_defaults
 from distroml.runtime.script.memory.network.interfaces import named_interfaces
 from distroml.runtime.script.memory.network.links import Links
-from distroml.runtime.script.processes.addresses import with_defaults
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"

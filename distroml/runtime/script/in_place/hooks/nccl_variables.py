@@ -12,10 +12,10 @@ from functools import cache
 import torch
 import torch.distributed as c10d
 
+from distroml.runtime.accelerators.interfaces import nccl_file_variables
 from distroml.runtime.accelerators.vendors import NVLS, Vendor
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.in_place.worker_link import place_in_environment
-from distroml.runtime.script.processes.addresses import nccl_file_variables
 from distroml.runtime.training.communication.device import vendor
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from distroml.runtime.script.processes.addresses import (
+from distroml.runtime.accelerators.interfaces import (
     DEFAULT_INTERFACE,
     GLOO_INTERFACE,
     NCCL_INTERFACE,

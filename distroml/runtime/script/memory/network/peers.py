@@ -14,10 +14,10 @@ from typing import Any, Final, TypeVar
 
 import torch.distributed as c10d
 
+from distroml.runtime.accelerators.interfaces import addresses_by_interface
 from distroml.runtime.script.memory.network.interfaces import named_interfaces
 from distroml.runtime.script.memory.network.links import Links
 from distroml.runtime.script.memory.plans import Seat
-from distroml.runtime.script.processes.addresses import addresses_by_interface
 from distroml.runtime.script.snapshots.timeouts import Watchdog, timed_out
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S

@@ -2,7 +2,7 @@
 
 import pytest
 
-from distroml.runtime.script.processes import addresses
+from distroml.runtime.accelerators import interfaces
 
 
 @pytest.mark.parametrize(
@@ -16,10 +16,10 @@ from distroml.runtime.script.processes import addresses
     ],
 )
 def test_the_default_of_nccl(interface, settings, expected, tmp_path, monkeypatch):
-    monkeypatch.setattr(addresses, "NCCL_FILES", [str(tmp_path / "nccl.conf")])
+    monkeypatch.setattr(interfaces, "NCCL_FILES", [str(tmp_path / "nccl.conf")])
     if settings:
         (tmp_path / "nccl.conf").write_text(settings)
-    assert addresses.nccl_defaults(interface).get("NCCL_SOCKET_IFNAME") == expected
+    assert interfaces.nccl_defaults(interface).get("NCCL_SOCKET_IFNAME") == expected
 
 
 @pytest.mark.parametrize(
@@ -32,5 +32,12 @@ def test_an_ipv6_address_names_its_interface_only_if_gloo_would_pick_it(
     table.append(("fd", 4, "lo"))  # which has an IPv4 address too
     rows = (f"{at}{n:030x} 02 40 {20 * (at == 'fe'):02} 80 {name}\n" for at, n, name in table)
     (tmp_path / "table").write_text("".join(rows))
-    monkeypatch.setattr(addresses, "IPV6_ADDRESSES", tmp_path / "table")
-    assert addresses.interface_of(host) == expected
+    monkeypatch.setattr(interfaces, "IPV6_ADDRESSES", tmp_path / "table")
+    assert interfaces.interface_of(host) == expected
+
+
+def test_nccls_own_file_is_read_like_its_environment(monkeypatch, tmp_path) -> None:
+    (tmp_path / "nccl.conf").write_text("# a remark\nNCCL_NVLS_ENABLE=1\n\nNCCL_IB_HCA==mlx5_0\n")
+    monkeypatch.setattr(interfaces, "NCCL_FILES", ())
+    monkeypatch.setenv("NCCL_CONF_FILE", str(tmp_path / "nccl.conf"))
+    assert interfaces.nccl_file_variables() == {"NCCL_NVLS_ENABLE": "1", "NCCL_IB_HCA": "=mlx5_0"}
