@@ -1,0 +1,143 @@
+"""``distroml.steps`` runs under ``distroml-run`` on hollow GPUs, and resumes from memory after each fault."""
+
+import pytest
+
+from tests.hollow.runs import FAULT_STEP, ONE_HOST, UNDISTURBED, matrix
+from tests.launcher.launches import until
+from tests.launcher.ranks.test_terminal import ready_standbys
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+STEPS = 6
+SCRIPT = f"""
+    import contextlib
+
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    import distroml
+
+    layout, device = sys.argv[1], torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    if layout != "without-set-device":
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl", timeout=TIMEOUT)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8)).to(device)
+    if layout in ("fsdp2", "hsdp"):
+        shape, names = ((2,), ("shard",)) if layout == "fsdp2" else ((2, 1), ("replicate", "shard"))
+        mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
+        for module in (*model, model):
+            fully_shard(module, mesh=mesh)
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model, device_ids=[device])
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    optimizer.param_groups[0]["lr"] = torch.tensor(0.1).to(device)
+
+    @contextlib.contextmanager
+    def on_device():
+        with torch.cuda.device(device):  # or torch itself would open GPU 0
+            yield
+
+    @on_device()
+    def train():
+        optimizer.zero_grad(set_to_none=False)
+        loss = model(torch.rand(4, 8, device=device)).square().mean()
+        loss.backward()
+        optimizer.step()
+        loss.item()
+        return loss.detach()
+
+    def local(tensor):
+        return getattr(tensor, "_local_tensor", tensor).detach()
+
+    def addresses():
+        tensors = [optimizer.param_groups[0]["lr"]]
+        for weight in model.parameters():
+            tensors += [weight, weight.grad, *optimizer.state[weight].values()]
+        return repr([local(one).data_ptr() for one in tensors])
+
+    losses = [train(), train()]  # the warm-up of a CUDA graph
+    os.environ["CAPTURED"] = addresses()  # not a variable, which a snapshot would restore
+    # Kernels compute nothing, but copies do. These two small tensors stand for the values of the state.
+    marked = [weight := next(model.parameters()), optimizer.state[weight]["exp_avg"]]
+    generator = torch.cuda.default_generators[device.index]
+    offsets = [generator.get_offset()]
+    for step in distroml.steps({STEPS}, every=1, model=model, optimizer=optimizer):
+        begin_step(step)
+        assert addresses() == os.environ["CAPTURED"]
+        assert generator.get_offset() == offsets[-1]
+        assert [loss.device for loss in losses] == [device] * (2 + step)
+        assert not step or [local(one).cpu().unique().item() for one in marked] == [mark] * 2
+        losses.append(train())
+        mark = float(10 * step + rank * (layout == "fsdp2"))
+        for one in marked:
+            local(one).copy_(torch.full(local(one).shape, mark))
+        offsets.append(generator.get_offset())
+    dist.destroy_process_group()
+"""
+# After an error torch's watchdog sleeps four times this long, a minute by default, before it ends the process.
+SHORT_DUMP = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
+
+
+def check_resumes(run):
+    run.disturb()
+    run.ends()
+    assert "takes no snapshots" not in run.err, run.err
+    first, *later = run.steps(0)
+    if run.fault == UNDISTURBED:
+        assert (first, later) == (list(range(STEPS)), [])
+        return
+    # The last snapshot may still be on its way to the other host.
+    resumed = [[list(range(step, STEPS))] for step in (FAULT_STEP - 1, FAULT_STEP)]
+    assert first[-1] == FAULT_STEP, run.err
+    assert later in (resumed if run.can_continue else [[]]), run.err
+
+
+@matrix
+@pytest.mark.parametrize("layout", ["ddp", "fsdp2", "hsdp"])
+@pytest.mark.integration("fsdp2-two-hosts-lost-gpu")
+def test_a_loop_resumes_from_memory(start, layout, hosts, fault):
+    check_resumes(start(f"script.py {layout}", SCRIPT, hosts, fault, env=SHORT_DUMP))
+
+
+def test_a_script_that_never_sets_its_device_stays_on_its_own_gpu(start):
+    line = "script.py without-set-device"
+    check_resumes(start(line, SCRIPT, ONE_HOST, "dead-peer", env=SHORT_DUMP))
+
+
+LATE_IMPORTS = """
+    import torch
+    import torch.distributed as dist
+
+    torch.cuda.set_device(rank)
+    dist.init_process_group("nccl", timeout=TIMEOUT)
+    import allocating, asking
+
+    assert (allocating.table.device.index, asking.rank) == (rank, rank)
+    torch.compile(lambda x: x + dist.is_initialized(), backend="eager", fullgraph=True)(torch.ones(1))
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+    for step in range(5):
+        begin_step(step)
+        dist.all_reduce(allocating.table)
+        allocating.table.cpu()
+        optimizer.step()
+    dist.destroy_process_group()
+"""
+
+
+def test_a_standby_process_preloads_nothing_that_depends_on_its_gpu_or_rank(start, tmp_path):
+    site = tmp_path / "site-packages"
+    site.mkdir()
+    (site / "allocating.py").write_text("import torch; table = torch.zeros(4, device='cuda')")
+    (site / "asking.py").write_text(
+        "import torch.distributed as dist; rank = dist.get_rank() if dist.is_initialized() else 0"
+    )
+    variables = SHORT_DUMP | {"PYTHONPATH": str(site)}
+    run = start("script.py", LATE_IMPORTS, ONE_HOST, "dead-peer", env=variables)
+    run.reaches_fault_step()
+    with run.launchers[0].client() as client:
+        until(lambda: len(ready_standbys(client)) == 2)
+    run.disturb()
+    run.ends()
+    assert "cold start" not in run.err
+    assert [len(steps) for steps in run.steps(1)] == [FAULT_STEP + 1, 5]
