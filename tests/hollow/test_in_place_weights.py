@@ -5,7 +5,8 @@ import json
 import pytest
 
 from distroml.runtime.script.in_place.recovery.holdings import OVER_GLOO
-from tests.hollow.runs import FAULT_STEP, TWO_HOSTS
+from tests.hollow.runs import FAULT_STEP, ONE_HOST, TWO_HOSTS
+from tests.hollow.test_in_place import ALL_STEPS, LIGHTNING, LINE, TRAINER
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -61,7 +62,7 @@ SCRIPT = f"""
 
 @pytest.mark.integration
 def test_weights_and_state_stay_off_tcp(start):
-    run = start("--in-place script.py", SCRIPT, TWO_HOSTS, "dead-peer")
+    run = start(LINE, SCRIPT, TWO_HOSTS, "dead-peer")
     run.disturb()
     run.ends()
     assert run.steps(0) == [list(range(STEPS))], run.err
@@ -83,3 +84,16 @@ def test_weights_and_state_stay_off_tcp(start):
     later_sums_bytes = (STEPS - FAULT_STEP) * TRAINED_BYTES // 2
     state_bytes = 3 * TRAINED_BYTES + FROZEN_BYTES  # with Adam's two moments
     assert through_nccl(newcomer, "recv") > state_bytes + later_sums_bytes
+
+
+@pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["trainer", "lightning"])
+def test_a_frameworks_setup_needs_no_state_before_it_has_chosen_its_gpu(start, script):
+    large = script.replace("Linear(8, 8)", f"Linear(8, {MIB // 8})")
+    run = start(LINE, large, ONE_HOST, "dead-peer")
+    run.disturb()
+    run.ends()
+    assert run.steps(0) == [ALL_STEPS], run.err
+    received = [call for call in run.network.calls("recv") if call.rank == 1]
+    new = [call.bytes for call in received if call.pid == received[-1].pid]
+    assert sum(new) > 3 * 4 * MIB + (len(ALL_STEPS) - FAULT_STEP) * 3 * MIB
+    assert OVER_GLOO not in run.out + run.err

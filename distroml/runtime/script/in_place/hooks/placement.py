@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,7 +21,7 @@ MAX_HOST_BYTES = 2**20
 """The result size up to which a collective stays on the host, where it needs no confirmation and no connected GPUs."""
 
 
-def on_gpu(group: WaitingGroup, tensors: list[Tensor], copies: int = 1) -> Tensor | None:
+def on_gpu(group: WaitingGroup, tensors: Sequence[Tensor], copies: int = 1) -> Tensor | None:
     """Return a collective's tensor, flat and on its GPU, or None if it should pass through host memory.
 
     Args:
