@@ -6,7 +6,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.hollow.runs import FAULT_STEP, ONE_HOST, TWO_HOSTS, UNDISTURBED, matrix
+from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, TWO_HOSTS, UNDISTURBED, matrix
 from tests.launcher.launches import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -86,7 +86,9 @@ EAGER_MONITOR = {"TORCH_NCCL_COORD_CHECK_MILSEC": "10"}
 
 
 def recovers(start, script, hosts, fault):
-    run = start(LINE, script, hosts, fault, env=EAGER_MONITOR if fault == "dead-link" else {})
+    is_hopeless = hosts == ONE_HOST and fault in BROKEN_GPU  # further restarts would only take time
+    line = f"--max-restarts 1 {LINE}" if is_hopeless else LINE
+    run = start(line, script, hosts, fault, env=EAGER_MONITOR if fault == "dead-link" else {})
     run.disturb()
     run.ends()
     assert "does not recover in place" not in run.err

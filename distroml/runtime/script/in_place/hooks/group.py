@@ -110,7 +110,8 @@ class WaitingGroup(c10d.ProcessGroup):
         self.names = str(backend), name, description
         if plain is not None:
             # A group holds one backend of each kind, and the last one here becomes its default.
-            for device in sorted(torch_compat.devices_of(plain), key=lambda one: one.type != "cpu"):
+            devices = torch_compat.devices_of(plain)
+            for device in sorted(devices, key=lambda device: device.type != "cpu"):
                 native = torch_compat.backend_of(plain, device)
                 kind = c10d.Backend.backend_type_map.get(native.name(), self.BackendType.CUSTOM)
                 torch_compat.set_backend(self, device, kind, native)
