@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.hollow.runs import FAULT_STEP, ONE_HOST, UNDISTURBED, matrix
+from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, UNDISTURBED, matrix
 from tests.launcher.launches import until
 from tests.launcher.ranks.test_terminal import ready_standbys
 
@@ -97,7 +97,9 @@ def check_resumes(run):
 @pytest.mark.parametrize("layout", ["ddp", "fsdp2", "hsdp"])
 @pytest.mark.integration("fsdp2-two-hosts-lost-gpu")
 def test_a_loop_resumes_from_memory(start, layout, hosts, fault):
-    check_resumes(start(f"script.py {layout}", SCRIPT, hosts, fault, env=SHORT_DUMP))
+    is_hopeless = hosts == ONE_HOST and fault in BROKEN_GPU  # further restarts would only take time
+    line = "--max-restarts 1 " * is_hopeless + f"script.py {layout}"
+    check_resumes(start(line, SCRIPT, hosts, fault, env=SHORT_DUMP))
 
 
 def test_a_script_that_never_sets_its_device_stays_on_its_own_gpu(start):

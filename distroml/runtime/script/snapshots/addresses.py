@@ -109,7 +109,7 @@ class Targets:
         self.unshared = {
             place: tensor for place, tensor in tensors.items() if places[_span_of(tensor)] == 1
         }
-        """Those that have one place. Write into them directly, since a device has no room for two states."""
+        """The targets with one place. Write into them directly, since a device has no room for two states."""
 
     def put_back(self, roots: dict[Any, Any]) -> None:
         """Copy each tensor that was loaded into ``roots`` to the target of its place, and put that there instead.
@@ -191,7 +191,8 @@ def layout_of(tensor: Tensor, strides: Sequence[int] | None = None) -> object:
 class _Gradients(members.Scope):
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
-        dict.update(self, enumerate(parameter.grad for parameter in parameters))  # type: ignore[arg-type]
+        gradients: dict[Any, Any] = dict(enumerate(parameter.grad for parameter in parameters))
+        super().__init__(gradients)
 
     def __setitem__(self, index: Any, gradient: Tensor) -> None:
         self._parameters[index].grad = gradient
