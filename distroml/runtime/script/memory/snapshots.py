@@ -47,13 +47,17 @@ class TooLittleMemory(DistroMLError):
         )
 
 
-class _Draft(NamedTuple):
-    """A snapshot whose digests are under way. It does not keep the script's tensors from being freed."""
+class Draft(NamedTuple):
+    """A rank's state whose digests are under way."""
 
     step: int
+    tensors: list[Tensor]
+    """The tensor in each slot. Large tensors come first, so that small ones shift no slot."""
     order: list[int]
-    """The index among the captured tensors of each slot. Large tensors come first, so small ones shift no slot."""
+    """The index of each among the captured tensors."""
     sizes: list[int]
+    weights: list[int]
+    """The sizes of the parameters."""
     frozen: Collection[int]
     outline: Callable[[Sequence[Digest]], bytearray]
 
@@ -128,6 +132,7 @@ class Snapshots:
         arena.retain(label)
         self._label = label
         if label is not None:
+            self._serial = label.serial  # an earlier script of this generation may have taken it
             peers.team.barrier()  # their indexes stay as they are until the ranks have negotiated
             homes = self._homes()
             outgoing = {
@@ -146,8 +151,19 @@ class Snapshots:
         outline = next(piece.outlines[rank] for piece in pieces if rank in piece.outlines)
         return outline, lambda digest: homes[digest].view(digest)
 
-    def take(self, step: int, captured: Captured | None) -> bool:
-        """Store this rank's state as the memory snapshot of ``step``, and send it to other nodes in the background.
+    def draft(self, step: int, captured: Captured) -> Draft:
+        """Start the digests of this rank's state after ``step``. This involves no other rank, and may fail on this one."""
+        self.wait()
+        given = captured.tensors
+        order = sorted(range(len(given)), key=lambda index: given[index].nbytes < ROW_BYTES)
+        tensors = [given[index] for index in order]
+        self.copies.begin(tensors)
+        sizes = [tensor.nbytes for tensor in tensors]
+        weights = [tensor.nbytes for tensor in given[: captured.parameter_count]]
+        return Draft(step, tensors, order, sizes, weights, captured.frozen, captured.outline)
+
+    def take(self, draft: Draft | None) -> bool:
+        """Store a draft as a memory snapshot, and send it to other nodes in the background.
 
         Return whether it was taken. If any rank passes None, it is not, and the previous one stays.
 
@@ -155,47 +171,42 @@ class Snapshots:
             TooLittleMemory: a node has too little free memory. Nothing was copied, and the previous snapshot stays.
         """
         self.wait()
-        given = captured.tensors if captured else []
-        order = sorted(range(len(given)), key=lambda index: given[index].nbytes < ROW_BYTES)
-        tensors = [given[index] for index in order]
-        sizes = [tensor.nbytes for tensor in tensors]
+        tensors, sizes = (draft.tensors, draft.sizes) if draft else ([], [])
         large = [tensor for tensor in tensors if tensor.nbytes >= ROW_BYTES]
         layout = [(tensor.nbytes, tensor.device) for tensor in large]
-        weights = [tensor.nbytes for tensor in given[: captured.parameter_count if captured else 0]]
-        is_routine = layout == self._layout and self._is_routine(tensors)
+        is_paired = draft is not None and draft.weights == self._paired_for
+        is_routine = is_paired and layout == self._layout and self._is_routine(tensors)
         self._allow_for(sum(sizes))
         is_refused, needs_buddies, needs_digests, most_bytes = self._peers.agree(
-            (captured is None, weights != self._paired_for, not is_routine, sum(sizes)), _largest
+            (draft is None, not is_paired, not is_routine, sum(sizes)), _largest
         )
         self._allow_for(most_bytes)
-        if captured is None or is_refused:
+        if draft is None or is_refused:
             return False
-        draft = _Draft(step, order, sizes, captured.frozen, captured.outline)
         self._serial += 1
         if layout != self._layout:
             self._usual = None
             self.copies.forget()
-        self.copies.begin(tensors)
-        if needs_digests or needs_buddies:
+        if needs_digests:
             self.copies.digests.wait()
             digests = self.copies.digests.result()
             if needs_buddies:
-                self._choose_buddies(_unsorted(digests, order)[: len(weights)])
-                self._paired_for = weights
+                self._choose_buddies(draft, digests)
             plan = self._plan(draft, digests, copied=None)
             assert plan is not None
             slots = {*plan.slots.values(), *(self._usual or ())}
             self.copies.start(tensors, self._reserve(slots, sizes), may_be_late=False)
-            if layout == self._layout and self.copies.uses_devices:
+            if not self.copies.uses_devices:
+                self._store(plan)  # a script that fails in its next step finds it
+            elif layout == self._layout:
                 self._usual = slots
                 self.copies.try_out(large, digests)
             self._layout = layout
-            if not self.copies.uses_devices:
-                self._store(plan)  # a script that fails in its next step finds it
             finish = partial(self._finish, plan)
         else:
             self.copies.start(tensors, self._reserve(self._usual or (), sizes), may_be_late=True)
-            finish = partial(self._finish_routine, draft)
+            # Without the tensors, or gradients that the script drops would keep their memory.
+            finish = partial(self._finish_routine, draft._replace(tensors=[]))
         self.follows_failure, self._has_failed = self._has_failed, False
         self._mirroring = self._thread.submit(self._in_background, finish)
         return True
@@ -219,11 +230,13 @@ class Snapshots:
             return False
         return not self._arena.growth_bytes(tensors[slot].nbytes for slot in self._usual)
 
-    def _choose_buddies(self, weights: Sequence[Digest]) -> None:
+    def _choose_buddies(self, draft: Draft, digests: Sequence[Digest]) -> None:
+        weights = _unsorted(digests, draft.order)[: len(draft.weights)]
         fingerprint = digest_of(len(weights), memoryview(b"".join(weights)))
         self._pairing = self._peers.ask(fingerprint, partial(plans.pair, self._seat))
+        self._paired_for = draft.weights
 
-    def _plan(self, draft: _Draft, digests: list[Digest], copied: set[int] | None) -> _Plan | None:
+    def _plan(self, draft: Draft, digests: list[Digest], copied: set[int] | None) -> _Plan | None:
         """Settle with the other ranks who stores what. Return None if a blob that is needed was not ``copied``.
 
         Args:
@@ -300,7 +313,7 @@ class Snapshots:
         if not self._has_failed:
             self.sending_s = time.monotonic() - began_s
 
-    def _finish_routine(self, draft: _Draft) -> None:
+    def _finish_routine(self, draft: Draft) -> None:
         digests, plan = self.copies.digests.result(), None
         # The next snapshot reports a shortage, if it lasts.
         with suppress(TooLittleMemory):

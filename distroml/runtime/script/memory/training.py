@@ -125,7 +125,9 @@ class Training:
 
     def connect(self, name: str) -> Peers:
         """Return another group of all ranks, for use within ``unless_late``."""
-        return Peers(self._snapshots.network, name)
+        peers = Peers(self._snapshots.network, name)
+        peers.barrier()  # it makes the connections, through which a rank learns that another has given up
+        return peers
 
     @contextmanager
     def unless_late(self) -> Iterator[None]:
@@ -289,16 +291,14 @@ class Training:
 
     def _take(self, position: object) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
-        captured, problem = None, ""
+        draft, problem = None, ""
         try:
-            captured = self._state.capture(position)
+            draft = self._snapshots.draft(self._step, self._state.capture(position))
         except Exception as error:  # the script's own state_dict may raise anything
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
-            is_taken = self._snapshots.take(
-                self._step, None if log.is_at_risk(_SOURCE) else captured
-            )
+            is_taken = self._snapshots.take(None if log.is_at_risk(_SOURCE) else draft)
         except TooLittleMemory as error:
             if not self._retry_steps:  # once, although the figures change
                 report(f"{error}; free memory, or spread the job over more nodes")

@@ -32,17 +32,22 @@ class Script:
         self.habit, self.model = habit, nn.Sequential(*layers).to("standin")
         self.model[0].requires_grad_(False)
         self.average = self.model[3].weight.detach().clone()
+        self.logged = torch.zeros(1, pin_memory=habit == "logs")
         trained = [one for one in self.model.parameters() if one.requires_grad]
         self.optimizers = [torch.optim.Adam(trained[:2]), torch.optim.Adam(trained[2:])]
 
     def state_dict(self):
-        return {"average": self.average}
+        return {"average": self.average, "logged": self.logged}
 
     def load_state_dict(self, state):
         self.average.copy_(state["average"])
+        self.logged.copy_(state["logged"])
 
     def step(self, number):
         weight = self.model[3].weight.data
+        if self.habit == "logs":
+            torch.standin.current_stream().synchronize()
+            self.average.add_(self.logged.item())
         if self.habit == "by-hand":
             weight.mul_(0.99)
             self.average.lerp_(weight, 0.1)
@@ -54,6 +59,8 @@ class Script:
             for optimizer in self.optimizers:
                 optimizer.step()
         self.average.lerp_(weight, 0.1)
+        if self.habit == "logs":
+            self.logged.copy_(weight[0, :1], non_blocking=True)
         if self.habit == "thaws" and number >= UNUSUAL_STEP:
             self.model[0].weight.data.mul_(0.9)
 

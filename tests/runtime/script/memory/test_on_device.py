@@ -9,7 +9,15 @@ from tests.standin.running import run_on
 
 pytestmark = pytest.mark.integration
 
-LATE = {"plain": 10, "by-hand": 8, "no-optimizer": 0, "thaws": 10, "races": 10, "cannot-pin": 0}
+LATE = {
+    "plain": 10,
+    "by-hand": 8,
+    "no-optimizer": 0,
+    "thaws": 10,
+    "races": 10,
+    "logs": 9,
+    "cannot-pin": 0,
+}
 """The number of tensors whose copy may last until the update: three weights with two moments each, and their average."""
 
 
@@ -24,7 +32,7 @@ def test_a_restart_ends_with_the_undisturbed_bits(printed, habit):
     assert outcome["same"]
     assert outcome["resumed"] == (7 if habit in ("thaws", "races") else 9)
     assert outcome["late"] == [0, 0, *[LATE[habit]] * 3]
-    assert any(outcome["waits"][2:]) == (habit == "cannot-pin")
+    assert any(outcome["waits"][2:]) == (habit in ("logs", "cannot-pin"))
 
 
 def test_memory_that_cannot_be_pinned_is_reported_once_by_each_start(printed):

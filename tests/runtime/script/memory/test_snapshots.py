@@ -44,7 +44,8 @@ class Job:
         def take(rank, state):
             tensors = [*map(tensor_of, state)]
             still = {at for at, name in enumerate(state) if name in frozen}
-            rank.take(step, Captured(tensors, 1, still, lambda all: bytearray(pickle.dumps(all))))
+            captured = Captured(tensors, 1, still, lambda digests: bytearray(pickle.dumps(digests)))
+            rank.take(rank.draft(step, captured))
             rank.wait()
 
         on_each(take, self.ranks, states)
@@ -106,7 +107,7 @@ def test_what_is_unchanged_or_on_the_other_node_anyway_is_not_sent(job, monkeypa
     sent, move = [], Peers.move
 
     def counted(peers, sends, receives):
-        sent.extend(chr(one[0]) for all in sends.values() for one in all if len(one) == LARGE)
+        sent.extend(chr(one[0]) for blobs in sends.values() for one in blobs if len(one) == LARGE)
         move(peers, sends, receives)
 
     monkeypatch.setattr(Peers, "move", counted)
@@ -165,3 +166,20 @@ def test_steps_go_on_while_a_snapshot_is_being_sent(job, monkeypatch):
         arrives.set()
     on_each(lambda training: training.after(11, is_due=True) or training.end(), trainings)
     assert job.start([2, 1]) == {11}
+
+
+def test_a_tensor_that_one_rank_cannot_read_fails_no_rank(job):
+    trainings = on_each(Training, *job.places([0, 1]), [1, 1])
+
+    def train(training):
+        model = torch.nn.Linear(4, 1)
+        training.recover()
+        training.protect({"model": model}, {}, torch.nn.Identity())
+        training.after(training.resume(0) + 1)
+        if training.seat.rank == 1:
+            model.register_buffer("lazily_conjugated", torch.ones(2, dtype=torch.cfloat).conj())
+        training.after(2)
+        training.end()
+
+    on_each(train, trainings)
+    assert job.start([0, 1]) == {1}

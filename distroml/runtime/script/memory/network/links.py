@@ -146,6 +146,8 @@ class Links:
         while self._broken is None and self._strangers.acquire():
             try:
                 _start(self._admit, listener.accept()[0])
+            except ConnectionError:  # the caller has hung up already
+                self._strangers.release()
             except OSError as error:
                 self.abort(f"memory snapshots cannot accept a connection: {error}")
 

@@ -75,6 +75,7 @@ class Copies:
         if self._trial is not None and (unchanged := self._trial.unchanged()) is not None:
             self._late, self._trial = unchanged, None
         self._streams.add(tensors)
+        self._streams.before_reading(tensors)
         self._began = self._streams.mark()
         self.digests.start(tensors)
 
@@ -92,6 +93,7 @@ class Copies:
         self, tensors: Sequence[Tensor], extents: Mapping[int, Tensor], *, may_be_late: bool
     ) -> None:
         """Copy the tensors of some slots into their ``extents``: those on the host now, and the others in a while."""
+        pinned_end = self._pinning.end
         pinned = {
             slot
             for slot, extent in extents.items()
@@ -108,13 +110,20 @@ class Copies:
                 copy(slot)
             early = self._streams.mark()
         queue_behind(early)
-        self._stalls.append((self._began, self._streams.mark()))
+        if self._pinning.end == pinned_end:  # pinning takes long, and does not recur
+            self._stalls.append((self._began, self._streams.mark()))
         with self._streams.current():
             for slot in self._checked:
                 copy(slot)
                 tensors[slot].record_stream(self._streams.by_device[tensors[slot].device])
-            self._checks.start([tensors[slot] for slot in self._checked])
+            try:
+                self._checks.start([tensors[slot] for slot in self._checked])
+            except torch.OutOfMemoryError:
+                self._checked = []
+                self._checks.start([])
             self._done, self._is_awaited = self._streams.mark(), not late
+        if not self._checked:
+            self.join()
 
     def wait(self, check: Callable[[], None]) -> None:
         """Wait until the copies and the digests have arrived, and call ``check`` meanwhile."""
@@ -142,7 +151,10 @@ class Copies:
             return
         self.join()
         if self._trial is not None:
-            self._trial.compare()
+            try:
+                self._trial.compare()
+            except torch.OutOfMemoryError:
+                self._late, self._trial = set(), None
 
     def join(self) -> None:
         """Make the script's streams wait for the late copies, unless they already do."""

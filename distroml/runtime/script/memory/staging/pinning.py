@@ -22,14 +22,15 @@ class Pinning:
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self._ranges: list[tuple[torch.device, int]] = []
-        self._end = 0
+        self.end = 0
+        """The address at which the pinned part ends."""
         self._has_failed = False
 
     def covers(self, extent: Tensor, device: torch.device) -> bool:
         """Pin the arena as far as it is allocated if ``extent`` is not pinned yet, and return whether it is now."""
-        if extent.data_ptr() >= self._end and not self._has_failed:
+        if extent.data_ptr() >= self.end and not self._has_failed:
             pages = self._arena.seal()  # a copy must not span two registered ranges
-            begin, end = max(self._end, pages.data_ptr()), pages.data_ptr() + len(pages)
+            begin, end = max(self.end, pages.data_ptr()), pages.data_ptr() + len(pages)
             problem = _call(device, lambda api: api.cudaHostRegister(begin, end - begin, PORTABLE))
             if problem:
                 self._has_failed = True
@@ -39,15 +40,15 @@ class Pinning:
                 )
             else:
                 self._ranges.append((device, begin))
-                self._end = end
-        return extent.data_ptr() < self._end
+                self.end = end
+        return extent.data_ptr() < self.end
 
     def release(self) -> None:
         """Unpin all pages. Freed while pinned, they would stay in use, and the device would go on writing to them."""
         while self._ranges:
             device, begin = self._ranges.pop()
             _call(device, lambda api: api.cudaHostUnregister(begin))  # noqa: B023
-        self._end = 0
+        self.end = 0
 
 
 def _call(device: torch.device, call: Callable[[Any], Any]) -> str:

@@ -34,6 +34,19 @@ class SideStreams:
             if device not in self.by_device:
                 self.by_device[device] = torch.get_device_module(device).Stream(device)
 
+    def before_reading(self, tensors: Iterable[Tensor]) -> None:
+        """Make it safe to read the script's tensors: those on a device in its current stream, and the others now."""
+        streams = {device: _current_stream(device) for device in self.by_device}
+        is_written = False
+        for tensor in tensors if streams else ():
+            if tensor.device in streams:
+                # The allocator would otherwise give memory of another stream away as soon as the script frees it.
+                tensor.record_stream(streams[tensor.device])
+            else:  # a device may still be copying into it
+                is_written |= tensor.is_pinned()
+        for stream in streams.values() if is_written else ():
+            stream.synchronize()
+
     @contextmanager
     def current(self) -> Iterator[None]:
         """Queue the block's work on the side streams, after all that the script has queued."""
