@@ -85,11 +85,11 @@ class Custody:
 
     def input_of(self, rank: int, top: int, number: int) -> Input | None:
         record = self._records.get(rank)
-        return record and record.inputs.get(top, {}).get(number)
+        return None if record is None else record.inputs.get(top, {}).get(number)
 
     def logs_of(self, rank: int, top: int) -> Replicated | None:
         record = self._records.get(rank)
-        return record and record.logs.get(top)
+        return None if record is None else record.logs.get(top)
 
     def note_of(self, rank: int, top: int) -> Note | None:
         """Return the note that ``rank`` sent for step boundary ``top``, with whole logs in place of their changes."""
