@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 SIZE, STEPS = 9, 5 + KILLS
 HOSTS = [rank // 3 for rank in range(SIZE)]
 HOLDERS = spread_holders(HOSTS, ())[4]
-"""Of rank 4, in the first generation."""
+"""The holders of rank 4 in the first generation."""
 
 
 class Job(Ranks):
