@@ -15,7 +15,7 @@ from msgspec import Struct
 
 COST_SHARE: Final = 0.03
 """The share of the run time that snapshots may take, unless the script sets their interval."""
-_ROUND_INTERVALS: Final = tuple(
+_ROUND_INTERVALS: Final[tuple[int, ...]] = tuple(
     digit * 10**power for power in range(7) for digit in (1, 2, 3, 5, 7)
 )
 
@@ -113,8 +113,8 @@ def pair(seat: Seat, fingerprints: Sequence[Hashable]) -> list[Pairing]:
         for index, rank in enumerate(ring if len(groups) > 1 else ()):
             if fingerprints[buddies[rank]] != fingerprints[rank]:
                 # The largest domain comes first, and may have more ranks than all others.
-                ahead = shift + index % (len(ring) - shift) if index < shift else index - shift
-                buddies[rank] = ring[ahead]
+                ahead = shift + (index % (len(ring) - shift) if index < shift else index)
+                buddies[rank] = ring[ahead % len(ring)]
     pairings = [Pairing([], []) for _ in buddies]
     for rank, buddy in enumerate(buddies):
         if domains[buddy] != domains[rank]:

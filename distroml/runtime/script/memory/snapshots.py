@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -387,7 +387,8 @@ def _unsorted(digests: Sequence[Digest], order: Sequence[int]) -> list[Digest]:
     return [digest for _, digest in sorted(zip(order, digests, strict=True))]
 
 
-def _largest(values: list[tuple[int, ...]]) -> tuple[int, ...]:
+def _largest(values: list[Any]) -> Any:
+    """Return the maximum of each place in some tuples."""
     return tuple(map(max, zip(*values, strict=True)))
 
 

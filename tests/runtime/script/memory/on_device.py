@@ -21,8 +21,17 @@ from distroml.runtime.script.memory.training import Training
 from tests.runtime.script.memory.ranks import seats
 
 WIDTH = 2048
-STEPS, UNUSUAL_STEP, LOST_AFTER = 14, 9, 10
+STEPS, CAPTURED_STEP, UNUSUAL_STEP, LOST_AFTER = 14, 6, 9, 10
 """Snapshots follow the odd steps, and from step 5 on they are routine."""
+
+
+class Graph:
+    """Stands for ``CUDAGraph``, as far as a snapshot sees it."""
+
+    is_capturing = False
+
+    def capture_begin(self):
+        Graph.is_capturing = True
 
 
 class Script:
@@ -51,6 +60,8 @@ class Script:
         if self.habit == "by-hand":
             weight.mul_(0.99)
             self.average.lerp_(weight, 0.1)
+        if self.habit == "captures" and number == CAPTURED_STEP:
+            Graph().capture_begin()
         self.model.zero_grad(set_to_none=self.habit != "by-hand")
         self.model(torch.randn(3, 4, device="standin")).square().mean().backward()
         if self.habit == "no-optimizer":
@@ -58,6 +69,9 @@ class Script:
         else:
             for optimizer in self.optimizers:
                 optimizer.step()
+        for optimizer in self.optimizers if Graph.is_capturing else ():
+            optimizer._optimizer_step_pre_hooks.clear()  # a replay calls none
+        Graph.is_capturing = False
         self.average.lerp_(weight, 0.1)
         if self.habit == "logs":
             self.logged.copy_(weight[0, :1], non_blocking=True)
@@ -122,6 +136,8 @@ def outcome(habit, directory):
 
 def main():
     outcomes = {}
+    torch.standin.STANDINGraph = Graph
+    torch.standin.is_current_stream_capturing = lambda: Graph.is_capturing
     for habit in sys.argv[1:]:
         os.environ["STANDIN_CANNOT_PIN"] = "1" * (habit == "cannot-pin")
         with tempfile.TemporaryDirectory() as directory:

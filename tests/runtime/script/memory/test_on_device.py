@@ -15,6 +15,7 @@ LATE = {
     "no-optimizer": 0,
     "thaws": 10,
     "races": 10,
+    "captures": 10,
     "logs": 9,
     "cannot-pin": 0,
 }
@@ -31,7 +32,8 @@ def test_a_restart_ends_with_the_undisturbed_bits(printed, habit):
     outcome = json.loads(printed.splitlines()[-1])[habit]
     assert outcome["same"]
     assert outcome["resumed"] == (7 if habit in ("thaws", "races") else 9)
-    assert outcome["late"] == [0, 0, *[LATE[habit]] * 3]
+    later = 0 if habit == "captures" else LATE[habit]
+    assert outcome["late"] == [0, 0, LATE[habit], later, later]
     assert any(outcome["waits"][2:]) == (habit in ("logs", "cannot-pin"))
 
 

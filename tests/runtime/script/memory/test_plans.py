@@ -35,7 +35,7 @@ def test_a_node_fetches_only_what_it_lacks_and_that_once():
     [
         pytest.param([0, 1, 2, 3], "abcd", [1, 2, 3, 0], id="shards"),
         pytest.param([0, 1, 2, 3], "aaaa", [1, 2, 3, 0], id="replicas"),
-        pytest.param([0, 1, 2, 3], "abab", [2, 3, 0, 1], id="replicas of shards"),
+        pytest.param([*range(6)], "ababab", [2, 3, 4, 5, 0, 1], id="replicas of shards"),
         pytest.param([0, 0, 1, 1], "aabb", [2, 3, 0, 1], id="replicas within one rack"),
         pytest.param([0, 0, 0, 1, 2], "aaaba", [4, 4, 4, 4, 0], id="most replicas in one rack"),
         pytest.param([0, 0], "ab", [], id="one node"),

@@ -76,7 +76,7 @@ class Network:
                 host.strip("[]"), int(port), timeout=PATIENCE, wait_for_workers=False
             )
             if peers.children:
-                store.set(own, pickle.dumps(links.card))  # type: ignore[arg-type]
+                store.set(own, pickle.dumps(links.card))
             if peers.parent is not None:
                 with self.in_time():
                     pause_s = MAX_POLL_S / 32

@@ -84,7 +84,7 @@ def digests_now(tensors: Sequence[Tensor]) -> list[Digest]:
 
 def _summary_bytes(size: int) -> int:
     rows, rest = divmod(size, ROW_BYTES)
-    return ROW_BYTES + WORD_BYTES * rows + rest if rows else max(1, rest)
+    return int(ROW_BYTES + WORD_BYTES * rows + rest if rows else max(1, rest))
 
 
 def _summarize(tensor: Tensor, summary: Tensor) -> None:

@@ -41,7 +41,7 @@ class Pinning:
             else:
                 self._ranges.append((device, begin))
                 self.end = end
-        return extent.data_ptr() < self.end
+        return bool(extent.data_ptr() < self.end)
 
     def release(self) -> None:
         """Unpin all pages. Freed while pinned, they would stay in use, and the device would go on writing to them."""
