@@ -58,7 +58,7 @@ class Piece(NamedTuple):
 
     sizes: dict[Digest, int]
     outlines: dict[int, Digest]
-    """Those of the blobs that describe a rank's state, by rank."""
+    """The blobs among them that describe a rank's state, by rank."""
     frozen: set[Digest]
 
 
