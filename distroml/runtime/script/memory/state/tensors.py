@@ -32,8 +32,8 @@ from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
 
 _Find = Callable[[Digest], Tensor]
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Captured(NamedTuple):
@@ -75,10 +75,10 @@ def position_in(outline: Digest, find: _Find) -> Any:
 
 
 def _on_own_device(
-    method: Callable[Concatenate[State, _P], _T],
-) -> Callable[Concatenate[State, _P], _T]:
-    def run(state: State, /, *arguments: _P.args, **named: _P.kwargs) -> _T:
-        with state._device.entered():
+    method: Callable[Concatenate[State, P], T],
+) -> Callable[Concatenate[State, P], T]:
+    def run(state: State, /, *arguments: P.args, **named: P.kwargs) -> T:
+        with state.device.entered():
             return method(state, *arguments, **named)
 
     return run
@@ -108,8 +108,8 @@ class State:
         ]
         wrappers = [module for module in submodules if isinstance(module, DistributedDataParallel)]
         self._buckets = [Buckets(wrapper) for wrapper in wrappers]
-        self._device = OwnDevice(self._with_gradients())
-        self._randomness = Randomness(self._device.other_generators)
+        self.device = OwnDevice(self._with_gradients())
+        self._randomness = Randomness(self.device.other_generators)
         self._originals = addresses.Originals(self._roots() | self._buffers())
 
     @property
