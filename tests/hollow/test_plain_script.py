@@ -45,5 +45,6 @@ def test_a_plain_script(start, hosts, fault):
     if fault == UNDISTURBED:
         assert (first, later) == (list(range(STEPS)), [])
     else:
-        assert first[-1] == FAULT_STEP
+        # The watchdog's abort ends the collective, so the script may go on until the next one.
+        assert first[-1] in (FAULT_STEP, FAULT_STEP + 1)
         assert later == ([list(range(2, STEPS))] if run.can_continue else [])
