@@ -261,14 +261,16 @@ def _with_hosts_gpus(
         return verdict
     failed = sorted((sign for sign in evidence if sign.of_device), key=lambda sign: sign.at)
     known = faulty_hosts(job, turn.nodes)
-    gpus = host_suspects(run.generation, turn.nodes, [sign.node for sign in failed], known)
+    nodes = [sign.node for sign in failed]
+    gpus = host_suspects(run.generation, turn.nodes, nodes, known)
     if gpus:
         node = gpus[0].node
         remark = f"the GPUs of node {node} are checked"
         if not fits_without(job, turn.survey, {node, *known}):
             remark += ", and there is no spare to replace it"
         cause = replace(cause, kind=FailureKind.GPU, gpus=gpus)
-    elif node := next((sign.node for sign in failed if sign.node in known), ""):
+    # Beside a lost GPU a new process finds none at all, and may then fail with any error.
+    elif node := next((name for name in (*nodes, cause.node) if name and name in known), ""):
         remark = f"{known[node]}, and there was no spare to replace it"
     else:
         return verdict
