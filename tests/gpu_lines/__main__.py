@@ -43,6 +43,7 @@ def run_tests(names: list[str], arguments: list[str]) -> int:
     copy = FOLDER / "checkout"
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".*", "build", "node_modules"))
+    (copy / "dashboard/node_modules").symlink_to(ROOT / "dashboard/node_modules")
     for name in names:
         (copy / name).write_text(marked((ROOT / name).read_text(), name, hits_of(name)))
     # Scripts import the package from another directory, and would find the installed checkout.
