@@ -10,7 +10,7 @@ import pytest
 
 from tests.hollow import Host, Network
 from tests.hollow.building import python
-from tests.launcher.launches import OURS, TIMEOUT_S, until
+from tests.launcher.launches import OURS, until
 
 ONE_HOST, TWO_HOSTS = "one-host", "two-hosts"
 """Two ranks run on one host, or on two hosts with a third as the spare."""
@@ -25,6 +25,8 @@ UNDISTURBED = "undisturbed"
 BROKEN_GPU = ("ecc-error", "lost-gpu")
 FAULT_STEP = 3
 STALL_TIMEOUT_S = 20
+WAIT_S = 280
+"""The limit on each wait. Every start of a rank imports torch's CUDA build, and a run may need several in a row."""
 PRELUDE = f"""\
 import datetime
 SHARED = Path(os.environ["SHARED"])
@@ -58,7 +60,7 @@ class Run:
         count, gpus = (1, 2) if hosts == ONE_HOST else (3, 1)
         self.hosts = [Host(directory / f"host-{at}", gpus, self.network) for at in range(count)]
         # Only a collective that never ends may need the timeout; no other test waits that long.
-        timeout_s = STALL_TIMEOUT_S if fault == "endless-collective" else 10 * TIMEOUT_S
+        timeout_s = STALL_TIMEOUT_S if fault == "endless-collective" else 4 * WAIT_S
         common = {"SHARED": str(self.shared), "TIMEOUT_S": str(timeout_s), "OMP_NUM_THREADS": "1"}
         place = f"--nnodes {2 // gpus} --nproc-per-node {gpus} --master-addr 127.0.0.1 --master-port {port}"
         self.launchers = [
@@ -88,10 +90,7 @@ class Run:
             has_spare = len(self.launchers) == 1 or "is a spare" in self.err
             return has_spare and len(list(self.shared.glob("waits-*"))) == 2
 
-        try:
-            until(is_there)
-        except AssertionError as error:
-            raise AssertionError(self.out + self.err) from error
+        self._until(is_there)
 
     def disturb(self) -> None:
         """Inject the fault before `FAULT_STEP`, and let the ranks go on."""
@@ -114,10 +113,7 @@ class Run:
 
         No process may have opened a context on a second GPU.
         """
-        try:
-            until(lambda: all(launcher.process.poll() is not None for launcher in self.launchers))
-        except AssertionError as error:
-            raise AssertionError(self.out + self.err) from error
+        self._until(lambda: None not in [launcher.process.poll() for launcher in self.launchers])
         codes = {launcher.process.returncode for launcher in self.launchers}
         assert codes == {0 if self.can_continue else 1}, self.out + self.err
         if not self.can_continue:
@@ -135,3 +131,9 @@ class Run:
                 words = line.split()
                 steps[words[-1]].append(int(words[4]))
         return list(steps.values())
+
+    def _until(self, holds) -> None:
+        try:
+            until(holds, WAIT_S)
+        except AssertionError as error:
+            raise AssertionError(self.out + self.err) from error

@@ -27,8 +27,8 @@ def wait_for(name):
 """
 
 
-def until(find):
-    deadline_s = time.monotonic() + TIMEOUT_S
+def until(find, timeout_s=TIMEOUT_S):
+    deadline_s = time.monotonic() + timeout_s
     while not (found := find()):
         assert time.monotonic() < deadline_s, "timed out"
         time.sleep(0.05)
