@@ -89,7 +89,8 @@ def check_resumes(run):
         return
     # The last snapshot may still be on its way to the other host.
     resumed = [[list(range(step, STEPS))] for step in (FAULT_STEP - 1, FAULT_STEP)]
-    assert first[-1] == FAULT_STEP, run.err
+    # The watchdog's abort ends the collective, so the script may go on until the next one.
+    assert first[-1] in (FAULT_STEP, FAULT_STEP + 1), run.err
     assert later in (resumed if run.can_continue else [[]]), run.err
 
 
@@ -143,3 +144,14 @@ def test_a_standby_process_preloads_nothing_that_depends_on_its_gpu_or_rank(star
     run.ends()
     assert "cold start" not in run.err
     assert [len(steps) for steps in run.steps(1)] == [FAULT_STEP + 1, 5]
+
+
+def test_no_snapshot_follows_an_aborted_collective(start):
+    """An abort ends a collective with garbage. With this setting, the script surely goes on until its next one."""
+    variables = SHORT_DUMP | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
+    run = start("script.py ddp", SCRIPT, ONE_HOST, "dead-link", env=variables)
+    run.disturb()
+    run.ends()
+    first, second = run.steps(0)
+    assert first[-1] == FAULT_STEP + 1
+    assert second[0] <= FAULT_STEP, run.err

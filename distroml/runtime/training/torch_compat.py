@@ -600,6 +600,24 @@ def group_timeouts_s() -> list[float]:
     return timeouts_s
 
 
+def error_of(group: c10d.ProcessGroup, device: torch.device) -> str:
+    """Return the kind of error that the watchdog of a group's backend has seen, or an empty string."""
+    try:
+        kind: str = backend_of(group, device).get_error().name
+    except (AttributeError, RuntimeError):  # only the NCCL backend reports errors
+        return ""
+    return "" if kind == "SUCCESS" else kind
+
+
+def error_in_groups() -> str:
+    """Return the kind of error that a watchdog has seen in any of this process's groups, or an empty string."""
+    with suppress(AttributeError):  # this torch has other names
+        groups = list(known_groups.pg_map)
+        errors = (error_of(group, device) for group in groups for device in devices_of(group))
+        return next(filter(None, errors), "")
+    return ""
+
+
 FORMER_ALL_GATHER: Final = _attribute(
     Part.IN_PLACE, "ProcessGroup._allgather_base", lambda: c10d.ProcessGroup
 )

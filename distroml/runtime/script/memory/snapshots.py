@@ -32,6 +32,8 @@ from distroml.runtime.script.memory.staging.digests import ROW_BYTES
 from distroml.runtime.script.memory.staging.streams import has_streams
 from distroml.runtime.script.memory.state.tensors import Captured
 from distroml.runtime.script.snapshots.digests import digest_of, digests_of
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 RESERVE_SHARE: Final = 0.05
 """The share of a node's memory that snapshots leave free."""
@@ -244,7 +246,11 @@ class Snapshots:
 
         Raises:
             TooLittleMemory: a node has no room for the plan.
+            CollectiveBroken: one of the script's own collectives has failed, so its state may be garbage.
         """
+        # The digests have arrived, so all earlier collectives have ended. An abort ends one without a result.
+        if error := torch_compat.error_in_groups():
+            raise CollectiveBroken(f"NCCL error in a process group of the script: {error}")
         held, usual = self._arena.held, self._usual or set()
         outline = draft.outline(_unsorted(digests, draft.order))
         (outline_digest,) = digests_of([torch.frombuffer(outline, dtype=torch.uint8)])

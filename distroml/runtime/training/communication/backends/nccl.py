@@ -194,11 +194,8 @@ class DeviceGroup(Group):
                         waiting.enter_context(self.waiting())
 
     def _error(self) -> str:
-        try:
-            kind = torch_compat.backend_of(self._line, self._device).get_error().name
-        except (AttributeError, RuntimeError):  # only the NCCL backend reports errors
-            return ""
-        return "" if kind == "SUCCESS" else f"{kind}; the log of rank {self.rank} has the details"
+        kind = torch_compat.error_of(self._line, self._device)
+        return kind and f"{kind}; the log of rank {self.rank} has the details"
 
     def _late_exchange(self) -> _Exchange | None:
         """Return the exchange in which the GPU is waiting for other ranks, if any.
