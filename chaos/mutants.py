@@ -262,7 +262,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="the next generation of a script starts without the last one having been ended",
         edits=(
             Edit(
-                module="distroml.runtime.script.processes.descendants",
+                module="distroml.runtime.script.worker.processes.descendants",
                 old="def end_all(",
                 new="def end_all(but_for: object = ()) -> None: ...\ndef _unused(",
             ),

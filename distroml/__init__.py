@@ -15,12 +15,14 @@ if TYPE_CHECKING:
     from distroml.errors import WorkerFenced as WorkerFenced
     from distroml.errors import WorkerLost as WorkerLost
     from distroml.runtime.control.worker_side.barriers import BarrierTimeout as BarrierTimeout
-    from distroml.runtime.script.deadline import time_left as time_left
-    from distroml.runtime.script.elastic.run import elastic as elastic
-    from distroml.runtime.script.in_place.frameworks.accelerate.epochs import epochs as epochs
-    from distroml.runtime.script.log import log as log
-    from distroml.runtime.script.log import saved as saved
-    from distroml.runtime.script.memory.loop import steps as steps
+    from distroml.runtime.script.inside.deadline import time_left as time_left
+    from distroml.runtime.script.inside.elastic.run import elastic as elastic
+    from distroml.runtime.script.inside.in_place.frameworks.accelerate.epochs import (
+        epochs as epochs,
+    )
+    from distroml.runtime.script.inside.log import log as log
+    from distroml.runtime.script.inside.log import saved as saved
+    from distroml.runtime.script.inside.loops.steps import steps as steps
     from distroml.runtime.training.adapter.base import FrameworkAdapter as FrameworkAdapter
     from distroml.runtime.training.checkpointing.manager import (
         CheckpointManager as CheckpointManager,
@@ -63,15 +65,15 @@ _LAZY = {
     "WorkerLost": "distroml.errors",
     "communicator": "distroml.runtime.training.communication.launched",
     "dataset": "distroml.sdk.datasets",
-    "elastic": "distroml.runtime.script.elastic.run",
-    "epochs": "distroml.runtime.script.in_place.frameworks.accelerate.epochs",
-    "log": "distroml.runtime.script.log",
+    "elastic": "distroml.runtime.script.inside.elastic.run",
+    "epochs": "distroml.runtime.script.inside.in_place.frameworks.accelerate.epochs",
+    "log": "distroml.runtime.script.inside.log",
     "resubmit": "distroml.sdk.jobs.resubmitting",
-    "saved": "distroml.runtime.script.log",
-    "steps": "distroml.runtime.script.memory.loop",
+    "saved": "distroml.runtime.script.inside.log",
+    "steps": "distroml.runtime.script.inside.loops.steps",
     "submit": "distroml.sdk.jobs.submitting",
     "sweep": "distroml.sdk.jobs.sweeps",
-    "time_left": "distroml.runtime.script.deadline",
+    "time_left": "distroml.runtime.script.inside.deadline",
 }
 
 __all__ = [

@@ -27,8 +27,11 @@ _PICKLED: Final = {
     "labels": "spec.labels",
     "node_labels": "spec.node_labels",
     "runtime.control.meetings": "runtime.control.worker_side.barriers",
-    "runtime.elastic.run": "runtime.script.elastic.run",
-    "runtime.script.telling": "runtime.script.log",
+    "runtime.elastic.run": "runtime.script.inside.elastic.run",
+    "runtime.script.deadline": "runtime.script.inside.deadline",
+    "runtime.script.in_place.frameworks.accelerate.epochs": "runtime.script.inside.in_place.frameworks.accelerate.epochs",
+    "runtime.script.memory.loop": "runtime.script.inside.loops.steps",
+    "runtime.script.telling": "runtime.script.inside.log",
     "runtime.training.adapter": "runtime.training.adapter.base",  # the package forwards its class
     "runtime.training.group.launched": "runtime.training.communication.launched",
     "runtime.training.group.rendezvous": "runtime.training.communication.rendezvous",
@@ -40,6 +43,11 @@ _PICKLED: Final = {
     "tracking": "spec.tracking",
 }
 """Moved modules that define public names or sections of ``JobSpec``, which pickles refer to by module."""
+_PICKLED_IN_BETWEEN: Final = {
+    "runtime.script.elastic.run": "runtime.script.inside.elastic.run",
+    "runtime.script.log": "runtime.script.inside.log",
+}
+"""The second names of modules in ``_PICKLED`` that have moved twice."""
 _MENTIONED: Final = (
     "accounts client.answers client.authorization client.causes client.failover client.logins client.oidc "
     "client.python.call client.python.connections client.python.functions client.python.searches client.responses "
@@ -60,15 +68,15 @@ If a function uses ``distroml``, cloudpickle makes it import every loaded submod
 
 MOVED: Final = {
     f"distroml.{former}": f"distroml.{present}"
-    for former, present in (_PROGRAMS | _PICKLED).items()
+    for former, present in (_PROGRAMS | _PICKLED | _PICKLED_IN_BETWEEN).items()
 }
 PICKLED_AS: Final = {
     f"distroml.{present}": f"distroml.{former}" for former, present in _PICKLED.items()
 }
 """Map from a module's current name to the former name, which nodes of every version can import."""
-_EMPTY: Final = {name.rpartition(".")[0] for name in MOVED} | {
-    f"distroml.{name}" for name in _MENTIONED.split()
-}
+_EMPTY: Final = {
+    name.rsplit(".", depth)[0] for name in MOVED for depth in range(1, name.count("."))
+} | {f"distroml.{name}" for name in _MENTIONED.split()}
 
 
 class Finder:

@@ -99,9 +99,14 @@ class Side(Struct, frozen=True):
         return {"PYTHONPATH": str(self.path), "PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
 
     def has(self, module: str) -> bool:
-        """Return whether this version has a module or package with the dotted name."""
-        path = self.path.joinpath(*module.split("."))
-        return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
+        """Return whether this version has a module or package with the dotted name.
+
+        For a module that has moved, give its names as "former or present".
+        """
+        paths = (self.path.joinpath(*name.split(".")) for name in module.split(" or "))
+        return any(
+            path.with_suffix(".py").exists() or (path / "__init__.py").exists() for path in paths
+        )
 
     def verify(self, *pids: int | None) -> None:
         """Check that each process imported this version, or is a fork of one that did.

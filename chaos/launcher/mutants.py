@@ -62,7 +62,7 @@ MUTANTS = (
     Mutant(
         name="on-restart-forgotten",
         breaks="a restarted script does not get the arguments of --on-restart",
-        edit=_returns("runtime.script.processes.on_restart", "restart_arguments", "[]"),
+        edit=_returns("runtime.script.worker.processes.on_restart", "restart_arguments", "[]"),
         caught_by="saves_kept",
         schedule=_KILL,
         short=True,
@@ -70,14 +70,16 @@ MUTANTS = (
     Mutant(
         name="unread-saves-lost",
         breaks="a restarted script overwrites the saves that it has not read",
-        edit=_returns("runtime.script.inside.workdir.unread_saves", "_is_unread", "False", _METHOD),
+        edit=_returns(
+            "runtime.script.inside.injected.workdir.unread_saves", "_is_unread", "False", _METHOD
+        ),
         caught_by="saves_kept",
         schedule=replace(_KILL, mode=Mode.NEVER_RESUMES),
     ),
     Mutant(
         name="snapshots-not-taken",
         breaks="distroml.steps takes no snapshots, and does not say so",
-        edit=_returns("runtime.script.memory.training", "_snapshot", "None", _METHOD),
+        edit=_returns("runtime.script.inside.memory.training", "_snapshot", "None", _METHOD),
         caught_by="protection",
         schedule=replace(_KILL, mode=Mode.STEPS),
     ),

@@ -24,7 +24,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
-from distroml.runtime.script.inside.line import SILENCE
+from distroml.runtime.script.inside.injected.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ REQUIRED = {
     "a recovery with distroml.steps": "launcher/test_recovery.py::test_a_sharded_script",
     "Trainer's recovery in place": rf"{_PROGRAMS}\[trl-sft-lora]",
     "Lightning's recovery in place": rf"{_PROGRAMS}\[lightning-boring]",
-    "Accelerate's recovery in place": "runtime/script/in_place/frameworks/accelerate/test_recovery.py::test_kills_at_random",
+    "Accelerate's recovery in place": "runtime/script/inside/in_place/frameworks/accelerate/test_recovery.py::test_kills_at_random",
     "the search for import cycles": "test_layout.py::test_no_import_runs_in_a_circle",
     "the check of what scripts load": "runtime/script/test_imports.py",
 }

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from distroml.runtime.script.progress.metrics import MAX_STEP
-from distroml.runtime.script.progress.metrics.event_format import (
+from distroml.runtime.script.worker.progress.metrics import MAX_STEP
+from distroml.runtime.script.worker.progress.metrics.event_format import (
     FOOTER,
     Damaged,
     checksum,
     decode_event,
 )
-from distroml.runtime.script.progress.metrics.line_forms import parse_line
-from distroml.runtime.script.progress.metrics.lines import MAX_LINE_BYTES
+from distroml.runtime.script.worker.progress.metrics.line_forms import parse_line
+from distroml.runtime.script.worker.progress.metrics.lines import MAX_LINE_BYTES
 from tests.fuzz.target import Target, caught
 
 _LINES: Final = [

@@ -10,15 +10,15 @@ import pytest
 
 from tests.integration.conftest import StartGpuCluster
 from tests.integration.jobs import SLOW_NODES, until_status
-from tests.runtime.script.elastic.ranks import Ranks
-from tests.runtime.script.elastic.test_devices import IRREGULAR
+from tests.runtime.script.inside.elastic.ranks import Ranks
+from tests.runtime.script.inside.elastic.test_devices import IRREGULAR
 
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 240
 SCRIPT = """
 import os
-from tests.runtime.script.elastic.device_scripts import irregular
+from tests.runtime.script.inside.elastic.device_scripts import irregular
 os.chdir({traps!r})
 digest = irregular()
 import torch

@@ -15,8 +15,8 @@ pytestmark = pytest.mark.slow
 TIMEOUT_S = 400
 SCRIPT = """
     import os, signal, torch
-    from distroml.runtime.script.in_place import steps
-    from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
+    from distroml.runtime.script.inside.in_place import steps
+    from distroml.runtime.script.inside.in_place.collectives.device_sum import DeviceSum
     rank, device, enqueue = int(os.environ["RANK"]), torch.device(0), DeviceSum.enqueue
 
     def dying(*arguments):

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.common.host.process_tree import descendants_of
 from distroml.errors import Unauthorized
-from distroml.runtime.script.processes.descendants import send
+from distroml.runtime.script.worker.processes.descendants import send
 from tests.launcher.launches import until
 
 pytestmark = pytest.mark.integration

@@ -16,7 +16,7 @@ TIMED_OUT = "Timed out waiting 5000ms"
 COMMON = """
     import datetime, torch, distroml
     import torch.distributed as dist
-    from distroml.runtime.script.in_place import steps
+    from distroml.runtime.script.inside.in_place import steps
     SHORT, LONG = datetime.timedelta(seconds=5), datetime.timedelta(hours=1)
     def at(place):
         for mishap in sys.argv[1:]:

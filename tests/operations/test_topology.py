@@ -15,7 +15,7 @@ from tests.integration.jobs import kill_workers, until_checkpoint, until_status
 from tests.integration.test_replicas import _files
 from tests.integration.test_strategies import PATIENT, Jobs
 from tests.operations.procedures import Procedure
-from tests.runtime.script.elastic.test_cluster import shortened_example
+from tests.runtime.script.inside.elastic.test_cluster import shortened_example
 from tests.runtime.training.strategies.harness import job
 from tests.soak.play import until_warm
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.log import NOT_IN_PLACE
+from distroml.runtime.script.inside.log import NOT_IN_PLACE
 from tests.programs.catalog import PROGRAMS, SAVE_EVERY, STEPS
 from tests.programs.runs import Job, under_torchrun
 from tests.scripts.runs import PATIENCE_S

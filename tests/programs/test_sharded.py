@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from distroml.runtime.script.log import NOT_IN_PLACE
+from distroml.runtime.script.inside.log import NOT_IN_PLACE
 from tests.programs.catalog import SAVE_EVERY, SHARDED
 from tests.programs.runs import under_torchrun
 from tests.scripts.runs import PATIENCE_S

@@ -14,7 +14,7 @@ from typing import Final
 from distroml.common.files import try_lock
 from distroml.common.host.marked_processes import kill_marked
 from distroml.common.host.reserve import FULL
-from distroml.runtime.script.inside.line import LAUNCHER
+from distroml.runtime.script.inside.injected.line import LAUNCHER
 
 PREFIX: Final = "distroml-launcher-"
 MAX_PARENT_BYTES: Final = 40

@@ -22,8 +22,8 @@ from distroml.launcher.private_node import directory
 from distroml.launcher.private_node.carry_over import carry_over
 from distroml.node import process
 from distroml.node.config.checked import load
-from distroml.runtime.script.inside.line import LAUNCHER
-from distroml.runtime.script.processes.descendants import (
+from distroml.runtime.script.inside.injected.line import LAUNCHER
+from distroml.runtime.script.worker.processes.descendants import (
     KillFailed,
     adopt_orphans,
     die_with_parent,

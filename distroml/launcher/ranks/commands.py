@@ -11,8 +11,8 @@ from string import Template
 from distroml.errors import InvalidSpec
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
 from distroml.runtime.accelerators.interfaces import with_defaults
-from distroml.runtime.script.inside.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
-from distroml.runtime.script.processes.launcher_link import Greeting, LocalRank
+from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
+from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
 from distroml.spec.gpus import VISIBLE_GPUS
 

@@ -15,7 +15,7 @@ from distroml.errors import InvalidSpec
 from distroml.launcher.cluster import Host
 from distroml.launcher.console import say
 from distroml.launcher.ranks.tee import Tee
-from distroml.runtime.script.processes.launcher_link import LogFiles, Starting
+from distroml.runtime.script.worker.processes.launcher_link import LogFiles, Starting
 from distroml.spec.frameworks.torchrun import STDERR, STDOUT, Line
 
 DEFAULT_PREFIX: Final = "[${role_name}${local_rank}]:"

@@ -15,7 +15,7 @@ from typing import Final
 from distroml.common.host.process_tree import all_stats, state_of
 from distroml.launcher.console import say
 from distroml.launcher.ranks.logs import Logs
-from distroml.runtime.script.processes.launcher_link import (
+from distroml.runtime.script.worker.processes.launcher_link import (
     SOCKET,
     Ending,
     Greeting,

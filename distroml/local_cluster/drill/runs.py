@@ -21,7 +21,7 @@ from distroml.errors import ConfigError, Conflict
 from distroml.local_cluster import LocalCluster
 from distroml.local_cluster.drill.plan import Request
 from distroml.local_cluster.drill.records import Kill, Protection, Record, Run
-from distroml.runtime.script.inside.line import DRILL
+from distroml.runtime.script.inside.injected.line import DRILL
 
 if TYPE_CHECKING:
     from distroml.client import types

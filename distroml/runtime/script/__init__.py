@@ -1,5 +1,5 @@
-"""Support for running users' own scripts as ranks: their environment, processes and progress.
+"""Support for running users' own scripts as ranks. Each folder is the code of one process.
 
-A worker that runs a script stays alive while the script restarts, and the agent treats it like any other worker. Code
-that knows how a training step works belongs in ``training``.
+``worker`` starts the script, watches it, and stays alive while it restarts. ``inside`` runs in the script's process.
+Code that knows how an adapter's training step works belongs in ``training``.
 """

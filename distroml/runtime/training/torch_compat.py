@@ -679,7 +679,7 @@ def _is_of_class(value: object, name: str) -> bool:
 
 # --- in a script's own interpreter ---------------------------------------------------------------------------------
 
-# ``runtime/script/inside`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
+# ``runtime/script/inside/injected`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
 # and wraps those that it finds. They stand here for the probe, and a test keeps both places alike.
 _late(Part.SCRIPTS, "torch:_register_device_module")
 _late(Part.SCRIPTS, "torch.autograd:_engine_run_backward")

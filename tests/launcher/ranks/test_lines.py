@@ -12,8 +12,8 @@ from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Host
 from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.rendezvous.options import options_of
-from distroml.runtime.script.inside.line import ENDPOINT_PORT
-from distroml.runtime.script.processes.torchrun_env import of_role
+from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT
+from distroml.runtime.script.worker.processes.torchrun_env import of_role
 
 
 class Form(NamedTuple):

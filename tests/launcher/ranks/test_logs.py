@@ -8,7 +8,7 @@ from distroml.launcher import options
 from distroml.launcher.cluster import Host
 from distroml.launcher.ranks import tee
 from distroml.launcher.ranks.logs import Logs
-from distroml.runtime.script.processes.launcher_link import Starting
+from distroml.runtime.script.worker.processes.launcher_link import Starting
 
 
 @pytest.mark.parametrize("is_kept", [False, True])

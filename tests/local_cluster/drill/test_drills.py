@@ -190,9 +190,7 @@ def test_an_interrupted_drill_leaves_nothing(folder: Path, number: signal.Signal
 def test_a_broken_installation_is_not_blamed_on_the_program(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    breaks = (
-        "import sys\nif '--fd' in sys.argv: sys.modules['distroml.runtime.script.entry'] = None"
-    )
+    breaks = "import sys\nif '--fd' in sys.argv: sys.modules['distroml.runtime.script.worker.entry'] = None"
     folder.with_name("sitecustomize.py").write_text(breaks)
     monkeypatch.setenv("PYTHONPATH", str(folder.parent))
     with started(folder, "-- python program.py") as process:

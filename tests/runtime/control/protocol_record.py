@@ -29,7 +29,7 @@ BETWEEN_RANKS = (
     "model/layout/placement.py",
     "model/layout/recovery_plan.py",
     "model/layout/versions.py",
-    "runtime/script/elastic/recovery/status.py",
+    "runtime/script/inside/elastic/recovery/status.py",
     "runtime/training/gradients/host_sum.py",
     "runtime/training/gradients/layout.py",
     "runtime/training/communication/backends/same_host.py",

@@ -11,7 +11,7 @@ import pytest
 
 from distroml.runtime.inspection.dumps import parsed
 from distroml.runtime.inspection.probing import dumps_of, why_silent
-from distroml.runtime.script.inside import line
+from distroml.runtime.script.inside.injected import line
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from distroml.common.host.isolation import mount_point
 from distroml.common.host.isolation.sandbox import PR_SET_DUMPABLE
 from distroml.common.host.isolation.system_calls import call
-from distroml.runtime.script.processes.same_path import SamePath
+from distroml.runtime.script.worker.processes.same_path import SamePath
 
 
 def main(run, parent, uid):

@@ -1,6 +1,6 @@
 """A script that is asked to end can read how long it has."""
 
-from distroml.runtime.script import deadline
+from distroml.runtime.script.inside import deadline
 
 
 def test_time_left_never_exceeds_the_announced_time(tmp_path, monkeypatch):

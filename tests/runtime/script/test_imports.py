@@ -11,7 +11,7 @@ FROZEN = (
     "distroml.deploy",
     "distroml.runtime.datasets.formats",
     "distroml.runtime.integrations",
-    "distroml.runtime.script.elastic",
+    "distroml.runtime.script.inside.elastic",
     "distroml.runtime.training.frameworks",
     "distroml.runtime.training.health",
     "distroml.runtime.training.state.arithmetic_flags",
@@ -25,10 +25,10 @@ FROZEN = (
 SCRIPT = """
 import importlib, pkgutil, sys
 import distroml
-from distroml.runtime.script import in_place, memory, snapshots
+from distroml.runtime.script.inside import in_place, loops, memory, shared
 
 distroml.log, distroml.saved, distroml.time_left, distroml.epochs, list(distroml.steps(1))
-for package in (in_place, memory, snapshots):
+for package in (in_place, loops, memory, shared):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
         if ".trainer." not in module.name:  # these import Transformers, which is optional and slow to load
             importlib.import_module(module.name)
@@ -44,5 +44,5 @@ def test_steps_and_recovery_in_place_load_nothing_frozen() -> None:
     )
     assert done.returncode == 0, done.stderr
     loaded = done.stdout.split()
-    assert "distroml.runtime.script.in_place.frameworks.lightning.data" in loaded
+    assert "distroml.runtime.script.inside.in_place.frameworks.lightning.data" in loaded
     assert not [name for name in loaded if name.startswith(FROZEN)]

@@ -162,8 +162,8 @@ IN_PLACE = """
     if "DISTROML_JOINS" in os.environ and os.path.exists(f"{orders}/hang"):
         time.sleep(900)
     import torch
-    from distroml.runtime.script import log
-    from distroml.runtime.script.in_place import steps
+    from distroml.runtime.script.inside import log
+    from distroml.runtime.script.inside.in_place import steps
     torch.distributed.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -36,23 +36,21 @@ OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
 """``before`` is an earlier object of the same class."""
 NOT_OF_TORCH = {
     "runtime/control/worker_side/libraries.py": {"_tensor.py"},
-    "runtime/script/in_place/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
-    "runtime/script/in_place/frameworks/lightning/logged.py": {"_update_count"},
-    "runtime/script/in_place/frameworks/shared/loaders/inputs.py": {
+    "runtime/script/inside/in_place/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
+    "runtime/script/inside/in_place/frameworks/lightning/logged.py": {"_update_count"},
+    "runtime/script/inside/shared/loaders/inputs.py": {
         "_initial_iter_for_state_dict",
         "_state_dict",
     },
-    "runtime/script/in_place/frameworks/shared/loaders/prepared.py": {
-        "self._loader._stop_iteration"
-    },
-    "runtime/script/in_place/frameworks/shared/loaders/streams.py": {"_ex_iterable"},
-    "runtime/script/in_place/frameworks/shared/sharding.py": {"_plugin", "_plugins"},
-    "runtime/script/in_place/frameworks/trainer/coverage.py": {"_size"},
-    "runtime/script/in_place/frameworks/trainer/saves.py": {
+    "runtime/script/inside/shared/loaders/prepared.py": {"self._loader._stop_iteration"},
+    "runtime/script/inside/shared/loaders/streams.py": {"_ex_iterable"},
+    "runtime/script/inside/in_place/frameworks/shared/sharding.py": {"_plugin", "_plugins"},
+    "runtime/script/inside/in_place/frameworks/trainer/coverage.py": {"_size"},
+    "runtime/script/inside/in_place/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
-    "runtime/script/in_place/logs/buffers.py": {"_buffer", "_queue", "_target"},
-    "runtime/script/progress/metrics/line_forms.py": {"_epoch"},
+    "runtime/script/inside/shared/logs/buffers.py": {"_buffer", "_queue", "_target"},
+    "runtime/script/worker/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
     "runtime/training/communication/communicator.py": {
         "parent._group",
@@ -98,9 +96,9 @@ NOT_OF_TORCH = {
 """Members of DistroML's own classes and of those of other frameworks, and ends of words."""
 OF_KERAS = "runtime/training/frameworks/tensorflow/keras_compat.py"
 """The compatibility module for Keras, which uses no torch objects."""
-IN_SCRIPTS = "runtime/script/inside/"
+IN_SCRIPTS = "runtime/script/inside/injected/"
 LIBRARIES_OF = {
-    "runtime/script/in_place/frameworks/": (
+    "runtime/script/inside/in_place/frameworks/": (
         "accelerate",
         "lightning",
         "peft",

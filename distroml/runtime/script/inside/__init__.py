@@ -1,5 +1,5 @@
-"""Code injected into a script's interpreter at startup, to count steps and hold back standby processes.
+"""The code that runs in a script's own process.
 
-That interpreter may be any Python from 3.8 on, without DistroML. So these modules import only the standard library and each
-other, and are loaded under a name of their own (``startup/sitecustomize.py``). Decisions belong to the worker.
+``injected`` is loaded into every script. The recovery modes are ``memory``, ``in_place`` and ``elastic``, and ``shared``
+has what they have in common. ``loops`` has the functions with which a script marks its own loop.
 """

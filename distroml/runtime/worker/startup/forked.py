@@ -105,7 +105,7 @@ def _live(spawn: Spawn, log: int, heir: socket.socket) -> int:
     os.environ.update(spawn.env)
     set_name(f"dml-{plan.worker}")  # not by its rank, which may change
     if plan.spec.script is not None:
-        from distroml.runtime.script import entry as script_entry
+        from distroml.runtime.script.worker import entry as script_entry
 
         return script_entry.main(plan, heir)
     from distroml.runtime.worker import entry

@@ -14,7 +14,7 @@ MAX_REASON_BYTES = 300
 
 def preload_for_scripts() -> None:
     """Import the modules that script workers and starter processes need, which excludes PyTorch and NumPy."""
-    import distroml.runtime.script.entry
+    import distroml.runtime.script.worker.entry
     import distroml.runtime.worker.startup.stacks.starter  # noqa: F401
 
 

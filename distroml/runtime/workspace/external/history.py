@@ -1,4 +1,4 @@
-"""What the ranks remember of a run's earlier starts, for the guard in a restarted script (``inside.workdir.unread_saves``). Pure."""
+"""What the ranks remember of a run's earlier starts, for the guard in a restarted script (``injected.workdir.unread_saves``). Pure."""
 
 from __future__ import annotations
 

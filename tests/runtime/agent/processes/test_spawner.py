@@ -15,7 +15,7 @@ from distroml.model import levels
 from distroml.runtime.agent.processes.spawner import environment
 from distroml.runtime.control.forkserver_messages import Close
 from distroml.runtime.control.messages import encode_frame
-from distroml.runtime.script.processes import torchrun_env
+from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.spec import Distributed, JobSpec
 from distroml.spec.health import Health
 from tests.runtime.agent import test_readoption as readoption

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from distroml.runtime.script.elastic.gradients import GradientMean, SumOptions
+from distroml.runtime.script.inside.elastic.gradients import GradientMean, SumOptions
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients import layout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distroml.model.layout.recovery_plan import Position, Saved, plan_recovery
-from distroml.runtime.script.elastic.recovery.status import ScriptStatus, newest_saved
+from distroml.runtime.script.inside.elastic.recovery.status import ScriptStatus, newest_saved
 from distroml.runtime.training.recovery.resume.rank_status import RankStatus
 
 SETTINGS = 100, b"a" * 32, b"b" * 32

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from distroml.runtime.script.elastic.recovery.buffers import Buffers
+from distroml.runtime.script.inside.elastic.recovery.buffers import Buffers
 from distroml.runtime.training.step.running_stats import RunningStatistics
 
 

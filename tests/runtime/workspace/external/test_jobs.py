@@ -11,7 +11,7 @@ import pytest
 
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
-from tests.runtime.script.in_place import test_cluster as in_place
+from tests.runtime.script.inside.in_place import test_cluster as in_place
 from tests.runtime.script.test_jobs import stands_by
 from tests.warm.client import warm
 
@@ -30,7 +30,7 @@ DIES_IN_A_SAVE = """
 """
 ELASTIC = """
     import os, signal, distroml, torch
-    from distroml.runtime.script.elastic.snapshots import saving
+    from distroml.runtime.script.inside.elastic.state import saving
     saving.LEAST_INTERVAL_S = 0
     model = torch.nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

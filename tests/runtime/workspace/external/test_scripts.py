@@ -9,8 +9,13 @@ import pytest
 
 from distroml.runtime.workspace.external import journals
 from distroml.runtime.workspace.external.unfinished import unfinished_saves
-from tests.runtime.script.inside import test_originals
-from tests.runtime.script.inside.test_originals import BEGINNINGS, CATCHES_UP, join, state_of
+from tests.runtime.script.inside.injected import test_originals
+from tests.runtime.script.inside.injected.test_originals import (
+    BEGINNINGS,
+    CATCHES_UP,
+    join,
+    state_of,
+)
 
 own_folder = test_originals.folder
 SAVES = """

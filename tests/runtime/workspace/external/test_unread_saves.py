@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.inside import line
-from distroml.runtime.script.inside.workdir.set_aside import worth_keeping
-from distroml.runtime.script.progress.kept_saves import KeptSaves
-from distroml.runtime.script.progress.pipe import ProgressPipe
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.workdir.set_aside import worth_keeping
+from distroml.runtime.script.worker.progress.kept_saves import KeptSaves
+from distroml.runtime.script.worker.progress.pipe import ProgressPipe
 from distroml.runtime.workspace.external import journals
 from distroml.runtime.workspace.external.history import History
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns

@@ -22,7 +22,7 @@ from distroml.runtime.agent.assignment import SupervisorSettings, next_join, wor
 from distroml.runtime.control.messages import Arrive, Released
 from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 from distroml.runtime.control.worker_side.file_requests import Supply
-from distroml.runtime.script import inside
+from distroml.runtime.script.inside import injected as inside
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load
 from distroml.runtime.workspace.workdir.layout import RunDirectory

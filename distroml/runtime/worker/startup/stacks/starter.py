@@ -23,7 +23,7 @@ from distroml.runtime.control.messages import Exec, Failed, Hello, Join, ToWorke
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.worker_side.link import ControlLink, Position, hello_of
-from distroml.runtime.script.execs import start_exec
+from distroml.runtime.script.worker.execs import start_exec
 from distroml.runtime.worker.startup.stacks.client import StackClient
 from distroml.runtime.workspace.provisioning import stack_for
 

@@ -1,1 +1,0 @@
-"""Code shared by the framework integrations: hooks, replayable loaders, and script variables."""

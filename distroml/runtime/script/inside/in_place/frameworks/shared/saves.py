@@ -1,0 +1,36 @@
+"""Suppression of saves while a replacement process, still with its initial weights, runs up to its resume point."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from distroml.runtime.script.inside.injected.imports import wrap
+
+
+@contextmanager
+def held_back(*methods: tuple[type, str]) -> Iterator[None]:
+    """Turn ``methods``, and ``torch.save`` to a path, into no-ops within the block.
+
+    The lost process has already written those files.
+    """
+    replaced = [(owner, name, getattr(owner, name)) for owner, name in (*methods, (torch, "save"))]
+    for owner, name in methods:
+        wrap(owner, name, lambda *arguments, **named: None)
+    wrap(torch, "save", _save_to_memory_only)
+    try:
+        yield
+    finally:
+        for holder, name, function in replaced:
+            setattr(holder, name, function)
+
+
+def _save_to_memory_only(
+    save: Callable[..., None], obj: object, f: Any, *more: Any, **named: Any
+) -> None:
+    if not isinstance(f, str | os.PathLike):
+        save(obj, f, *more, **named)

@@ -1,0 +1,98 @@
+"""Hooks that mark step boundaries in torchtitan, and restore a memory snapshot instead of a checkpoint."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
+    Call,
+    guarded,
+    install_hooks,
+)
+from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.shared.probing import Need
+from distroml.runtime.script.inside.shared.variables.carried import Variables
+
+_MEETING = Need("torchtitan.distributed.utils:init_distributed")
+_TRAINER = "torchtitan:Trainer"
+
+
+def install() -> None:
+    if not _MEETING.missing():
+        install_hooks({_MEETING: _meet})
+
+
+def _meet(call: Call) -> None:
+    """Find the trainer on the stack of ``init_distributed``, and wrap its ``train`` method.
+
+    With ``-m torchtitan.train``, its class is in no module that could be hooked.
+    """
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not hasattr(frame.f_locals.get("self"), "should_continue_training"):
+        frame = frame.f_back
+    if frame is not None:
+        steps.restart_from_memory("torchtitan")
+        trainer = frame.f_locals["self"]
+        wrap(trainer, "train", _Training(trainer).train)
+    call()
+
+
+class _Training:
+    """The hooks for one call of torchtitan's ``train``. Each receives the function that it wraps."""
+
+    _state: steps.State
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._top: int | None = None
+
+    def train(self, train: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
+        if steps.is_active():
+            with guarded(_TRAINER):
+                self._prepare()
+        try:
+            return train(*arguments, **named)
+        finally:
+            steps.end_of_training()
+
+    def _prepare(self) -> None:
+        trainer = self._trainer
+        if getattr(getattr(trainer, "ft_manager", None), "enabled", False):
+            steps.fall_back("it recovers with torchft")
+            return
+        own = {
+            "trainer": steps.Accessors(trainer.state_dict, trainer.load_state_dict),
+            "schedulers": trainer.lr_schedulers,
+            "loader": steps.Accessors(trainer.dataloader.state_dict, self._resume_loader),
+        }
+        if validator := getattr(trainer, "validator", None):  # its dataset keeps a position
+            loader = getattr(validator, "validation_dataloader", None)
+            own["validation"] = Variables(lambda: {"validation": getattr(loader, "dataset", None)})
+        self._state = steps.State(trainer.model_parts, [*trainer.optimizers], own=own)
+        wrap(trainer.checkpointer, "load", self._load)
+        wrap(trainer, "should_continue_training", self._should_continue)
+
+    def _load(self, load: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
+        if (point := steps.steer()) is None:
+            return load(*arguments, **named)
+        self._pass_top(point.step)
+        return True
+
+    def _should_continue(self, should_continue: Callable[[], bool]) -> bool:
+        if self._trainer.step != self._top:
+            steps.check_for_saves()
+            self._pass_top(self._trainer.step)
+        return should_continue()
+
+    def _pass_top(self, step: int) -> None:
+        self._top = step
+        steps.top_of_step(step, self._state)
+
+    def _resume_loader(self, state: dict[str, Any]) -> None:
+        self._trainer.dataloader.load_state_dict(state)
+        # Create the loader's iterator now, which draws a random number, before the RNG states are restored.
+        self._trainer.dataloader.state_dict()

@@ -1,0 +1,119 @@
+"""The hooks that attach a ``Training`` to a supported Hugging Face Trainer."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+
+from transformers.trainer import Trainer
+
+from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
+    Call,
+    Hook,
+    fall_back_in,
+    install_hooks,
+)
+from distroml.runtime.script.inside.in_place.frameworks.trainer import coverage, saves
+from distroml.runtime.script.inside.in_place.frameworks.trainer.arguments import POST_INIT
+from distroml.runtime.script.inside.in_place.frameworks.trainer.single_method import (
+    SingleMethodTraining,
+)
+from distroml.runtime.script.inside.in_place.frameworks.trainer.split_methods import (
+    SplitMethodsTraining,
+)
+from distroml.runtime.script.inside.in_place.frameworks.trainer.training import TRAINER, Training
+from distroml.runtime.script.inside.shared.loaders import persistent
+from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
+from distroml.runtime.script.inside.shared.probing import Need, why_unfit
+
+_TRAIN = Need(f"{TRAINER}.train", ("resume_from_checkpoint", "trial"))
+_KINDS: tuple[type[Training], ...] = (SplitMethodsTraining, SingleMethodTraining)
+
+
+class Hooks:
+    """The process-wide hooks into the Hugging Face Trainer, which delegate to the current ``Training``."""
+
+    def __init__(self) -> None:
+        # If neither fits, the log should name what the closer one lacks.
+        self._kind = min(_KINDS, key=_count_missing)
+        self._training: Training | None = None
+        self._has_trained = False
+        self._methods: dict[str, object] = {}
+        self._persistent: persistent.PersistentLoaders | None = None
+        """The tracker of stateful loaders, which outlives the training for the evaluations that follow."""
+
+    def install(self) -> None:
+        hooks: dict[Need, Hook] = {
+            POST_INIT: self._post_init,
+            _TRAIN: self._train,
+            self._kind.LOOP: self._loop,
+            Need(f"{TRAINER}.evaluation_loop", ("dataloader",)): self._evaluation_loop,
+        }
+        for need, method in self._kind.HOOKS.items():
+            hooks[need] = functools.partial(self._in_training, need, method)
+        if reason := why_unfit([*hooks, *saves.needs()]):
+            fall_back_in(POST_INIT.target, reason)
+            fall_back_in(_TRAIN.target, reason)
+            return
+        persistent.install()
+        install_hooks(hooks)
+        present = [name for name in coverage.LOOP if hasattr(Trainer, name)]
+        self._methods = {name: inspect.getattr_static(Trainer, name) for name in present}
+
+    def _in_training(self, need: Need, method: str, call: Call) -> object:
+        training = self._training
+        if training is None or not training.is_covered:
+            return call()
+        is_method = "." in need.target.partition(":")[2]
+        if is_method and not training.owns(call.instance):
+            return call()
+        return getattr(training, method)(call)
+
+    def _post_init(self, call: Call) -> None:
+        """Check the training arguments before ``__post_init__`` initializes the process group.
+
+        Falling back at this point leaves the ranks with torch's own group.
+        """
+        if reason := coverage.why_not_arguments(call.instance):
+            steps.fall_back(reason)
+        call()
+
+    def _train(self, call: Call) -> None:
+        if self._has_trained:
+            steps.fall_back("only the script's first train() is covered, and a second one begins")
+        elif reason := coverage.why_not_trainer(call.instance, self._methods, call["trial"]):
+            steps.fall_back(reason)
+        elif split := coverage.sharding_of(call.instance):
+            steps.restart_from_memory(split)
+        self._has_trained = True
+        if steps.resume_point() is None:
+            call()
+        else:
+            call(resume_from_checkpoint=None)  # the checkpoint is older than the state in memory
+
+    def _loop(self, call: Call) -> None:
+        outer, self._training = self._training, None
+        try:
+            if steps.is_active():
+                self._persistent = persistent.PersistentLoaders()
+                self._training = self._kind(call.instance, self._persistent)
+            call()
+            if self._training is not None and self._training.is_covered:
+                # The best checkpoint may be gone by now, which is only a warning.
+                steps.weights_loaded()
+        finally:
+            self._training = outer
+
+    def _evaluation_loop(self, call: Call) -> None:
+        for name, loader in getattr(call.instance, "_eval_dataloaders", {}).items():
+            if loader is call["dataloader"] and self._persistent is not None:
+                try:
+                    self._persistent.add(loader, f"evaluation {name}")
+                except NotRepeatable as error:
+                    steps.restart(str(error))
+        call()
+
+
+def _count_missing(kind: type[Training]) -> int:
+    return sum(len(need.missing()) for need in (kind.LOOP, *kind.HOOKS))

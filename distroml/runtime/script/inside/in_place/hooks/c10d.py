@@ -1,0 +1,221 @@
+"""Hooks that make ``torch.distributed`` create a ``WaitingGroup`` under the requested backend's name."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as c10d
+from torch.distributed import constants, device_mesh, distributed_c10d
+
+from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.inside.in_place.hooks import nccl_variables, objects
+from distroml.runtime.script.inside.in_place.hooks.group import WaitingGroup, needs_plain_for
+from distroml.runtime.script.inside.in_place.hooks.objects import arguments_of
+from distroml.runtime.script.inside.in_place.session import session
+from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
+from distroml.runtime.script.inside.shared.worker_link import place_in_environment
+from distroml.runtime.training import torch_compat
+
+_MARKER = "in-place"
+
+
+def install() -> None:
+    wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
+    if torch_compat.set_timeout is not None:
+        wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
+    hooks: dict[str, Callable[..., Any]] = {
+        "init_process_group": _init_process_group,
+        "batch_isend_irecv": _batch_isend_irecv,
+        "split_group": _derive_group,
+        "shrink_group": _derive_group,
+        **objects.HOOKS,
+    }
+    for name, around in hooks.items():
+        wrap(distributed_c10d, name, around)
+        if hasattr(c10d, name):
+            setattr(c10d, name, getattr(distributed_c10d, name))
+    wrap(device_mesh, "split_group", _derive_group)  # it has imported the original
+
+
+def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    options = arguments_of(init, *arguments, **named)
+    if session.member is None and not session.reason:
+        address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
+        if reason := _why_not(address, options):
+            session.fall_back(reason)
+        else:
+            session.connect(address, _timeout_of(options).total_seconds())
+    if session.member is None or _is_another_world(*_place(options)):
+        init(*arguments, **named)
+        return
+    with session.making_groups() as has_plain:
+        if not has_plain:  # survivors do not repeat the rendezvous
+            rank, world_size = place_in_environment()
+            options |= {"init_method": None, "store": c10d.HashStore()}
+            options |= {"rank": rank, "world_size": world_size}
+        init(**options)
+
+
+def _timeout_of(options: dict[str, Any]) -> timedelta:
+    """Return the timeout of a call to ``init_process_group``. Torch rejects an invalid one later."""
+    if isinstance(options["timeout"], timedelta):
+        return options["timeout"]
+    is_nccl = str(options["backend"]).lower() == "nccl"
+    return (is_nccl and constants.default_pg_nccl_timeout) or constants.default_pg_timeout
+
+
+def _set_timeout(
+    change: Callable[..., None], /, timeout: timedelta, group: c10d.ProcessGroup | None = None
+) -> None:
+    if isinstance(group := group or c10d.group.WORLD, WaitingGroup):
+        group.channel.timeout_s = timeout.total_seconds()
+        if group.plain is None:
+            return
+    change(timeout, group)
+
+
+def _batch_isend_irecv(start: Callable[..., Any], /, p2p_op_list: Any) -> Any:
+    """Start a batch of messages in torch's own group.
+
+    Before 2.14, torch batches only for a group of exactly its own class. One by one, NCCL's messages in a ring deadlock.
+    """
+    is_batch = isinstance(p2p_op_list, list) and all(
+        isinstance(message, c10d.P2POp) for message in p2p_op_list
+    )
+    return start(list(map(_in_plain_group, p2p_op_list)) if is_batch else p2p_op_list)
+
+
+def _in_plain_group(message: c10d.P2POp) -> c10d.P2POp:
+    if not isinstance(group := message.group, WaitingGroup):
+        return message
+    needs_plain_for("batch_isend_irecv")
+    copy = object.__new__(type(message))  # its constructor accepts only a registered group
+    vars(copy).update(vars(message), group=group.plain)
+    return copy
+
+
+def _derive_group(derive: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+    """Make a group from another group's communicator, as ``DeviceMesh`` does if the script has given a ``device_id``."""
+    if isinstance(c10d.group.WORLD, WaitingGroup):
+        needs_plain_for(derive.__name__)
+    return derive(*arguments, **named)
+
+
+def _place(options: dict[str, Any]) -> tuple[int, int]:
+    rank, world_size = place_in_environment()
+    return (
+        rank if options["rank"] == -1 else options["rank"],
+        world_size if options["world_size"] == -1 else options["world_size"],
+    )
+
+
+def _is_another_world(rank: int, world_size: int) -> bool:
+    """Return whether a process group has a different rank or world size than the job, and so is left to torch.
+
+    An inference engine may create such a group within a rank after training. If it has several ranks, this call also
+    disables recovery in place.
+    """
+    assert session.member is not None
+    if (rank, world_size) == (session.member.group.rank, session.member.group.world_size):
+        return False
+    if world_size > 1:
+        session.fall_back("it makes a second process group, with other ranks")
+    return True
+
+
+def _why_not(address: str, options: dict[str, Any]) -> str:
+    rank, world_size = place_in_environment()
+    if not address:
+        return "no worker has started it"
+    has_launcher = is_under_torchrun()
+    is_elsewhere = options["rank"] not in (-1, rank) or options["world_size"] not in (
+        -1,
+        world_size,
+    )
+    if has_launcher or is_elsewhere or multiprocessing.parent_process() is not None:
+        return "it starts or numbers its ranks by itself"
+    if world_size == 1:
+        return "it has only one rank, so none would survive"
+    if str(options["backend"]).lower() in ("mpi", "fake"):
+        return f"the backend {options['backend']} is not covered"
+    return "" if _is_first_to_meet() else "it has several programs that make a process group"
+
+
+def _is_first_to_meet() -> bool:
+    """Return whether this is the first process of the rank's command to create a process group.
+
+    A worker admits one process per generation, but a shell script may run several in sequence.
+    """
+    if directory := os.environ.get(DIRECTORY):
+        try:
+            Path(directory, _MARKER).touch(exist_ok=False)
+        except OSError:
+            return False
+    return True
+
+
+def _new_group(
+    make: Callable[..., Any],
+    size: int,
+    rank: int,
+    members: list[int],
+    backend: str,
+    store: c10d.Store,
+    name: Any,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    member = session.member
+    place = (c10d.get_rank(), c10d.get_world_size()) if c10d.is_initialized() else (rank, size)
+    if member is None or _is_another_world(*place):
+        return make(size, rank, members, backend, store, name, *more, **named)
+    plain, tag = None, named.get("pg_tag")
+    if session.is_active:
+        nccl_variables.prepare(backend, named.get("device_id"))
+    with session.making_groups() as has_plain:
+        if has_plain:
+            plain, store = make(size, rank, members, backend, store, name, *more, **named)
+            if isinstance(plain, WaitingGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
+                return plain, store
+            _unregister(plain)
+            member.plain_groups.add(plain)
+        elif members and member.group.rank not in members:
+            return c10d.GroupMember.NON_GROUP_MEMBER, None
+        else:
+            store = c10d.PrefixStore(f"{name}/", store)
+    description = named.get("group_desc") or "undefined"
+    group = WaitingGroup(session.channel(members), plain, backend, name, description)
+    group.channel.timeout_s = named["timeout"].total_seconds()
+    if named.get("device_id") is not None:
+        group.bound_device_id = named["device_id"]
+    _register(group, backend, store, tag)
+    return group, store
+
+
+def _register(group: WaitingGroup, backend: str, store: c10d.Store, tag: str | None) -> None:
+    """Enter a group into c10d's tables, as torch does with those that it makes."""
+    known, name = torch_compat.known_groups, group.group_name
+    torch_compat.register_group(name, group)
+    known.pg_names[group] = name
+    known.pg_map[group] = backend, store
+    known.pg_backend_config[group] = str(distributed_c10d.BackendConfig(c10d.Backend(backend)))
+    tags = [f"user:{tag}"] if tag else [f"ptd:{name}", ""]
+    known.pg_to_tag[group] = tags[0]
+    for group_tag in tags:
+        known.tags_to_pg.setdefault(group_tag, []).append(group)
+
+
+def _unregister(group: c10d.ProcessGroup) -> None:
+    """Remove a group from c10d's tables. Unlike ``destroy_process_group``, this does not shut it down."""
+    known = torch_compat.known_groups
+    torch_compat.unregister_group(known.pg_names.pop(group))
+    for table in (known.pg_map, known.pg_backend_config, known.pg_to_tag):
+        del table[group]
+    for groups in known.tags_to_pg.values():
+        groups[:] = [other for other in groups if other is not group]

@@ -1,0 +1,266 @@
+"""The process-wide session of recovery in place, from ``init_process_group`` until exit."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.in_place.channel import Channel
+from distroml.runtime.script.inside.in_place.collectives.journal import OPENING
+from distroml.runtime.script.inside.in_place.collectives.operation import Kind, Operation, tensor_of
+from distroml.runtime.script.inside.in_place.loop import Loop, ResumePoint
+from distroml.runtime.script.inside.in_place.member import Member
+from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD
+from distroml.runtime.script.inside.in_place.state.snapshot import State
+from distroml.runtime.script.inside.shared.logs.keeper import Logs
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
+
+
+class Session:
+    """The ``steps.Recovery`` implementation in which surviving ranks continue to run.
+
+    Before ``connect``, it only records why recovery in place was disabled, if it was.
+    """
+
+    def __init__(self) -> None:
+        self.member: Member | None = None
+        self.loop: Loop | None = None
+        self.logs: Logs | None = None
+        self.wrappers: WeakKeyDictionary[DistributedDataParallel, object] = WeakKeyDictionary()
+        """The process group of each DDP object's reducer."""
+        self.is_between_steps = True
+        self._has_begun = False
+        self._reason, self._pid = "", 0
+        self._channels: dict[str, Channel] = {}
+        self._groups_made: Counter[tuple[int, ...]] = Counter()
+        self._updates = 0
+        """The number of optimizer steps since the last step boundary."""
+
+    @property
+    def reason(self) -> str:
+        """The reason why recovery in place was disabled, or an empty string."""
+        return self._reason if self.loop is None else self.loop.reason
+
+    @property
+    def active_loop(self) -> Loop | None:
+        """The step tracker, or None if recovery in place is inactive or this is a forked child without its threads."""
+        return self.loop if not self.reason and os.getpid() == self._pid else None
+
+    @property
+    def is_active(self) -> bool:
+        return self.active_loop is not None
+
+    @property
+    def is_behind(self) -> bool:
+        return self.member is not None and self.member.is_behind
+
+    @property
+    def has_recovered(self) -> bool:
+        return self.member is not None and self.member.has_recovered
+
+    def connect(self, address: str, timeout_s: float) -> None:
+        """Rendezvous with the other ranks through the worker at ``address``.
+
+        If the worker is unreachable, recovery in place is disabled.
+        """
+        try:
+            self.member, self._pid = Member(address, timeout_s), os.getpid()
+        except DistroMLError:
+            self.fall_back(
+                "it cannot reach its worker, as from a container with a network of its own"
+            )
+            return
+        self.loop = loop = Loop(self.member, lambda: list(self.wrappers))
+        self.logs = Logs.of_this_process(self.member.group.rank)
+        log.count_steps(lambda: loop.step + (self._updates > 0))
+
+    def fall_back(self, reason: str) -> None:
+        if (loop := self.active_loop) is not None:
+            loop.fall_back(reason)
+        elif not self.reason and self.loop is None:
+            self._reason = reason
+            log.fall_back(reason)
+
+    def leave(self, reason: str) -> None:
+        self.fall_back(reason)
+
+    def restart(self, reason: str) -> NoReturn:
+        if self.member is None:
+            raise DistroMLError(reason)
+        self.member.restart(reason)
+
+    def resume_point(self) -> ResumePoint | None:
+        return None if (loop := self.active_loop) is None else loop.resume_point
+
+    def steer(self) -> ResumePoint | None:
+        if (loop := self.active_loop) is not None:
+            loop.is_steered = True
+        return self.resume_point()
+
+    def end_of_training(self) -> None:
+        if (loop := self.active_loop) is not None:
+            loop.end()
+
+    def needs_plain(self, reason: str) -> None:
+        """Fall back to torch's own process groups, or restart all ranks if a recovery has broken those."""
+        assert self.member is not None
+        self.fall_back(reason)
+        if self.member.has_recovered:
+            self.member.restart(reason)
+
+    @contextmanager
+    def making_groups(self) -> Iterator[bool]:
+        """Guard the creation of a process group, and yield whether torch's own group can be created.
+
+        After a recovery it cannot: a newcomer could not rendezvous with survivors that have passed this point.
+        """
+        assert self.member is not None
+        with self.member.unrecoverable("a rank was lost while the ranks made a process group"):
+            yield not self.member.has_recovered
+
+    @contextmanager
+    def sending_first_weights(self) -> Iterator[None]:
+        loop = self.loop
+        if loop is not None:
+            loop.sends_first_weights = True
+        try:
+            yield
+        finally:
+            if loop is not None:
+                loop.sends_first_weights = False
+
+    def channel(self, members: Sequence[int]) -> Channel:
+        """Return the channel for a new process group. Empty ``members`` stand for the default group."""
+        assert self.loop is not None
+        name = WORLD
+        if ranks := tuple(members):
+            self._groups_made[ranks] += 1
+            name = f"group {self._groups_made[ranks]} of {ranks}"
+            self.loop.made_group()
+        if name not in self._channels:
+            all_ranks = range(self.loop.member.group.world_size)
+            self._channels[name] = Channel(self.loop, name, ranks or all_ranks)
+        return self._channels[name]
+
+    def top_of_step(self, step: int, state: State, position: Any) -> None:
+        if self.loop is None or os.getpid() != self._pid:
+            return
+        loop = self.loop
+        is_first, self._has_begun = not self._has_begun, True
+        if not loop.reason:
+            for channel in list(self._channels.values()):
+                channel.drain()
+            with self._keeping_logs(state, is_joining=loop.is_joining):
+                loop.pass_top(step, state, position)
+            self._updates, self.is_between_steps = 0, True
+        # Exchange the notes of the first step boundary immediately.
+        if is_first and loop.top <= OPENING + 1:
+            self.meet(Kind.AGREEMENT)
+
+    @contextmanager
+    def _keeping_logs(self, state: State, *, is_joining: bool) -> Iterator[None]:
+        """Include the script's logs in the state that the block captures or restores at a step boundary."""
+        if self.logs is None:
+            yield
+            return
+        state.own = {**state.own, "logs": self.logs}
+        if is_joining:
+            self.logs.flush()  # output from the setup must be on disk before it can be undone
+            yield
+            self.logs.rewind_and_warn()
+        else:
+            self.logs.pass_top()
+            yield
+
+    def updated(self) -> None:
+        """Record an optimizer step. One outside a supported framework's loop disables recovery in place."""
+        if torch.compiler.is_compiling() or (loop := self.active_loop) is None:
+            return
+        self._updates += 1
+        self.is_between_steps = True
+        if loop.top == OPENING and not loop.is_joining:
+            loop.fall_back("it trains outside of the loop of a supported framework")
+
+    def meet(self, kind: Kind) -> None:
+        """Run an internal barrier with all ranks, unless they have disabled recovery in place."""
+        if (world := self._channels.get(WORLD)) is not None:
+            world.drain()
+            if not world.has_fallen_back:
+                world.submit(Operation(kind), lambda result: None, lambda: None, waits=True)
+
+    def before_save(self) -> None:
+        if os.getpid() == self._pid:
+            if (loop := self.active_loop) is not None:
+                loop.note_weights()
+            self.meet(Kind.AGREEMENT)
+
+    def check_for_saves(self) -> None:
+        is_training = self.loop is not None and self.loop.top != OPENING
+        if is_training and any(self._gather(bytes([log.has_saved()]), is_repeatable=False)):
+            self.before_save()
+
+    def weights_loaded(self) -> None:
+        loop = self.active_loop
+        self._gather(b"" if loop is None else str(loop.checksum()).encode(), is_repeatable=True)
+
+    def _gather(self, own: bytes, *, is_repeatable: bool) -> bytes:
+        """Gather and concatenate the bytes ``own`` from all ranks, or return b"" if recovery in place is disabled."""
+        world, gathered = self._channels.get(WORLD), bytearray()
+        if world is not None and not world.has_fallen_back and os.getpid() == self._pid:
+            operation = Operation(Kind.AGREEMENT, tensor_of(own), is_repeatable=is_repeatable)
+            world.submit(
+                operation, lambda result: gathered.extend(result.tolist()), lambda: None, waits=True
+            )
+        return bytes(gathered)
+
+    def decide(self, value: Any) -> Any:
+        world, decision = self._channels.get(WORLD), [value]
+        if world is None or world.has_fallen_back or os.getpid() != self._pid:
+            return value
+        sent = tensor_of(pickle.dumps(value) if world.rank == 0 else b"")
+
+        def deliver(result: Tensor) -> None:
+            if len(result):
+                decision[0] = pickle.loads(tensor_view(result))
+
+        operation = Operation(Kind.DECISION, sent, root=0, is_repeatable=False)
+        world.submit(operation, deliver, lambda: None, waits=True)
+        self.meet(Kind.AGREEMENT)
+        return decision[0]
+
+    def exit(self) -> None:
+        """Wait until all ranks have reached their exit, because a rank lost in its final save needs the others."""
+        loop, world = self.loop, self._channels.get(WORLD)
+        if loop is None or world is None or os.getpid() != self._pid:
+            return
+        error = getattr(sys, "last_value", None)
+        if loop.is_joining or (error is not None and self.is_behind):
+            how = "ended" if error is None else f"failed ({error!r})"
+            loop.member.restart(f"the new process has {how} before it caught up")
+        if error is not None:
+            return
+        loop.exit()
+        with suppress(DistroMLError, CollectiveBroken):  # the others are elsewhere, or gone
+            self.meet(Kind.EXIT)  # compares the weights, so it precedes accepting a save
+            log.keep_saves()
+            self.meet(Kind.EXIT)
+            if not loop.reason:
+                loop.member.stepped(loop.step + (self._updates > 0))
+                loop.member.finish()
+                world.leave_together()
+
+
+session = Session()

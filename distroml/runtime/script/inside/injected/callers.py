@@ -1,0 +1,88 @@
+"""Distinguishes the user's own code from libraries, in paths and on the stack."""
+
+from __future__ import annotations
+
+import _thread
+import os
+import sys
+from importlib.machinery import SourceFileLoader
+
+TYPE_CHECKING = False  # importing typing would cost every script 10 ms
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import FrameType, ModuleType
+
+_HERE = os.path.dirname(__file__) + os.sep
+_STANDARD = os.path.dirname(os.__file__) + os.sep
+_DISTROML = os.path.normpath(os.path.join(_HERE, "..", "..", "..", "..")) + os.sep
+
+
+def load_alone(*parts: str) -> ModuleType:
+    """Load a module by its path below ``runtime``, since this interpreter may be unable to import DistroML."""
+    path = os.path.join(_DISTROML, "runtime", *parts)
+    module = type(sys)(f"{__package__}.{os.path.splitext(parts[-1])[0]}")
+    SourceFileLoader(module.__name__, path).exec_module(module)
+    return module
+
+
+_rule = load_alone("control", "worker_side", "libraries.py")
+_is_standard = _rule.is_standard
+_classifying: list[int] = []
+"""The threads that are in ``is_library``."""
+
+
+def is_library(path: str) -> bool:
+    """Return whether a module's file is part of Python, of DistroML or of a library."""
+    _classifying.append(_thread.get_ident())
+    try:
+        return path.startswith(_DISTROML) or bool(_rule.is_library(path))
+    finally:
+        _classifying.remove(_thread.get_ident())
+
+
+def is_classifying() -> bool:
+    """Return whether this thread is inside ``is_library``, whose file reads are not the script's."""
+    return _thread.get_ident() in _classifying
+
+
+def is_in_environment(path: str) -> bool:
+    """Return whether a path is in the Python environment or DistroML, where scripts do not save.
+
+    The source folder of a library does not count.
+    """
+    return path.startswith(_DISTROML) or bool(_rule.is_in_environment(path))
+
+
+def files() -> Iterator[str]:
+    """Yield the source file of each stack frame, innermost first, skipping those of this package."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if not frame.f_code.co_filename.startswith(_HERE):
+            yield frame.f_code.co_filename
+        frame = frame.f_back
+
+
+def is_importing() -> bool:
+    """Return whether the current call comes from importing a library, rather than from the user's code."""
+    for path in files():
+        if path.startswith("<frozen importlib"):
+            return True
+        if not is_library(path):
+            return False
+    return False
+
+
+def is_within(*modules: str) -> bool:
+    """Return whether the call comes from one of these standard modules, directly or through other ones."""
+    wanted = tuple(_STANDARD + name for name in modules)
+    for path in files():
+        if path.startswith(wanted):
+            return True
+        if not _is_standard(path):
+            return False
+    return False
+
+
+def is_user() -> bool:
+    """Return whether the nearest caller outside the standard library is the user's own code."""
+    return not is_library(next((path for path in files() if not _is_standard(path)), _STANDARD))

@@ -1,0 +1,59 @@
+"""Installation of recovery in place when the script imports torch, if the job requests it.
+
+Importing torch earlier would miss environment variables that the script sets for it. In a standby process, preloading
+imports triggers the installation too.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+
+from ..line import DIRECTORY, IN_PLACE, LOG_CLAIMS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ..imports import Imports
+    from ..workdir.boundaries import Boundaries
+
+_PACKAGE = "distroml.runtime.script.inside.in_place"
+_FROM_MEMORY = "distroml.runtime.script.inside.memory.frameworks"
+
+
+def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], None]) -> None:
+    """Arrange to install recovery in place when torch is imported, if the job requests it.
+
+    If the installation fails, ``falls_back`` receives the reason and the script runs without it.
+    """
+
+    def install(torch: object) -> None:
+        try:
+            importlib.import_module(_PACKAGE).install()
+            importlib.import_module(_FROM_MEMORY).install()
+        except Exception as error:  # another Python or torch may fail in any way
+            falls_back(_reason(error, getattr(torch, "__version__", "?")))
+
+    if os.environ.get(IN_PLACE) == "1":
+        imports.after("torch", install)
+        _record_open_files(imports, boundaries, os.environ[DIRECTORY])
+
+
+def _record_open_files(imports: Imports, boundaries: Boundaries, directory: str) -> None:
+    """Start recording open files now, because a script may open its log before it imports torch."""
+    from .open_files import OpenFiles
+
+    claims = os.path.normpath(os.path.join(directory, LOG_CLAIMS))
+    opened = OpenFiles(boundaries.working_directory, claims, is_external=bool(boundaries.external))
+    opened.install()
+    imports.after("gzip", opened.watch_gzip)
+
+
+def _reason(error: Exception, torch_version: str) -> str:
+    missing = error.name if isinstance(error, ModuleNotFoundError) else None
+    if missing and f"{_PACKAGE}.".startswith(f"{missing}."):
+        return (
+            "its Python lacks the node's distroml; name that Python, 3.11 or later, with --python"
+        )
+    return f"recovery in place cannot be loaded beside its torch {torch_version} ({type(error).__name__}: {error})"

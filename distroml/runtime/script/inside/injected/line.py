@@ -1,0 +1,99 @@
+"""The pipe through which a script reports to its worker, and the names that both sides share.
+
+Messages are lines of JSON. A named pipe is reachable through shells and forks, and short writes of several processes
+never interleave.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+DIRECTORY = "DISTROML_PROGRAM"
+"""The variable with the program directory, to which the paths below are relative.
+
+It also marks all processes that descend from one start of a script.
+"""
+GATE = "DISTROML_GATE"
+"""The variable with the descriptor on which a standby process is released."""
+IN_PLACE = "DISTROML_IN_PLACE"
+"""The variable that is 1 if the job requests recovery in place."""
+JOINS = "DISTROML_JOINS"
+"""The variable with the start time (Unix nanoseconds) of a replacement process that recovers in place."""
+AMONG_SURVIVORS = "DISTROML_AMONG_SURVIVORS"
+"""The variable that is set if a script starts among survivors, in place or with ``distroml.elastic``."""
+RESTART = "DISTROML_RESTART"
+"""The variable with the settings of ``workdir.unread_saves``, as JSON, in a script that ``distroml-run`` has restarted."""
+DRILL = "DISTROML_DRILL"
+"""The variable with the settings of ``distroml drill``, as JSON."""
+LAUNCHER = "DISTROML_LAUNCHER"
+"""The variable with the private directory of ``distroml-run``, set in all of its descendants."""
+SILENCE = "silence"
+"""The file in that directory that is touched while another host with ranks is silent."""
+ENDPOINT_PORT = "DISTROML_ENDPOINT_PORT"
+"""The variable with the rendezvous port of ``distroml-run``, if torchrun would have its store there."""
+RUN_ID = "DISTROML_RUN_ID"
+"""The variable with the script's original ``TORCHELASTIC_RUN_ID``, unless that is the job's id."""
+STREAMS, HELD_ERRORS = "streams.json", "errors"
+"""The files with the standard streams' targets and a standby process's stderr, under ``distroml-run``."""
+PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
+CAUGHT_UP = "caught-up"
+"""The marker file that exists once a replacement process has reached the survivors' step."""
+FILES, BOUNDARIES = "../../files", "../../keeping/boundaries"
+"""The working directory, and the folder with a boundary file for each training process, named by pid."""
+ORIGINALS = "../../keeping/originals"
+"""The folder for backups of files that a replacement process changes (``injected.in_place.originals``)."""
+EXTERNAL, JOURNALS = "../../keeping/external", "../../keeping/journals"
+"""The settings and the write journals of an external working directory (``workdir.external``)."""
+READS = "../../keeping/reads"
+"""The folder in which the processes of a restarted script record the saves that they have read."""
+NODES, TRANSFERS = "../../keeping/nodes.json", "../../keeping/transfers"
+"""The list of the job's nodes, and the folder for partial transfers (``workdir.other_nodes``)."""
+MEMORY = "../../keeping/memory"
+"""The folder with one socket per worker, through which scripts hand over their memory snapshots."""
+LOG_CLAIMS = "../../keeping/logs"
+"""The folder that records which ranks of this node write which logs."""
+SAVED, KEPT = f"{BOUNDARIES}/saved", "../../keeping/kept"
+"""The file touched after a step that saved, and the file with the time up to which saves are committed."""
+AGREED = "../../keeping/agreed"
+"""The file with the time up to which saves would also be found by a restart of all ranks."""
+COUNT, PASSED_NS, WAITS_AT, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(8)
+"""The indices of the 64-bit fields at the start of a boundary file.
+
+``detection.boundaries`` explains them. The worker writes the last three.
+"""
+FIELDS_BYTES, BOUNDARIES_BYTES = 64, 4096
+"""The size of the fields, and of the whole boundary file.
+
+The fields are followed by the NUL-terminated paths that threads are saving, and one more NUL.
+"""
+LOCK = "../../keeping/lock"
+"""The lock file that a worker holds while it scans the working directory."""
+FILE_CLOCK = 5
+"""CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
+
+
+def is_under_torchrun() -> bool:
+    """Return whether this process was started by a torchrun that the script itself has launched."""
+    original_id = os.environ.get(RUN_ID, os.environ.get("DISTROML_JOB_ID"))
+    return os.environ.get("TORCHELASTIC_RUN_ID") != original_id
+
+
+class Line:
+    """The script's end of the pipe to its worker. Without a reader, messages are silently dropped."""
+
+    def __init__(self, directory: str) -> None:
+        self._pipe: int | None = None
+        try:
+            self._pipe = os.open(os.path.join(directory, PIPE), os.O_WRONLY | os.O_NONBLOCK)
+        except OSError:
+            return
+        os.set_blocking(self._pipe, True)
+
+    def tell(self, kind: str, *fields: object) -> None:
+        """Send one of the messages of ``progress.pipe``."""
+        if self._pipe is not None:
+            try:
+                os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
+            except OSError:
+                self._pipe = None

@@ -1,0 +1,501 @@
+"""The hooks by which a script's process automatically reports its steps, saves and rendezvous."""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import contextlib
+import functools
+import gc
+import json
+import os
+import sys
+import time
+
+from . import launchers, stacks
+from .imports import Imports, wrap
+from .in_place import loading
+from .line import (
+    AMONG_SURVIVORS,
+    CAUGHT_UP,
+    DIRECTORY,
+    DRILL,
+    ENDPOINT_PORT,
+    FILE_CLOCK,
+    FILES,
+    GATE,
+    IMPORTS,
+    IN_PLACE,
+    JOINS,
+    LAUNCHER,
+    ORIGINALS,
+    RESTART,
+    Line,
+    is_under_torchrun,
+)
+from .workdir import renames
+from .workdir.boundaries import Boundaries
+from .workdir.resume_option import ResumeOption
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+    from typing import Any
+
+    from .gate import Gate
+    from .in_place.originals import Guard
+    from .workdir.checkpoint_calls import CheckpointCalls
+    from .workdir.unread_saves import UnreadSaves
+
+MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
+"""The length limits that let an escaped reason and its advice fit into one line of the pipe."""
+MAX_UNTOLD_STEPS = 16
+current: Rank | None = None
+"""This process's rank, if a worker started it."""
+
+
+def install() -> None:
+    """Install all hooks if a worker started this process. Called once at interpreter startup."""
+    global current
+    directory = os.environ.get(DIRECTORY)
+    if not directory:
+        return
+    stacks.install(directory)
+    renames.install()
+    line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
+    boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
+    gate = _gate(directory, line, imports) if GATE in os.environ else None
+    current = Rank(line, gate, boundaries)
+    current.watch(imports, directory)
+    atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
+    if gate is None:
+        current.guard_files(directory)
+    else:
+        gate.on_release.append(lambda: current.guard_files(directory))
+        if IN_PLACE in os.environ:
+            # The frameworks call gc.collect() before they train, and survivors would wait while it walks all imports.
+            gate.on_release.append(gc.freeze)
+    if LAUNCHER in os.environ and gate is None:
+        from . import streams
+
+        streams.copy_to_log(directory)
+    if orders := os.environ.get(DRILL):
+        from . import drill
+
+        drill.install(
+            orders, imports, gate, lambda: current.own_count() if current.own_count else None
+        )
+    sys.meta_path.insert(0, imports)
+    line.tell("Started", os.getpid())
+
+
+def _gate(directory: str, line: Line, imports: Imports) -> Gate:
+    try:
+        from .fence import Fence
+        from .gate import Gate
+
+        gate = Gate(directory, int(os.environ.pop(GATE)), line, imports)
+        Fence(gate, imports).install()
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+        os._exit(1)  # or Python would run the script unfenced, next to the active rank
+    return gate
+
+
+class Rank:
+    """The hooks in one script process, and its reports to the worker. ``script.log`` documents the calls."""
+
+    def __init__(self, line: Line, gate: Gate | None, boundaries: Boundaries) -> None:
+        self._line, self._gate, self._boundaries = line, gate, boundaries
+        self._stepped: set[int] = set()
+        """The optimizers that took part in the present step."""
+        self._trainer: tuple[int, int] | None = None
+        """The pid and thread id that made the latest optimizer step."""
+        self._guard: Guard | None = None
+        self._unread: UnreadSaves | None = None
+        self._resume_option: ResumeOption | None = None
+        self._checkpoint_calls: CheckpointCalls | None = None
+        self._has_caught_up = self._is_saving = False
+        self._unreported_steps: list[tuple[float, int | None, int]] = []
+        """The first optimizer steps, unreported because the script's loop counts steps itself.
+
+        They are sent if recovery in place is disabled before the first step boundary.
+        """
+        self._risks: dict[str, tuple[str, str]] = {}
+        """The active risks to recovery in place, as (reason, advice) by reporting source, oldest first."""
+        self.own_count: Callable[[], int] | None = None
+        """A callback that returns the number of completed steps, if the script's loop counts them itself."""
+
+    def watch(self, imports: Imports, directory: str) -> None:
+        imports.after("torch", lambda _: None)  # a hooked module is imported with GC disabled
+        imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
+        imports.after("torch.optim.optimizer", self._watch_optimizers)
+        imports.after("torch.serialization", self._watch_files)
+        imports.after(
+            "safetensors.torch", lambda module: wrap(module, "save_file", self._writes_natively)
+        )
+        if LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ):
+            self._watch_restart(imports)
+        imports.after(
+            "torch.distributed.distributed_c10d",
+            lambda module: wrap(module, "init_process_group", self._meet),
+        )
+        imports.after(
+            "torch.distributed.rendezvous",
+            lambda module: wrap(module, "_create_c10d_store", _create_store),
+        )
+        imports.after(
+            "jax._src.distributed",
+            lambda module: wrap(getattr(module, "State", None), "initialize", _initialize_jax),
+        )
+        imports.after(
+            "torch.distributed.launcher.api",
+            lambda module: wrap(module, "launch_agent", launchers.launch_agent),
+        )
+        imports.after("trl.scripts.utils", launchers.watch_trl)
+        for framework in ("jax", "tensorflow"):  # they have their own rendezvous
+            imports.after(framework, lambda _: self._line.tell("Met"))
+        loading.watch(imports, self._boundaries, self.falls_back)
+        imports.after(
+            "distroml.runtime.script.inside.elastic.run", lambda _: self._line.tell("Elastic")
+        )
+
+    def guard_files(self, directory: str) -> None:
+        """Start tracking this process's writes. In a replacement process and its children, back up files for later
+        undo.
+        """
+        self._boundaries.begin_journal()
+        if self._resume_option is not None and RESTART in os.environ:
+            self._guard_unread_saves(directory, self._resume_option)
+        if began_ns := os.environ.get(JOINS):
+            from .in_place.originals import Guard, Originals
+
+            folder, notes = (
+                os.path.realpath(os.path.join(directory, path)) for path in (FILES, ORIGINALS)
+            )
+            originals = Originals(folder, notes)
+            if external := self._boundaries.external:
+                originals = Originals(external["folder"], external["originals"], lock=notes)
+            seen_as = self._boundaries.working_directory()
+            self._guard = Guard(
+                originals,
+                seen_as,
+                int(began_ns),
+                os.path.join(directory, CAUGHT_UP),
+                is_external=bool(external),
+            )
+            sys.addaudithook(self._guard.on_event)
+
+    def _watch_restart(self, imports: Imports) -> None:
+        """Hook what the guard of unread saves cannot learn from audit events."""
+
+        def reads(load: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+            result = load(*arguments, **named)
+            if self._unread is not None:
+                self._unread.reads(arguments[0] if arguments else named.get("filename"))
+            return result
+
+        def opens_hdf5(
+            opens: Callable[..., Any], name: Any, mode: str, *more: Any, **named: Any
+        ) -> Any:
+            self._wait("opens an HDF5 file")
+            if self._unread is not None and mode == "w":
+                self._unread.rewrites(name, is_save=True)
+            elif self._unread is not None:
+                self._unread.reads(name)
+            return opens(name, mode, *more, **named)
+
+        self._resume_option = ResumeOption(imports)
+        for module, name, around in (
+            ("safetensors.torch", "load_file", reads),
+            ("safetensors.numpy", "load_file", reads),
+            ("safetensors.numpy", "save_file", self._writes_natively),
+            ("h5py._hl.files", "make_fid", opens_hdf5),
+        ):
+            imports.after(module, functools.partial(wrap, name=name, around=around))
+        imports.after(
+            "torch.jit._script",
+            lambda module: wrap(module.RecursiveScriptModule, "save", self._writes_natively),
+        )
+
+    def _guard_unread_saves(self, directory: str, option: ResumeOption) -> None:
+        from .workdir.unread_saves import UnreadSaves
+
+        folder, orders = self._boundaries.working_directory(), json.loads(os.environ[RESTART])
+        self._unread = UnreadSaves(directory, folder, orders, self._line, option.advice)
+        if JOINS in os.environ or AMONG_SURVIVORS in os.environ:
+            self._unread.resumes_from_memory()
+            self._unread.is_paused = JOINS in os.environ  # what its setup changes is put back
+        sys.addaudithook(self._unread.on_event)
+
+    def caught_up(self) -> None:
+        if self._has_caught_up or IN_PLACE not in os.environ:
+            return
+        self._has_caught_up = True
+        if self._guard is not None:
+            os.environ.pop(JOINS, None)
+            self._guard.end()
+            if self._unread is not None:
+                self._unread.is_paused = False
+        self._boundaries.watch_saves()
+        self._line.tell("CaughtUp", self._own_step())
+
+    def has_saved(self) -> bool:
+        return self._boundaries.has_saved()
+
+    def keep_saves(self) -> None:
+        self._boundaries.keep()
+
+    def step_committed(self) -> None:
+        self._boundaries.end_save()
+
+    def loop_ended(self) -> None:
+        self._boundaries.watch_saves(watches=False)
+
+    def falls_back(self, reason: str) -> None:
+        self.loop_ended()
+        step = self._own_step() if self._has_caught_up else None
+        self._line.tell("FallsBack", _shortened(reason), step)
+        while self._unreported_steps and not self._has_caught_up:
+            self._line.tell("Stepped", *self._unreported_steps.pop(0))
+
+    def at_risk(self, source: str, reason: str, advice: str) -> None:
+        """Record why a failure would now force a restart, or withdraw ``source``'s report if ``reason`` is empty.
+
+        Only the oldest active report is sent to the worker.
+        """
+        before = self._oldest_risk()
+        if reason:
+            self._risks[source] = _shortened(reason), advice[:MAX_ADVICE_CHARACTERS]
+        else:
+            self._risks.pop(source, None)
+        if (oldest := self._oldest_risk()) != before:
+            self._line.tell("AtRisk", *oldest)
+
+    def _oldest_risk(self) -> tuple[str, str]:
+        return next(iter(self._risks.copy().values()), ("", ""))  # other threads may report too
+
+    def is_at_risk(self, but_for: str) -> bool:
+        return bool(self._risks.copy().keys() - {but_for})
+
+    def begins_loop(self) -> None:
+        """Report the start of a training loop that recovers from memory snapshots. A standby process blocks here."""
+        self._wait("begins its steps")
+        self._line.tell("InMemory", 0)
+
+    def loop_resumes(self, step: int) -> None:
+        if self._unread is not None and step:
+            self._unread.resumes_from_memory()
+        self._line.tell("Counted", time.monotonic(), step, False)
+        self._boundaries.watch_saves()
+
+    def loop_stepped(self, step: int) -> None:
+        self._boundaries.end_save()
+        self._line.tell("Counted", time.monotonic(), step, True)
+
+    def await_saves(self) -> None:
+        if not self._boundaries.saves.paths:  # a save in the background would stall the training
+            self._boundaries.await_agreement()
+
+    def snapshot_taken(self, every: int) -> None:
+        self._line.tell("InMemory", every)
+
+    def log(self, values: dict[str, float], step: int | None) -> None:
+        self._wait("logs metrics")
+        if step is None:
+            step = self._own_step()
+        for name, value in values.items():
+            self._line.tell("Logged", step, name, repr(value))  # JSON has no NaN
+
+    def saved(self) -> None:
+        self._wait("declares a save")
+        self._is_saving = False
+        self._line.tell("Declared", time.time_ns(), self._own_step())
+        self._boundaries.declare()
+
+    def _own_step(self) -> int | None:
+        return None if self.own_count is None else self.own_count()
+
+    def _wait(self, before: str) -> None:
+        if self._gate is not None:
+            self._gate.wait(before)
+
+    def _meet(self, meet: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        self._wait("calls init_process_group")
+        self._line.tell("Meets")
+        launchers.note_rank()
+        if os.environ.get("JAX_NUM_PROCESSES", "1") != "1" and _is_started_by_script():
+            sys.stderr.write(
+                "distroml: this script starts its own ranks, and each worker runs all of them; you probably want --workers 1\n"
+            )
+        try:
+            return meet(*arguments, **named)
+        finally:
+            self._line.tell("Met")
+
+    def _watch_checkpoints(self, imports: Imports, directory: str) -> None:
+        from .workdir.checkpoint_calls import CheckpointCalls
+
+        def on_save() -> int | None:
+            self._wait("saves a checkpoint")
+            self._note_save()
+            return self._own_step()
+
+        self._checkpoint_calls = CheckpointCalls(directory, self._line, self._boundaries, on_save)
+        self._checkpoint_calls.watch(imports)
+
+    def _is_in_checkpoint_call(self) -> bool:
+        return self._checkpoint_calls is not None and self._checkpoint_calls.is_in_call
+
+    def _watch_files(self, module: Any) -> None:
+        def telling(kind: str, place: int) -> Callable[..., Any]:
+            def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+                result = function(*arguments, **named)
+                file: Any = arguments[place] if len(arguments) > place else named.get("f")
+                # A save in the background is of an earlier step than the present one.
+                if kind == "Saved" and self._trainer not in (None, _own_thread()):
+                    return result
+                if self._is_in_checkpoint_call():
+                    return result
+                with contextlib.suppress(OSError, TypeError, ValueError):  # it may be in memory
+                    status = os.stat(file.fileno() if hasattr(file, "fileno") else file)
+                    step = [self._own_step()] if kind == "Saved" else []
+                    self._line.tell(kind, status.st_mtime_ns, *step)
+                return result
+
+            return around
+
+        wrap(module, "save", telling("Saved", 1))
+        wrap(module, "save", self._writes_natively)
+        wrap(module, "load", telling("Loaded", 0))
+
+    def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
+        self._wait(f"calls {save.__name__}")  # the guards begin with the release
+        if self._unread is not None:
+            self._unread.rewrites(path, is_save=True)
+        if self._guard is not None:
+            self._guard.rewrites(path)
+        self._boundaries.writes(path)
+        self._note_save()  # also for a save into memory, which Lightning then writes by itself
+        result = save(*arguments, **named)
+        self._boundaries.has_written(path)
+        return result
+
+    def _note_save(self) -> None:
+        if not self._is_saving and self._trainer == _own_thread():
+            self._is_saving = True
+            self._line.tell("SaveBegins", time.clock_gettime_ns(FILE_CLOCK), self._own_step())
+
+    def _watch_optimizers(self, module: Any) -> None:
+        if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
+            module.register_optimizer_step_post_hook(self._after_step)
+
+    def _after_step(self, optimizer: Any, *_: object) -> None:
+        """Count a training step after an optimizer step.
+
+        Several optimizers may share one training step. A new one starts when any of them steps again.
+        """
+        if _is_compiling() or self._is_in_checkpoint_call():
+            return
+        is_first = not self._stepped
+        if is_first or id(optimizer) in self._stepped:
+            self._stepped.clear()
+            self._trainer = _own_thread()
+            self._wait("trains")
+            if is_first:
+                now_ns = time.clock_gettime_ns(FILE_CLOCK)
+                self._line.tell("Trains", now_ns, _needs_resume_argument())
+                launchers.note_rank()
+            if self._is_saving:
+                self._is_saving = False
+                self._line.tell("SaveEnds", time.time_ns())
+            if self._unread is not None:
+                self._unread.stepped()
+            self._tell_step(_steps_of(optimizer) if is_first else None)
+            self._boundaries.pass_one()
+        self._stepped.add(id(optimizer))
+
+    def _tell_step(self, number: int | None) -> None:
+        fields = (time.monotonic(), number, os.getpid())
+        if self.own_count is None:
+            self._line.tell("Stepped", *fields)
+        elif len(self._unreported_steps) < MAX_UNTOLD_STEPS:
+            self._unreported_steps.append(fields)
+
+
+def _own_thread() -> tuple[int, int]:
+    return os.getpid(), _thread.get_ident()
+
+
+def _needs_resume_argument() -> bool:
+    """Return whether Hugging Face's Trainer runs this step in a script without ``get_last_checkpoint``."""
+    in_trainer = False
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "transformers.trainer":
+            in_trainer = True
+        elif "get_last_checkpoint" in (*frame.f_globals, *frame.f_code.co_names):
+            return False
+        frame = frame.f_back
+    return in_trainer
+
+
+def _is_started_by_script() -> bool:
+    import multiprocessing
+
+    return is_under_torchrun() or multiprocessing.parent_process() is not None
+
+
+def _create_store(
+    create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
+) -> Any:
+    """Connect to the worker's c10d store, or let a script that chose another port host its own there."""
+    store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
+    is_endpoint = str(port) == os.environ.get(ENDPOINT_PORT) and not is_under_torchrun()
+    if str(port) == store_port or (is_endpoint and store_port):
+        host, port = store_host.strip("[]"), int(store_port)  # also if the script says "localhost"
+    elif not is_under_torchrun():
+        os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+    return launchers.without_earlier_keys(create(host, port, *more, **named))
+
+
+def _initialize_jax(
+    initialize: Callable[..., Any],
+    state: object,
+    coordinator_address: str | None = None,
+    num_processes: int | None = None,
+    process_id: int | None = None,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    """Pass the rank and world size to JAX, which by itself reads them only from schedulers like Slurm."""
+    if LAUNCHER in os.environ:  # torchrun sets no variables for JAX
+        return initialize(state, coordinator_address, num_processes, process_id, *more, **named)
+    count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
+    own = int(os.environ["JAX_PROCESS_ID"]) if process_id is None else process_id
+    return initialize(state, coordinator_address, count, own, *more, **named)
+
+
+def _steps_of(optimizer: Any) -> int | None:
+    """Return an optimizer's own step count, including restored steps, or None if it has none, like SGD."""
+    try:
+        return max(int(state["step"]) for state in optimizer.state.values() if "step" in state)
+    except Exception:  # its state may be anything
+        return None
+
+
+def _is_compiling() -> bool:
+    torch: Any = sys.modules.get("torch")
+
+    return (
+        hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()
+    )
+
+
+def _shortened(reason: str) -> str:
+    """Drop the middle of a long reason, whose end has the advice. This package cannot import DistroML's own function."""
+    half = MAX_REASON_CHARACTERS // 2 - 4
+    is_long = len(reason) > MAX_REASON_CHARACTERS
+    return f"{reason[:half]} [...] {reason[-half:]}" if is_long else reason

@@ -1,0 +1,173 @@
+"""A script's explicit reports: ``distroml.log``, ``distroml.saved``, and the calls of recovering loops.
+
+Runs in the script's process, and needs no torch.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
+
+from distroml.common.text.losses import NOT_IN_PLACE
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.metrics import as_metrics
+
+if TYPE_CHECKING:
+    from distroml.runtime.script.inside.injected.rank import Rank
+
+LAST_STEP = 2**53
+
+
+def log(
+    values: Mapping[str, SupportsFloat] | None = None,
+    /,
+    step: SupportsIndex | None = None,
+    **more: SupportsFloat,
+) -> None:
+    """Record metrics of this rank, such as ``log(loss=loss)`` or ``log({"val/loss": 0.3}, step=100)``.
+
+    Outside of a script's job they are checked and dropped, so the script runs anywhere.
+
+    Args:
+        step: by default the number of steps that the optimizer has made.
+
+    Raises:
+        DistroMLError: a value is not one number, or the step is not a non-negative integer.
+    """
+    metrics = as_metrics(values, "distroml.log") | as_metrics(more, "distroml.log")
+    number = None if step is None else _checked(step)
+    if (rank := _rank()) is not None:
+        rank.log(metrics, number)
+
+
+def saved() -> None:
+    """Declare that a save is complete: a restart finds the working directory as it is now, until the next call.
+
+    Call it after each save, on any rank, once all ranks have written their files. Outside of a script's job it does nothing.
+    """
+    if (rank := _rank()) is not None:
+        rank.saved()
+
+
+def count_steps(completed: Callable[[], int] | None) -> None:
+    """Let the script's loop count steps instead of the optimizer hooks, or stop that with None.
+
+    Metrics are then attributed to the step that ``completed()`` returns.
+    """
+    if (rank := _rank()) is not None:
+        rank.own_count = completed
+
+
+def fall_back(reason: str) -> None:
+    """Report that recovery in place is disabled, so that a failure will restart the script.
+
+    Args:
+        reason: a clause for the job's log, optionally followed by a semicolon and advice.
+    """
+    if (rank := _rank()) is not None:
+        rank.falls_back(reason)
+    else:
+        print(f"distroml: {NOT_IN_PLACE}: {reason}", file=sys.stderr)
+
+
+def at_risk(source: str, reason: str, advice: str = "") -> None:
+    """Report that a failure would currently restart this script, although it requests recovery in place.
+
+    Unlike ``fall_back`` this is not final. It is cheap while nothing changes, so any rank may call it in each step.
+
+    Args:
+        source: names the caller, whose earlier report this one replaces.
+        reason: a clause that says why; an empty one withdraws the report.
+        advice: a clause that says what to change.
+    """
+    if (rank := _rank()) is not None:
+        rank.at_risk(source, reason, advice)
+
+
+def caught_up() -> None:
+    """Report that this process is at a step boundary with the job's state.
+
+    In a newcomer, this undoes the changes that its setup made to existing files.
+    """
+    if (rank := _rank()) is not None:
+        rank.caught_up()
+
+
+def has_saved() -> bool:
+    """Return whether this rank has written a checkpoint that ``keep_saves`` would wait for."""
+    return (rank := _rank()) is not None and rank.has_saved()
+
+
+def keep_saves() -> None:
+    """Wait until the files that this rank saved in the last step would survive the loss of its node.
+
+    Call it between two steps.
+    """
+    if (rank := _rank()) is not None:
+        rank.keep_saves()
+
+
+def step_committed() -> None:
+    """Report that no ``distroml.elastic`` rank will repeat this step, so its saves are complete."""
+    if (rank := _rank()) is not None:
+        rank.step_committed()
+
+
+def loop_ended() -> None:
+    """Report that the loop has finished, and that no more ``step_committed`` calls follow."""
+    if (rank := _rank()) is not None:
+        rank.loop_ended()
+
+
+def begins_loop() -> bool:
+    """Announce a loop that restarts from memory, and return whether this process is a rank of a job."""
+    if (rank := _rank()) is not None:
+        rank.begins_loop()
+    return rank is not None
+
+
+def loop_resumes(step: int) -> None:
+    """Report the step at which a loop that restarts from memory starts or resumes."""
+    if (rank := _rank()) is not None:
+        rank.loop_resumes(step)
+
+
+def loop_stepped(step: int) -> None:
+    """Report that a loop that restarts from memory has completed ``step`` steps."""
+    if (rank := _rank()) is not None:
+        rank.loop_stepped(step)
+
+
+def await_saves() -> None:
+    """Wait until a restart would find what this rank has saved in its completed steps."""
+    if (rank := _rank()) is not None:
+        rank.await_saves()
+
+
+def snapshot_taken(every: int) -> None:
+    """Report that a memory snapshot is available, and that the next follows in ``every`` steps."""
+    if (rank := _rank()) is not None:
+        rank.snapshot_taken(every)
+
+
+def is_at_risk(but_for: str) -> bool:
+    """Return whether an ``at_risk`` report of any other source is still active."""
+    return (rank := _rank()) is not None and rank.is_at_risk(but_for)
+
+
+def _checked(step: SupportsIndex) -> int:
+    try:
+        if 0 <= (number := operator.index(step)) <= LAST_STEP:
+            return number
+    except TypeError:
+        pass
+    raise DistroMLError(
+        f"distroml.log was given step={step!r}; a step must be a non-negative integer."
+    )
+
+
+def _rank() -> Rank | None:
+    rank: Rank | None = getattr(sys.modules.get("_distroml_inside.rank"), "current", None)
+    return rank

@@ -1,0 +1,204 @@
+"""Recovery from memory for a framework's sharded training, behind the API of ``in_place.steps``."""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Callable
+from operator import itemgetter
+from typing import Any, NoReturn, TypeVar
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.training import Training, begin, report
+from distroml.runtime.script.inside.shared.logs.keeper import Logs
+from distroml.runtime.script.inside.shared.variables.changes import Scanning
+
+T = TypeVar("T")
+
+
+def install() -> None:
+    """Register recovery from memory with the framework integrations."""
+    steps.offer(FromMemory)
+
+
+class FromMemory:
+    """The ``steps.Recovery`` implementation that restarts all ranks from a memory snapshot.
+
+    The ranks connect in the first call that needs all of them.
+    """
+
+    _peers: Peers
+    """A separate group for the broadcasts of ``decide``."""
+
+    def __init__(self) -> None:
+        self.is_between_steps, self._is_active, self._pid = True, True, os.getpid()
+        self._training: Training | None = None
+        self._goal: steps.ResumePoint | None = None
+        self._state: steps.State | None = None
+        self._top = self._decided = 0
+        """The number of step boundaries passed across all restarts, and of decisions since the last one."""
+        self._snapshot_top = 0
+        self._is_steered = self._has_saved = self._has_ended = False
+        wrap(torch.autograd, "backward", self._backward)
+        register_optimizer_step_post_hook(self._updated)
+
+    @property
+    def is_active(self) -> bool:
+        return self._is_active and os.getpid() == self._pid
+
+    def fall_back(self, reason: str) -> None:
+        if self._goal is not None and self.is_active:
+            self.restart(reason)  # this process has skipped loading the script's checkpoint
+        self._give_up(reason)
+
+    def restart(self, reason: str) -> NoReturn:
+        self._give_up(reason)
+        raise DistroMLError(f"{reason}. The next start uses the script's own save.")
+
+    def leave(self, reason: str) -> None:
+        self._is_active = False
+        report("")
+
+    def resume_point(self) -> steps.ResumePoint | None:
+        return self._goal if self._meet() else None
+
+    def steer(self) -> steps.ResumePoint | None:
+        goal = self.resume_point()
+        self._is_steered = goal is not None
+        return goal
+
+    def top_of_step(self, step: int, state: steps.State, position: Any) -> None:
+        if self._state is not None and (state is not self._state or self._has_ended):
+            self.fall_back("it has a second training loop, to which a restart could not be steered")
+        if (training := self._meet()) is None:
+            return
+        self.is_between_steps, self._decided = True, 0
+        if self._state is None:
+            self._begin(training, state, steps.ResumePoint(step, position))
+            return
+        self._top += 1
+        count, is_due, self._has_saved = training.snapshot_count, self._has_saved, False
+        training.after(step, (self._top, position), is_due=is_due)
+        if training.snapshot_count > count:
+            # The previous snapshot stays until this one has been replicated.
+            decisions, oldest, self._snapshot_top = (
+                training.notes.decisions,
+                self._snapshot_top,
+                self._top,
+            )
+            if not training.follows_failure:
+                for top in [boundary for boundary in decisions if 0 < boundary < oldest]:
+                    del decisions[top]
+
+    def end_of_training(self) -> None:
+        if self._training is not None and self._state is not None and self.is_active:
+            self._has_ended = True
+            self._training.end()
+
+    def before_save(self) -> None:
+        self._has_saved = True
+
+    def check_for_saves(self) -> None:
+        if self._training is not None and self._state is not None and self.is_active:
+            with self._training.unless_late():
+                self._has_saved |= self._peers.agree(log.has_saved(), any)
+
+    def weights_loaded(self) -> None:
+        """Do nothing: all ranks of a restart load the same files."""
+
+    def decide(self, value: T) -> T:
+        if (training := self._meet()) is None:
+            return value
+        decisions = [] if self._is_steered else training.notes.decisions.setdefault(self._top, [])
+        index, self._decided = min(self._decided, len(decisions)), self._decided + 1
+        if index == len(decisions):
+            with training.unless_late():
+                decisions.append(self._peers.agree(pickle.dumps(value), itemgetter(0)))
+                training.write_notes()
+                self._peers.barrier()  # no rank acts on it before all nodes have it
+        if index == len(decisions):
+            return value
+        decision: T = pickle.loads(decisions[index])
+        return decision
+
+    def _meet(self) -> Training | None:
+        if self._training is None and self.is_active:
+            self._training = training = begin(None)
+            if training is None:
+                self._is_active = False
+                return None
+            self._peers = training.connect("decisions")
+            training.recover()
+            if training.label is not None:
+                self._snapshot_top, position = training.position()
+                self._goal = steps.ResumePoint(training.label.step, position)
+        return self._training if self.is_active else None
+
+    def _begin(self, training: Training, state: steps.State, here: steps.ResumePoint) -> None:
+        if self._goal not in (None, here):
+            self.restart(f"the restart has come to {here}, not to {self._goal}")
+        self._state, self._goal, self._is_steered = state, None, False
+        self._top = self._snapshot_top or 1
+        models = [*state.wrappers, *state.models]
+        try:
+            training.protect(
+                {f"model {index}": model for index, model in enumerate(dict.fromkeys(models))},
+                {
+                    f"optimizer {index}": optimizer
+                    for index, optimizer in enumerate(state.optimizers)
+                },
+                _Parts(state, Logs.of_this_process(training.seat.rank)),
+            )
+        except Exception as error:  # the script's objects may raise anything
+            reason = f"its state cannot be copied ({type(error).__name__}: {error})"
+            (self._give_up if training.label is None else self.restart)(reason)
+            return
+        training.resume(here.step, (self._top, here.position))
+
+    def _give_up(self, reason: str) -> None:
+        if self.is_active:
+            self._is_active = False
+            if self._training is None:
+                report(reason)
+            else:
+                self._training.end()
+                self._training.give_up(reason)
+
+    def _backward(self, backward: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+        self.is_between_steps = False
+        backward(*arguments, **named)
+
+    def _updated(self, *_: object) -> None:
+        self.is_between_steps = True
+
+
+class _Parts:
+    """A framework's state other than models and optimizers, plus the positions of the script's logs."""
+
+    def __init__(self, state: steps.State, logs: Logs | None) -> None:
+        self._parts, self._logs = [*state.shared.values(), *state.own.values()], logs
+
+    def state_dict(self) -> tuple[list[Any], bytes | None]:
+        for part in self._parts:
+            if isinstance(part, Scanning):
+                part.scan(is_thorough=True)
+        states = [part.state_dict() for part in self._parts]
+        if self._logs is None:
+            return states, None
+        self._logs.pass_top()
+        return states, self._logs.state_dict()
+
+    def load_state_dict(self, saved: tuple[list[Any], bytes | None]) -> None:
+        states, ends = saved
+        for part, state in zip(self._parts, states, strict=True):
+            part.load_state_dict(state)
+        if self._logs is not None and ends is not None:
+            self._logs.load_state_dict(ends)
+            self._logs.rewind_and_warn()

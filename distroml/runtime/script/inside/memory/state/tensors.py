@@ -1,0 +1,319 @@
+"""Conversion of a rank's state to content-addressed blobs, and back."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside.memory.plans import Digest
+from distroml.runtime.script.inside.memory.staging.digests import digests_now
+from distroml.runtime.script.inside.memory.state import shards
+from distroml.runtime.script.inside.memory.state.buckets import Buckets
+from distroml.runtime.script.inside.memory.state.device import OwnDevice
+from distroml.runtime.script.inside.shared.snapshots import addresses, pickling
+from distroml.runtime.script.inside.shared.snapshots.models import ModelState, check_same_names
+from distroml.runtime.script.inside.shared.snapshots.optimizers import (
+    innermost,
+    optimizers_within,
+    restore_optimizers,
+    states_of,
+)
+from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
+from distroml.runtime.training.state.values.stateful import parameters_of
+from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
+
+_Find = Callable[[Digest], Tensor]
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Captured(NamedTuple):
+    """A rank's state. Its tensors are the script's own, so copy them before the script changes them."""
+
+    tensors: list[Tensor]
+    parameter_count: int
+    """The number of leading ``tensors`` that are parameters."""
+    frozen: set[int]
+    """The indices of those that need no gradient."""
+    outline: Callable[[Sequence[Digest]], bytearray]
+    """A function that returns the manifest, given the digests of the tensors."""
+
+
+class _Outline(NamedTuple):
+    """The manifest of a rank's state, which refers to its other blobs."""
+
+    position: bytes
+    buckets: list[Any]
+    tensors: list[tuple[Digest, torch.dtype, tuple[int, ...]]]
+    """The digest, dtype and shape of the parameters, then of the tensors in the four pickles."""
+    parameters: list[str]
+    replaced: list[str]
+    """The places to which training has given other tensors than they had before the loop."""
+    models: bytes
+    gradients: bytes
+    optimizers: bytes
+    others: bytes
+    trained_count: int
+    """The number of leading ``tensors`` that belong to the models and optimizers."""
+
+
+def position_in(outline: Digest, find: _Find) -> Any:
+    """Return the ``position`` passed to ``capture``, which a loop may need before it can restore state.
+
+    ``outline`` is the digest of the state's manifest, and ``find`` returns a blob by its digest.
+    """
+    return pickling.loads(_outline(outline, find).position)
+
+
+def _on_own_device(
+    method: Callable[Concatenate[State, P], T],
+) -> Callable[Concatenate[State, P], T]:
+    def run(state: State, /, *arguments: P.args, **named: P.kwargs) -> T:
+        with state.device.entered():
+            return method(state, *arguments, **named)
+
+    return run
+
+
+class State:
+    """Everything that a loop's steps change, convertible to and from blobs. Create it before the first step.
+
+    Args:
+        optimizers: torch optimizers, or wrappers that expose one as ``optimizer``.
+        others: all remaining state. It is restored after the models and optimizers, and before the random generators.
+    """
+
+    def __init__(
+        self,
+        modules: Mapping[str, nn.Module],
+        optimizers: Mapping[str, Any],
+        others: Stateful | Accessors,
+    ) -> None:
+        self._modules, self._others = _outermost(modules), others
+        submodules = [child for module in self._modules.values() for child in module.modules()]
+        self._engines = shards.engines_among(submodules)
+        self._optimizers = [
+            optimizer
+            for optimizer in optimizers_within(optimizers.values())
+            if not any(engine.owns(optimizer) for engine in self._engines)
+        ]
+        wrappers = [module for module in submodules if isinstance(module, DistributedDataParallel)]
+        self._buckets = [Buckets(wrapper) for wrapper in wrappers]
+        self.device = OwnDevice(self._with_gradients())
+        self._randomness = Randomness(self.device.other_generators)
+        self._originals = addresses.Originals(self._roots() | self._buffers())
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The torch optimizers that perform the updates, including those inside DeepSpeed engines."""
+        candidates = [*self._optimizers, *(innermost(engine.optimizer) for engine in self._engines)]
+        return [
+            optimizer for optimizer in dict.fromkeys(candidates) if isinstance(optimizer, Optimizer)
+        ]
+
+    @_on_own_device
+    def capture(self, position: object = None) -> Captured:
+        """Return the current state and ``position``, without copying the tensors.
+
+        If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
+        """
+        state, dicts = self._read()
+        apart, models, gradients, optimizers = self._take_apart(state, dicts)
+        trained_count = len(apart.tensors)
+        others = apart.dumps(self._other_parts(state))
+        for tensor in apart.tensors:
+            pickling.check_storable(tensor)
+        outline = _Outline(
+            pickling.dumps(position),
+            [buckets.state_dict() for buckets in self._buckets],
+            [(b"", tensor.dtype, tuple(tensor.shape)) for tensor in apart.tensors],
+            [*state.parameters],
+            self._originals.replaced(self._roots() | {addresses.BUFFERS: state.buffers}),
+            models,
+            gradients,
+            optimizers,
+            others,
+            trained_count,
+        )
+        parameters = (
+            parameter for module in self._modules.values() for parameter in module.parameters()
+        )
+        constant = {
+            local_of(parameter).data_ptr()
+            for parameter in parameters
+            if not parameter.requires_grad
+        }
+        frozen = {at for at, tensor in enumerate(apart.tensors) if tensor.data_ptr() in constant}
+        return Captured(apart.tensors, len(state.parameters), frozen, partial(_pickled, outline))
+
+    @_on_own_device
+    def restore(self, digest: Digest, find: _Find) -> None:
+        """Load the state whose manifest has ``digest`` into the script's objects. ``find`` returns blobs by digest.
+
+        It raises like ``capture``, and may then leave the objects partly restored.
+        """
+        outline = _outline(digest, find)
+        stored = [
+            torch.empty(shape, dtype=dtype, device="cpu")
+            if 0 in shape
+            else find(blob).view(dtype).view(shape)
+            for blob, dtype, shape in outline.tensors
+        ]
+        state, _ = self._read()
+        apart = pickling.Apart(stored, _meshes_of(state))
+        with self._originals.kept(self._roots, outline.replaced) as targets:
+            # First, since it has collectives, and what follows may fail on one rank alone.
+            for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
+                wrapper.load_state_dict(order)
+            self._restore_trained(state, outline, apart, targets.unshared)
+        self._check_restored({blob for blob, *_ in outline.tensors[: outline.trained_count]})
+        self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
+
+    def _restore_trained(
+        self,
+        state: ModelState,
+        outline: _Outline,
+        apart: pickling.Apart,
+        targets: Mapping[addresses.Place, Tensor],
+    ) -> None:
+        extras, groups = apart.loads(outline.models)
+        check_same_names("model", extras, self._modules)
+        for name, module in self._modules.items():
+            if extras[name]:
+                module.load_state_dict(extras[name], strict=False)
+        state.restore_parameters(dict(zip(outline.parameters, apart.tensors, strict=False)))
+        self._regroup(state, groups)
+        gradients = apart.loads_into(outline.gradients, addresses.GRADIENTS, targets)
+        for parameter, gradient in zip(self._with_gradients(), gradients, strict=True):
+            parameter.grad = gradient
+        restore_optimizers(
+            self._optimizers,
+            lambda: apart.loads_into(outline.optimizers, addresses.OPTIMIZERS, targets),
+        )
+
+    def _roots(self) -> dict[str, Any]:
+        return addresses.trained_roots(self._with_gradients(), self._optimizers)
+
+    def _buffers(self) -> dict[str, Any]:
+        return {addresses.BUFFERS: ModelState(self._modules, ()).buffers}
+
+    def _read(self) -> tuple[ModelState, dict[str, dict[str, Any]]]:
+        """Return this rank's part of the models, and the ``state_dict`` of each."""
+        # First, since it makes FSDP2 put its shards back where a forward pass has left whole weights.
+        dicts = {name: shards.state_dict_of(module) for name, module in self._modules.items()}
+        state = ModelState(self._modules, self._optimizers)
+        state.parameters = shards.own_parameters(state)
+        return state, dicts
+
+    def _take_apart(
+        self, state: ModelState, dicts: dict[str, dict[str, Any]]
+    ) -> tuple[pickling.Apart, bytes, bytes, bytes]:
+        """Return the tensors of the models, gradients and optimizers, and one pickle each for their remaining state."""
+        apart = pickling.Apart([*map(local_of, state.parameters.values())], _meshes_of(state))
+        listed = {
+            tensor.data_ptr() for tensor in (*apart.tensors, *map(local_of, state.buffers.values()))
+        }
+        extras = {
+            name: {
+                key: value
+                for key, value in values.items()
+                if not (isinstance(value, Tensor) and local_of(value).data_ptr() in listed)
+            }
+            for name, values in dicts.items()
+        }
+        return (
+            apart,
+            apart.dumps((extras, self._groups(state))),
+            apart.dumps([parameter.grad for parameter in self._with_gradients()]),
+            apart.dumps(states_of(self._optimizers)),
+        )
+
+    def _groups(self, state: ModelState) -> list[list[list[str | None]]]:
+        """Return the names of the parameters in each group of each optimizer."""
+        names = {id(parameter): name for name, parameter in state.parameters.items()}
+        return [
+            [
+                [names.get(id(parameter)) for parameter in group["params"]]
+                for group in optimizer.param_groups
+            ]
+            for optimizer in self._optimizers
+        ]
+
+    def _regroup(self, state: ModelState, saved: list[list[list[str]]]) -> None:
+        """Recreate the parameter groups that the script added in training. Their options are loaded later."""
+        for optimizer, live, groups in zip(
+            self._optimizers, self._groups(state), saved, strict=True
+        ):
+            for names in groups[len(live) :]:
+                if len(optimizer.param_groups) < len(groups):  # a wrapper may share the list
+                    optimizer.add_param_group(
+                        {"params": [state.parameters[name] for name in names]}
+                    )
+
+    def _check_restored(self, expected: set[Digest]) -> None:
+        """Raise ``DistroMLError`` unless the restored model and optimizer tensors have the ``expected`` digests.
+
+        This catches a ``load_state_dict`` that ignores or changes its input.
+        """
+        apart, *_ = self._take_apart(*self._read())
+        if set(digests_now(apart.tensors)) != expected:
+            raise DistroMLError("its models and optimizers did not take their state back unchanged")
+
+    def _with_gradients(self) -> list[nn.Parameter]:
+        """Return the parameters whose gradients are saved. A script may update some without an optimizer."""
+        of_models = (member for module in self._modules.values() for member in module.parameters())
+        parameters = dict.fromkeys([*of_models, *parameters_of(*self._optimizers)])
+        return [parameter for parameter in parameters if not shards.is_gathered(parameter)]
+
+    def _other_parts(self, state: ModelState) -> dict[str, Any]:
+        return {
+            "buffers": state.buffers,
+            "persistent": state.persistent_buffers(),
+            "flags": state.flags(),
+            "engines": [engine.state_dict() for engine in self._engines],
+            "others": self._others.state_dict(),
+            "generators": self._randomness.state_dict(),
+        }
+
+    def _restore_others(self, state: ModelState, saved: dict[str, Any], replaced: set[str]) -> None:
+        state.restore_buffers(saved["buffers"], replaced)
+        state.restore_flags(saved["flags"])
+        for engine, values in zip(self._engines, saved["engines"], strict=True):
+            engine.load_state_dict(values)
+        self._others.load_state_dict(saved["others"])
+        # Add new buffers only now, because the script's variables refer to the initial buffers by index.
+        state.add_buffers(saved["buffers"], saved["persistent"])
+        self._randomness.load_state_dict(saved["generators"])  # last, since loading draws numbers
+
+
+def _pickled(outline: _Outline, digests: Sequence[Digest]) -> bytearray:
+    tensors = [(digest, *form[1:]) for digest, form in zip(digests, outline.tensors, strict=True)]
+    return bytearray(pickle.dumps((*outline._replace(tensors=tensors),)))
+
+
+def _outline(digest: Digest, find: _Find) -> _Outline:
+    return _Outline(*pickle.loads(find(digest).numpy().data))
+
+
+def _outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+    inner = {
+        id(child)
+        for module in modules.values()
+        for child in module.modules()
+        if child is not module
+    }
+    return {name: module for name, module in modules.items() if id(module) not in inner}
+
+
+def _meshes_of(state: ModelState) -> list[Any]:
+    tensors = *state.parameters.values(), *state.buffers.values()
+    return list(dict.fromkeys(tensor.device_mesh for tensor in tensors if is_sharded(tensor)))

@@ -1,0 +1,333 @@
+"""One rank's part in a training that restarts from memory: which snapshot it resumes from, and when it takes the next."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.memory import keepers, notes, plans
+from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.plans import Label, Seat
+from distroml.runtime.script.inside.memory.snapshots import Snapshots, TooLittleMemory
+from distroml.runtime.script.inside.memory.state.tensors import State, position_in
+from distroml.runtime.script.inside.shared import timeouts
+from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+EVERY_VARIABLE: Final = "DISTROML_SNAPSHOT_EVERY"
+MAX_ATTEMPTS: Final = 2
+"""The number of starts that may load a memory snapshot and be killed before their first step.
+
+The default ``max_restarts`` allows one more start, without the snapshot. After an error in the script itself the limit
+is one, because the same error twice would end the job.
+"""
+COLD_SNAPSHOTS: Final = 2
+"""The number of initial snapshots that are not timed, since page faults make them several times slower."""
+_SOURCE: Final = "snapshots"
+_begun: list[Training | None] = []
+"""The trainings of this process. Their connections stay until it exits."""
+
+
+def begin(every: int | None, obstacle: str = "") -> Training | None:
+    """Connect to the other ranks and return a ``Training``, or report why not and return None.
+
+    Args:
+        obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
+
+    Raises:
+        DistroMLError: ``EVERY_VARIABLE`` is invalid.
+    """
+    directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
+    seat, files = keepers.ask(directory, int(os.environ["RANK"]))
+    for descriptor in files:
+        os.close(descriptor)
+    earlier = list(_begun)
+    _begun.append(None)
+    if reason := _why_not_protected(seat, is_first=not earlier) or obstacle:
+        for training in filter(None, earlier):
+            training.give_up(reason)
+        report(reason)
+        return None
+    assert seat is not None
+    training = _begun[-1] = Training(directory, seat, every or _interval_in_environment())
+    return training
+
+
+def report(why: str) -> None:
+    """Report to the worker why no snapshot is taken, as "reason; advice". An empty string withdraws that."""
+    reason, _, advice = why.partition("; ")
+    log.at_risk(_SOURCE, reason, advice)
+
+
+def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
+    distributed = torch.distributed
+    ranks = distributed.get_world_size() if distributed.is_initialized() else None
+    if line.is_under_torchrun() or (seat and ranks not in (None, len(seat.nodes))):
+        return "it starts its own ranks; let DistroML start them, with --workers"
+    if seat is None or not seat.store:
+        return (
+            "its worker keeps no snapshots for this version of torch or DistroML; upgrade the nodes"
+        )
+    return "" if is_first else "it has begun a second loop of training; use one loop for all steps"
+
+
+def _interval_in_environment() -> int | None:
+    if not (value := os.environ.get(EVERY_VARIABLE, "").strip()):
+        return None
+    if not value.isdecimal() or int(value) < 1:
+        raise DistroMLError(
+            f"{EVERY_VARIABLE} is {value!r}; set it to a number of steps from 1 on, or leave it out."
+        )
+    return int(value)
+
+
+class Training:
+    """One rank's controller for taking memory snapshots and resuming from them.
+
+    All ranks call ``recover`` and ``protect`` in either order, then ``resume``, and then ``after`` for each step.
+    """
+
+    _state: State
+
+    def __init__(self, directory: Path, seat: Seat, every: int | None) -> None:
+        self.seat, self._directory = seat, directory
+        self._snapshots = Snapshots(directory, seat)
+        self._every, self._is_set = every or 1, every is not None
+        self.label: Label | None = None
+        """The snapshot to resume from, between ``recover`` and ``resume``."""
+        self.notes = notes.Notes(seat.generation)
+        self.snapshot_count = 0
+        self._step = self._last_step = self._due_step = 0
+        self._last_s = time.monotonic()
+        self._waited_s = 0.0
+        """How long the script has waited for the background thread since the last snapshot."""
+        self._is_measured = self._has_given_up = False
+        self._retry_steps = 0
+        """The steps until the next attempt while memory is short, and else 0."""
+        self._hooks: list[Any] = []
+        self._peers = self.connect("script")
+        """The group for the script's own thread, because another thread may be using the snapshots' group."""
+
+    @property
+    def follows_failure(self) -> bool:
+        """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
+        return self._snapshots.follows_failure
+
+    def connect(self, name: str) -> Peers:
+        """Return another group of all ranks, for use within ``unless_late``."""
+        peers = Peers(self._snapshots.network, name)
+        peers.barrier()  # it makes the connections, through which a rank learns that another has given up
+        return peers
+
+    @contextmanager
+    def unless_late(self) -> Iterator[None]:
+        """Skip the rest of the block, and all later snapshots, if a rank does not come within the script's timeout.
+
+        That rank may hang, or work alone for a reason. The script's own collectives show which, as they would without
+        DistroML. A lost rank cannot be told from one that has given up waiting, so the last snapshot stays.
+        """
+        try:
+            yield
+        except CollectiveBroken as error:
+            if not timeouts.are_applied():
+                raise
+            self._has_given_up = True
+            self._snapshots.network.links.abort(str(error))
+            if timeouts.is_timeout(str(error)):
+                report(
+                    "a rank has kept the others waiting for longer than the script's timeout; "
+                    "if it does not hang, raise the timeout of the process groups"
+                )
+
+    def protect(
+        self,
+        modules: Mapping[str, torch.nn.Module],
+        optimizers: Mapping[str, Any],
+        others: Stateful | Accessors,
+    ) -> None:
+        """Set the objects that snapshots contain. The arguments are those of ``State``."""
+        self._state = State(modules, optimizers, others)
+
+    def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
+        """Select the newest snapshot for ``resume`` if its step is between ``first`` and ``last``.
+
+        It is dropped if it is outside that range, or if earlier starts made no progress from it.
+        """
+        label, had_any = self._snapshots.recover()
+        reason = "no snapshot in memory is whole for these ranks"
+        if label is not None:
+            is_first = self.seat.rank == self._snapshots.network.team[0]
+            found = notes.read(self._directory) if is_first else []
+            known = notes.merged(self._peers.agree(found, notes.newest), label.generation)
+            if not first <= label.step <= last:
+                reason = f"the snapshot of step {label.step} is not among the steps of this loop"
+            elif known.attempts >= (1 if self.seat.failed_at_start else MAX_ATTEMPTS):
+                reason = f"an earlier start made no step from the snapshot of step {label.step}"
+            else:
+                self.label, self.notes.decisions = label, known.decisions
+                self.notes.attempts = known.attempts + 1
+        if self.label is None and had_any:
+            self._say(f"{reason}, so the script goes on from its own state")
+            self._snapshots.clear()
+        self.write_notes()
+
+    def position(self) -> Any:
+        """Return what this rank passed to ``after`` for the snapshot to resume from."""
+        assert self.label is not None
+        return position_in(*self._snapshots.blobs())
+
+    def resume(self, step: int, position: object = None) -> int:
+        """Load the selected snapshot and return its step, or return ``step`` if there is none."""
+        label, self.label = self.label, None
+        self._step = self._last_step = step if label is None else label.step
+        if label is not None:
+            self._restore()
+            self._say(f"the state of step {label.step} comes from memory")
+        log.count_steps(lambda: self._step)
+        log.loop_resumes(self._step)
+        if label is not None:
+            self._snapshot(position)  # the loss of a node has left parts without a copy
+        wait = torch.compiler.disable(self._before_update)
+        self._hooks = [
+            optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
+        ]
+        self._due_step, self._last_s = self._step + 1, time.monotonic()
+        self._snapshots.network.is_dispensable = True
+        return self._step
+
+    def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
+        """Report a step, and take a snapshot if the caller or the interval asks for one."""
+        self._step = completed
+        self._snapshots.copies.join()  # the step may have had no update
+        log.loop_stepped(completed)
+        if self.notes.attempts:
+            self.notes.attempts = 0
+            self.write_notes()
+        if not self._has_given_up and (is_due or completed >= self._due_step):
+            with self.unless_late():
+                if is_due or self._is_strict or self._is_idle():
+                    self._snapshot(position)
+
+    def end(self) -> None:
+        """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        log.count_steps(None)
+        log.loop_ended()
+        self._snapshots.copies.join()
+        self._await_mirror()
+
+    def give_up(self, why: str) -> None:
+        """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
+        self._has_given_up = True
+        self.notes.attempts = MAX_ATTEMPTS  # other ranks may still hold a whole snapshot
+        self.write_notes()
+        self._await_mirror()
+        self._snapshots.clear()
+        report(why)
+
+    def write_notes(self) -> None:
+        notes.write(self._directory, self.seat.rank, self.notes)
+
+    @property
+    def _is_strict(self) -> bool:
+        """Whether the interval is a promise, for which the script waits if the previous snapshot is still under way."""
+        return self._is_set or (self._is_measured and self._every == 1)
+
+    def _is_idle(self) -> bool:
+        """Return whether all ranks have sent the last snapshot. If not, put off the next."""
+        if not self._peers.agree(self._snapshots.is_busy, any):
+            return True
+        self._due_step = self._step + max(1, (self._step - self._last_step) // 4)
+        return False
+
+    def _before_update(self, *_: object) -> None:
+        """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
+        self._snapshots.copies.before_update()
+        if self._every == 1 and self._is_strict:
+            began_s = time.monotonic()
+            self._await_mirror()
+            self._waited_s += time.monotonic() - began_s
+
+    def _await_mirror(self) -> None:
+        with self.unless_late():
+            self._snapshots.wait()
+
+    def _snapshot(self, position: object) -> None:
+        log.await_saves()  # a restart from this snapshot would not write them again
+        snapshots, ended_s = self._snapshots, time.monotonic()
+        snapshots.wait()  # not charged: only a set interval or a save brings the script here early
+        sending_s, began_s = snapshots.sending_s, time.monotonic()
+        is_taken = self._take(position)
+        is_measurable = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
+        steps = self._step - self._last_step
+        if steps > 0 and (self._retry_steps or (is_measurable and not self._is_set)):
+            step_s = (ended_s - self._last_s - self._waited_s) / steps
+            blocking_s = max(
+                time.monotonic() - began_s + self._waited_s, snapshots.copies.stalled_s
+            )
+            every = self._peers.agree(
+                plans.interval(blocking_s, sending_s, step_s, self._every), max
+            )
+            if self._retry_steps:  # soon at first, and then within the share of the time
+                self._retry_steps = min(self._retry_steps, every)
+            else:
+                self._every, self._is_measured = every, True
+        if is_taken:
+            self.snapshot_count += 1
+            log.snapshot_taken(self._every if self._is_strict else max(2, self._every))
+        self._last_step, self._last_s, self._waited_s = self._step, time.monotonic(), 0.0
+        self._due_step = self._step + max(self._every, self._retry_steps)
+
+    def _take(self, position: object) -> bool:
+        """Take a snapshot if all ranks can, and report this rank's reason if not."""
+        draft, problem = None, ""
+        try:
+            draft = self._snapshots.draft(self._step, self._state.capture(position))
+        except Exception as error:  # the script's own state_dict may raise anything
+            problem = f"its state cannot be copied ({type(error).__name__}: {error})"
+        try:
+            # An incomplete snapshot would change the result. The previous one is still valid.
+            is_taken = self._snapshots.take(None if log.is_at_risk(_SOURCE) else draft)
+        except TooLittleMemory as error:
+            if not self._retry_steps:  # once, although the figures change
+                report(f"{error}; free memory, or spread the job over more nodes")
+            self._retry_steps = 2 * self._retry_steps or 1
+            return False
+        self._retry_steps = 0
+        report(problem)
+        return is_taken
+
+    def _restore(self) -> None:
+        """Load the selected snapshot, together with all other ranks.
+
+        If any rank fails, all drop the snapshot and raise, so that the next start uses the script's own checkpoint.
+        """
+        problems = []
+        try:
+            self._state.restore(*self._snapshots.blobs())
+        except Exception as error:
+            problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
+        for rank, problem in self._peers.agree(problems, _first):
+            self._snapshots.clear()
+            raise DistroMLError(
+                f"DistroML cannot load its snapshot on rank {rank} ({problem}). The next start uses the script's own save."
+            )
+
+    def _say(self, text: str) -> None:
+        if self.seat.rank == 0:
+            say(f"distroml: {text}")
+
+
+def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:
+    return min(filter(None, problems), default=[])

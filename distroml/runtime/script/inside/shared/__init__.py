@@ -1,0 +1,1 @@
+"""What the recovery modes share: a script's snapshots, loaders, variables and logs."""

@@ -1,0 +1,269 @@
+"""A script's variables as part of its rank's state. Each is restored in a replacement process, or reported by name."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.shared.snapshots.addresses import Originals
+from distroml.runtime.script.inside.shared.snapshots.optimizers import (
+    is_in_snapshot,
+    is_users_optimizer,
+)
+from distroml.runtime.script.inside.shared.variables.changes import Changes
+from distroml.runtime.script.inside.shared.variables.entries import (
+    Entry,
+    Origin,
+    entries_in,
+)
+from distroml.runtime.script.inside.shared.variables.process import Processes
+from distroml.runtime.script.inside.shared.variables.readers import TOO_LARGE
+from distroml.runtime.script.inside.shared.variables.restoring import Restoration
+from distroml.runtime.script.inside.shared.variables.watch import Watch, form_of
+from distroml.runtime.training.state.values.variables.decoding import scope_named
+from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
+from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
+from distroml.runtime.training.torch_compat import is_of_fsdp
+
+MAX_NAMED = 5
+MAX_ATTEMPTS = 3
+"""The number of attempts per scan. A scan fails if another thread changes a container during it."""
+
+_KEEP_AS_DATA = "keep such state in numbers, tensors, containers, your own objects, or an object with a state_dict that exists before training"
+_KEEP_SMALLER = "keep it the same on all ranks, in tensors, or make it smaller"
+_MAKE_THE_SAME = "seed what draws it, so that each start of the script makes the same"
+
+
+class NotCarried(DistroMLError):
+    """A variable of the lost process cannot be restored in this process."""
+
+
+class Variables:
+    """All script variables that are reachable from ``roots``, as a stateful object.
+
+    Create it when the training loop starts, before a checkpoint is loaded.
+
+    Args:
+        apart: returns the objects that a newcomer restores by other means, in the same order in every process.
+        ignores: returns whether to skip a name of an object, or of a dict of globals.
+        epoch: returns a value that changes with each epoch.
+    """
+
+    def __init__(
+        self,
+        roots: Callable[[], Mapping[str, object]],
+        apart: Callable[[], Iterable[object]] = tuple,
+        ignores: Callable[[object, str], bool] = lambda owner, name: False,
+        epoch: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._roots, self._apart, self._epoch = roots, apart, epoch
+        self._watch = Watch(
+            lambda owner, name: (
+                ignores(owner, name) or is_of_fsdp(owner, name) or is_in_snapshot(owner, name)
+            )
+        )
+        self._optimizers: list[Callable[[], object]] = []
+        """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
+        self._clock_s = time.monotonic()
+        self._last_epoch: object = None
+        self._is_training = self._is_scanned = False
+        self._failure = ""
+        """The reason why the last scan is incomplete, or an empty string."""
+        self._unwatched: list[Path] = []
+        self._adopted: list[Path] = []
+        self._scopes: dict[str, object] = {}
+        """The modules and classes that only the lost process had reached, through objects made during training."""
+        self._originals = Originals({})
+        """The tensors within the variables that are copied whole, such as long lists and a library's objects."""
+        self._replaced: dict[Path, list[str]] = {}
+        if found := self._scan(lambda path: "top"):
+            self._originals = Originals(_copied_whole(found))
+
+    def begin_with(self, root: str) -> None:
+        """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
+        self._scan(lambda path: "setup" if path[0] == root else self._origin(path))
+
+    def scan(self, *, is_thorough: bool) -> Changes:
+        """Scan the variables for the next ``state_dict``, and return the changes that were detected late.
+
+        With ``is_thorough``, the per-step time budget is ignored, and all changes of contents are returned too.
+        """
+        before, self._last_epoch = self._last_epoch, self._epoch()
+        begins_epoch = self._is_training and before != self._last_epoch
+        self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
+        self._is_training = self._is_scanned = True
+        return Changes(
+            [*map(spelled, self._watch.late)],
+            [*map(spelled, self._watch.changed)] if is_thorough else [],
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self._is_scanned:
+            self.scan(is_thorough=False)
+        self._is_scanned, watch = False, self._watch
+        log.at_risk("variables", *self._risk())
+        return {
+            "table": watch.table.flush(),
+            "logs": dict(watch.logs),
+            "replaced": [place for places in self._replaced.values() for place in places],
+            "failure": self._failure,
+            "unverified": (self._unwatched + watch.unverified)[: MAX_NAMED + 1],
+            "pid": os.getpid(),
+            "clock_s": self._clock_s,
+        }
+
+    def load_what_fits(self, state: dict[str, Any]) -> None:
+        """Restore as many variables as possible, before the loaders are advanced to their positions."""
+        self._restore(state, entries_in(state["table"]))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the script's variables from the lost process's state.
+
+        Raises:
+            NotCarried: a required variable cannot be restored, or the scan failed. The message says which.
+        """
+        entries = entries_in(state["table"])
+        restoration = self._restore(state, entries)
+        if restoration is None or state["failure"]:
+            raise NotCarried(state["failure"] or self._failure)
+        if restoration.failed:
+            first = min(restoration.failed, key=len)
+            raise NotCarried("; ".join(_explained(restoration.failed, entries[first].origin)))
+        self._continue(restoration, entries, state["logs"])
+        for paths, text in (
+            (
+                self._adopted,
+                "the new process takes the lost one's values of {}; what it has opened or written under its own stays there",
+            ),
+            (
+                restoration.differing,
+                "the new process keeps its own {}, where the lost one had other values",
+            ),
+            (
+                state["unverified"],
+                "too large to be compared in full in each step: {}. If only the lost rank had just changed a few elements, that change is lost",
+            ),
+        ):
+            if paths:
+                say(f"distroml: {text.format(_named(paths))}")
+
+    def _origin(self, path: Path) -> Origin:
+        return "training" if self._is_training else "setup"
+
+    def _scan(self, origin_of: Callable[[Path], Origin], **how: bool) -> Found | None:
+        """Scan the variables. On an error, record it and return None rather than fail the script."""
+        watch = self._watch
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                if not self._is_training:  # the framework is still making its objects
+                    apart = list(self._apart())
+                    watch.apart = Apart(apart)
+                    self._optimizers = [
+                        reference_to(obj) for obj in apart if is_users_optimizer(obj)
+                    ]
+                    watch.search.forget()
+                optimizers = {
+                    f"optimizer[{index}]": reference()
+                    for index, reference in enumerate(self._optimizers)
+                }
+                found = watch.scan(
+                    {**self._scopes, **self._roots(), **optimizers}, origin_of, **how
+                )
+            except Exception as error:
+                self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
+                watch.search.forget()
+                continue
+            if changed := self._originals.roots.intersection(watch.changed):
+                values = {variable.path: variable.value for variable in found}
+                for path in changed:
+                    self._replaced[path] = self._originals.replaced({path: values[path]})
+            limits = "max_variables", "max_in_libraries"
+            self._unwatched = [
+                found.exhausted[limit][:3] for limit in limits if limit in found.exhausted
+            ]
+            self._failure = ""
+            if beyond := found.exhausted.get("max_variables"):
+                self._failure = (
+                    f"it has too many variables to watch, such as those in '{spelled(beyond)}'"
+                )
+            return found
+        return None
+
+    def _risk(self) -> tuple[str, str]:
+        if self._failure or not self._watch.risks:
+            return self._failure, ""
+        return _explained(self._watch.risks, "training")
+
+    def _restore(self, state: dict[str, Any], entries: dict[Path, Entry]) -> Restoration | None:
+        for name in {str(path[0]) for path in entries} - self._watch.root_names():
+            with suppress(LookupError):
+                self._scopes[name] = scope_named(name)
+        if (found := self._scan(self._origin, begins_epoch=True)) is None:
+            return None
+        addresses = {*found.homes, *map(id, self._apart())}
+        processes = Processes(self._clock_s, state["clock_s"], state["pid"], addresses)
+        restoration = Restoration(self._watch, found, entries, state["logs"], processes)
+        whole = {
+            variable.path: variable.value
+            for variable in found
+            if variable.path in self._originals.roots and variable.path in entries
+            if entries[variable.path].form in ("items", "state")
+        }
+        with self._originals.kept(lambda: whole, state["replaced"]):
+            restoration.run()
+            whole = {path: restoration.values.get(path) for path in whole}
+        for path, value in whole.items():
+            if value is not restoration.values.get(path):
+                restoration.assign(path, value)
+        self._adopted += restoration.adopted
+        return restoration
+
+    def _continue(
+        self, restoration: Restoration, entries: dict[Path, Entry], logs: dict[Path, Any]
+    ) -> None:
+        """Continue the lost process's variable table and change logs, so that this process can be replaced too."""
+        watch = self._watch
+        for path, lost in entries.items():
+            own = watch.table.entries.get(path)
+            if path in restoration.values and (own is None or own[:3] != lost[:3]):
+                watch.follow(path, restoration.values[path], lost)
+        self._scan(lambda path: entries[path].origin if path in entries else "setup")
+        for path, byte_log in logs.items():
+            if byte_log is not None and entries[path][:2] == ("items", "training"):
+                watch.continue_log(path, byte_log)
+        self._is_training, self._last_epoch = True, self._epoch()
+
+
+def _copied_whole(found: Found) -> dict[Path, object]:
+    return {
+        variable.path: variable.value
+        for variable in found
+        if variable.path not in found.owners and not found.is_alias(variable)
+        if form_of(variable.value) in ("items", "state")
+    }
+
+
+def _explained(obstacles: Mapping[Path, str], origin: Origin) -> tuple[str, str]:
+    """Return a reason that names the variables, and the advice for the first one."""
+    first = min(obstacles, key=len)
+    obstacle = obstacles[first]
+    what, advice = "is not what the lost process had before its first step", _MAKE_THE_SAME
+    if origin == "training":
+        what = "has changed during training"
+        advice = _KEEP_SMALLER if obstacle == TOO_LARGE else _KEEP_AS_DATA
+    others = [path for path in obstacles if path[: len(first)] != first]
+    more = f" (nor can {_named(others)} be carried)" if others else ""
+    return f"'{spelled(first)}' {what}, and {obstacle}{more}", advice
+
+
+def _named(paths: Iterable[Path]) -> str:
+    names = list(dict.fromkeys(map(spelled, paths)))
+    return ", ".join(f"'{name}'" for name in names[:MAX_NAMED]) + " and more" * (
+        len(names) > MAX_NAMED
+    )

@@ -1,0 +1,608 @@
+"""One generation of a script rank: the rendezvous, and starting, monitoring and stopping the script."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from distroml.errors import InvalidSpec
+from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.reports import (
+    GIVEN_UP,
+    HOST_LEAVES,
+    MISCONFIGURED_EXIT,
+    NO_SAVE_YET,
+    STORE_OUTDATED,
+    ProgramEnd,
+    WorkerOutcome,
+    WorkerPhase,
+    is_peer_connection_error,
+)
+from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.messages import (
+    MAX_METRIC_NAMES,
+    Join,
+    Progress,
+    Rendezvous,
+    WorkerPlan,
+)
+from distroml.runtime.control.protocol import rendezvous_prefix
+from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.control.worker_side.barriers import NotMet
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.data_waits import WaitMeter
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script.inside import deadline
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS
+from distroml.runtime.script.worker.memory.keeper import Keeper
+from distroml.runtime.script.worker.memory.seats import seat_of
+from distroml.runtime.script.worker.processes import torchrun_env
+from distroml.runtime.script.worker.processes.addresses import LastStart, Offer, RankEndpoints
+from distroml.runtime.script.worker.processes.alarm import Alarm
+from distroml.runtime.script.worker.processes.file_server import list_nodes
+from distroml.runtime.script.worker.processes.manager import ProcessManager
+from distroml.runtime.script.worker.processes.on_restart import lacked_save
+from distroml.runtime.script.worker.processes.orders import Orders
+from distroml.runtime.script.worker.processes.program import Program
+from distroml.runtime.script.worker.processes.standby import Activity
+from distroml.runtime.script.worker.progress.failure import end_of
+from distroml.runtime.script.worker.progress.native_output import NativeOutput
+from distroml.runtime.script.worker.progress.observer import Observer
+from distroml.runtime.script.worker.progress.resuming import restart_outcome
+from distroml.runtime.script.worker.progress.status import Status
+from distroml.runtime.script.worker.progress.tracker import ScriptProgress
+from distroml.runtime.script.worker.survivors.outlook import RecoveryEvidence
+from distroml.runtime.script.worker.survivors.relay import Relay
+from distroml.runtime.script.worker.survivors.survival import Survival
+from distroml.runtime.training.communication.metrics import first_of
+from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
+from distroml.runtime.workspace.workdir.layout import RunDirectory
+from distroml.runtime.workspace.workdir.restoring import Restart
+
+POLL_S = 0.2
+"""How often a script is polled while nothing happens."""
+PARK_S, IDLE_PARK_S = 90.0, 10.0
+"""The timeouts for a survivor to finish its loop iteration: overall, and while it is idle."""
+MAX_KIND_CHARACTERS = 100
+_JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
+
+
+class WorkerContext(NamedTuple):
+    """The objects that a script worker shares across all of its generations."""
+
+    plan: WorkerPlan
+    link: ControlLink
+    orders: Orders
+    alarm: Alarm
+    manager: ProcessManager
+    relay: Relay
+    relayed: deque[Rendezvous]
+    """Rendezvous keys of ``distroml.elastic`` that are queued for the agent.
+
+    They are sent after the status, because the agent drops keys while it considers the rank to be training.
+    """
+    keeper: Keeper
+
+
+class Departure(NamedTuple):
+    """The reason why a rank left its generation before finishing its work."""
+
+    reason: str
+    program_end: ProgramEnd | None = None
+
+
+class _Stopped(Exception):
+    """The rank was asked to shut down gracefully before its script had started."""
+
+
+class Membership:
+    """The supervisor of one rank's script during one generation.
+
+    Args:
+        left_at: the time at which this worker left its previous generation.
+        before: the worker's membership in the previous generation.
+    """
+
+    def __init__(
+        self, join: Join, context: WorkerContext, left_at: float | None, before: Membership | None
+    ) -> None:
+        self._join = replace(join, host=join.host or context.plan.host)
+        self._context, self._manager, self._relay = context, context.manager, context.relay
+        self._last_observer: Observer | None = (
+            (before._observer or before._last_observer) if before else None
+        )
+        self._endpoints: RankEndpoints | None = None
+        self._store_suits: bool = before._store_suits if before else True
+        self._has_survivors = self._has_warned = self._lacked_save = False
+        self._owes_outcome = join.generation > 1 and join.rank == 0
+        """Whether the outcome of this restart still has to be logged."""
+        self._said_outcome = ""
+        self._asked_ns = 0
+        self._observer: Observer | None = None
+        self._native: NativeOutput | None = before._native if before else None
+        if self._native is None and (launcher := context.manager.launcher) is not None:
+            self._native = NativeOutput(context.plan.log_path, launcher.streams[2])
+        self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
+        deadline.announce(self._deadline_file, None)
+        context.link.meetings.join(join.generation)
+        self.progress: ScriptProgress = ScriptProgress(
+            before.progress.saves if before else None,
+            restarted=join.generation > 1,
+            reports_waits=join.rank == 0,
+        )
+        if before is not None:
+            self.progress.save_times = before.progress.save_times
+        self._outlook: RecoveryEvidence = (
+            before._outlook if before else RecoveryEvidence(self._manager.folder)
+        )
+        in_place = before._survival.in_place if before else context.plan.spec.in_place
+        self._survival: Survival = Survival(
+            self._join, self._manager, self._relay, self.progress, self._kill, in_place=in_place
+        )
+        self.status = Status(
+            context.link, join.generation, left_at, holds_state=self._survival.holds_state
+        )
+        self._data_waits = WaitMeter(context.link.data_waits.waited_s)
+
+    def run(self) -> WorkerOutcome | Departure:
+        """Run the script until it finishes, fails or is stopped. Call ``leave`` before the next generation.
+
+        Raises:
+            DistroMLError: the script cannot be started.
+            KillFailed: a process from an earlier generation could not be killed.
+        """
+        try:
+            return self._watch(*self._start(*self._rendezvous()))
+        except _Stopped:
+            self._kill()  # an installer may be running
+            return self._outcome(stopped=True)
+        except NotMet as error:
+            return Departure(str(error))
+        finally:
+            self._manager.folder.pause()
+
+    def leave(self) -> None:
+        """Kill the script, unless it keeps its state and waits for the next generation."""
+        manager = self._manager
+        parks = manager.program is not None and self._wait_until_parked()
+        if self._survival.in_place and manager.program is not None and self._observer is not None:
+            self._poll(self._observer)  # the script will not send these reports again
+            self._survival.kill_if_restart_needed()
+        if parks and manager.program is not None:
+            manager.program.generation_lock.mark_idle()
+        else:
+            self._kill()
+        if self._endpoints is not None:
+            self._endpoints.close()
+        self._store_suits &= not self._has_outdated_store
+
+    def await_late_failure(self) -> Departure | None:
+        """Watch a script that has left the generation with its state, and return its failure if it dies first.
+
+        Its peers can notice a dying rank before it is dead. Its recovery thread then leaves with theirs.
+        """
+        program, observer, orders = self._manager.program, self._observer, self._context.orders
+        if not self._survival.in_place or program is None or observer is None:
+            return None
+        generation = self._join.generation
+        while not (orders.is_over(generation) or orders.should_stop(generation)):
+            if exit_code := program.exit_code():
+                with suppress(NotMet):
+                    end = self._failed(program, observer, exit_code)
+                    return end if isinstance(end, Departure) else None
+            self._context.alarm.wait(POLL_S)
+        return None
+
+    @property
+    def _has_outdated_store(self) -> bool:
+        return self._endpoints is not None and self._endpoints.has_outdated_store
+
+    # --- before it starts --------------------------------------------------------------------------------------
+
+    def _rendezvous(self) -> tuple[Join, dict[str, str]]:
+        """Rendezvous with the other ranks and prepare the working directory.
+
+        Return the rank assignment as the script should see it, and the generation's environment variables.
+        """
+        join, manager = self._join, self._manager
+        if manager.program is not None and not self._survival.keeps_script():
+            self._kill()
+        manager.install(self._while_preparing)
+        store_at = manager.launcher.greeting.store if manager.launcher else None
+        keeps_store = join.rank == 0 and self._store_suits
+        run = RunDirectory(Path(self._context.plan.run_dir))
+        keeps_files = join.local_rank == 0 and not self._context.plan.script_dir
+        served = run if keeps_files and join.node_count > 1 else None
+        self._endpoints = RankEndpoints(
+            join.host, keeps_store=keeps_store, store_at=store_at, serves=served
+        )
+        own_offer = self._endpoints.offer(
+            self.progress.saves, manager.program is not None, manager.last_start
+        )
+        own_offer = replace(
+            own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
+        )
+        role = manager.launcher.greeting.role if manager.launcher else 0
+        offers = self._exchange(
+            replace(own_offer, holds_state=self._survival.holds_state, role=role)
+        )
+        if manager.launcher:
+            manager.launcher.learn_roles([offer.role for offer in offers], join.rank)
+        if keeps_files:
+            list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
+        failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
+        self._context.keeper.seat = partial(
+            seat_of, join, self._context.plan.spec, offers[0].store, failed_at_start=failed_at_start
+        )
+        offers, script_join = self._survival.decide(offers)
+        self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
+        self._has_survivors = any(offer.survivor for offer in offers)
+        recovers_in_place = self._survival.in_place and self._has_survivors
+        self._owes_outcome &= not recovers_in_place
+        for offer in offers:
+            self.progress.learn(offer.saves)
+        self.status.mark(met_at=host_time(), has_survived=self._survival.holds_state)
+        restart = Restart(
+            survivors={
+                node for node, offer in zip(join.nodes, offers, strict=False) if offer.survivor
+            },
+            failed_at_start=failed_at_start,
+            is_joined=recovers_in_place and self._has_newcomer_here(offers),
+            keeps_saves=self._survival.in_place,
+        )
+        manager.prepare(join, self._while_preparing, restart)
+        if self._context.orders.should_stop(join.generation) and not self._has_survivors:
+            raise _Stopped
+        variables = torchrun_env.of_generation(
+            join, offers[0].store, [offer.address for offer in offers]
+        )
+        if self._has_survivors:
+            variables[AMONG_SURVIVORS] = "1"
+        return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
+
+    def _has_newcomer_here(self, offers: list[Offer]) -> bool:
+        places = zip(self._join.nodes, offers, strict=False)
+        return any(node == self._context.plan.node and not offer.survivor for node, offer in places)
+
+    def _exchange(self, own: Offer) -> list[Offer]:
+        """Publish this rank's addresses and status (``Offer``), and wait for those of all ranks.
+
+        There is no timeout here, because the coordinator enforces one.
+        """
+        join, context = self._join, self._context
+        prefix = rendezvous_prefix(join.generation)
+        keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]
+        context.orders.feed(keys[join.rank], own.encode())
+        context.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
+        while (values := context.orders.published(keys)) is None:
+            self._check_start()
+            context.alarm.wait(POLL_S)
+        return [Offer.decode(value) for value in values]
+
+    def _start(self, join: Join, variables: dict[str, str]) -> tuple[Program, Observer]:
+        manager = self._manager
+        log = Path(self._context.plan.log_path)
+        observer = Observer(self.progress, log, manager.folder, reads=join.rank == 0)
+        if self._has_survivors and self._survival.in_place and (last := self._last_observer):
+            self.progress.continues(last.progress, survived=not self._survival.is_newcomer)
+            if not self._survival.is_newcomer:
+                observer.continues(last)
+        if manager.program is None:
+            self.progress.save_times.start(file_time_ns())
+            if self._native is not None:
+                self._native.begin()
+        if join.generation == 1 and join.rank == 0:
+            self._warn_if_spread(join)
+        is_restart = join.generation > 1 or self._context.plan.spec.continues is not None
+        self._outlook.begin(self.progress, is_restart=is_restart, has_survivors=self._has_survivors)
+        program = manager.start(
+            join, variables, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
+        )
+        manager.last_start = LastStart(manager.last_start.error)
+        observer.begin(program)
+        self._observer, self._last_observer = observer, None
+        manager.folder.watch(join, program.pid)
+        self._relay.begin(join)
+        source = "after a cold start" if program.is_cold else "in standby processes"
+        self.status.mark(restored_at=host_time(), source=source)
+        return program, observer
+
+    def _warn_if_spread(self, join: Join) -> None:
+        """Log a notice if the ranks span several nodes although the job did not request that."""
+        spec = self._context.plan.spec
+        is_asked = spec.resources.nodes > 1 or spec.topology.spread or is_dataset_job(spec)
+        if join.node_count > 1 and not is_asked:
+            say(
+                f"distroml: no single node had room for the {join.world_size} ranks, so they run on {join.node_count} nodes, "
+                "each with its own disk and its own LOCAL_RANK 0. To wait for one node instead, submit the job with --nodes 1."
+            )
+
+    def _check(self) -> None:
+        """Raise ``NotMet`` if the generation is over."""
+        if self._context.orders.is_over(self._join.generation):
+            raise NotMet(f"generation {self._join.generation} is over")
+
+    def _check_start(self) -> None:
+        self._check()
+        # Later generations may have survivors, whose steps can only be saved after the rendezvous.
+        if self._context.orders.should_stop(self._join.generation) and self._join.generation == 1:
+            raise _Stopped
+
+    def _while_preparing(self) -> None:
+        self._check_start()
+        self.status.report_preparing()
+
+    # --- while it runs -----------------------------------------------------------------------------------------
+
+    def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Departure:
+        """Monitor the script until it exits or this rank has to leave the generation."""
+        context = self._context
+        while (exit_code := program.exit_code()) is None:
+            self._poll(observer)
+            if self._manager.launcher and self._has_outdated_store:
+                # Another rank's error would be mistaken for an error of the script, and fail the run.
+                return self._failed(program, observer, 1)
+            if reason := self._survival.kill_if_restart_needed():
+                return Departure("it gave up", _given_up(reason))
+            self._check()
+            if self.progress.counted:
+                self._check_options()
+            if broken := self._relay.broken:
+                return Departure(broken)
+            if context.orders.should_stop(self._join.generation):
+                return self._stop_gracefully(program, observer)
+            self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
+            # Wake up early only for the first step, so that it is reported without delay.
+            urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
+            context.alarm.wait(POLL_S, urgent)
+        if self._survival.in_place:
+            self._relay.drain()
+            exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
+        if self._manager.await_shutdown():
+            exit_code = -signal.SIGTERM  # whatever its exit code, other hosts take over its work
+        if exit_code != 0 and not context.orders.should_stop(self._join.generation):
+            return self._failed(program, observer, exit_code)
+        if exit_code == 0:
+            self._poll(observer)
+            if reason := self._survival.kill_if_restart_needed(
+                "it ended" if self._survival.is_loading else ""
+            ):
+                return Departure("it gave up", _given_up(reason))
+            self._check_options()
+        return self._finish(observer, exit_code, stopped=exit_code != 0)
+
+    def _check_options(self) -> None:
+        """Reject or warn about strategy and compression options if the script does not use ``distroml.elastic``.
+
+        Call this only once the script is training or has exited.
+
+        Raises:
+            InvalidSpec: the script has its own process group, so the options will never take effect.
+        """
+        spec = self._context.plan.spec
+        if self._relay.was_used or not (
+            spec.compression.enabled or spec.distributed.kind == "zero"
+        ):
+            return
+        field = "compression" if spec.compression.enabled else "distributed.strategy"
+        text = f"{field} has no effect on a script that trains without distroml.elastic. Use that, or leave the field out."
+        if self.progress.has_process_group:
+            raise InvalidSpec(text, field=field)
+        if self._join.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            say(f"distroml: {text}")
+
+    def _poll(self, observer: Observer, *, final: bool = False) -> None:
+        """Poll the script's progress, report it to the agent, and forward queued rendezvous keys."""
+        context, standby = self._context, self._manager.standby
+        keys = [context.relayed.popleft() for _ in range(len(context.relayed))]
+        program, was_loading = self._manager.program, self._survival.is_loading
+        if program is not None and program.is_elastic:
+            self._survival.in_place = False
+        is_plain = self._survival.is_plain
+        loop = None if is_plain else self._loop_progress()
+        self.progress.waited(self._data_waits.lap_s())
+        if loop is not None:
+            stepped = loop.marks is not None and loop.marks.stepped_at is not None
+            self.progress.follow(loop.step, time.monotonic() if stepped else None)
+            if self._survival.in_place and loop.marks is not None:
+                self.progress.resume_step = loop.marks.resume_step
+        observer.poll(standby.pids, final=final)
+        if was_loading and not final:
+            self.progress.forget_metrics()
+        joins = self._relay.attached and not is_plain and (loop is None or loop.phase in _JOINING)
+        script = None
+        if program is not None:
+            script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
+        self.status.report_running(
+            observer,
+            loop,
+            standby.fact,
+            script,
+            joins=joins or was_loading,
+            holds_state=self._survival.holds_state,
+        )
+        for key in keys:
+            context.link.send(key)
+        if self._owes_outcome and (final or self.progress.stepped_s is not None):
+            # A step that was parsed from output is provisional until optimizer steps are counted.
+            self._owes_outcome = not (final or self.progress.counted)
+            outcome = restart_outcome(self.progress, has_files=self._manager.folder.saved)
+            # distroml.elastic logs the source of its state itself.
+            if outcome != self._said_outcome and (
+                self._survival.in_place or not self._relay.was_used
+            ):
+                self._said_outcome = outcome
+                say(f"distroml: {outcome}")
+
+    def _loop_progress(self) -> Progress | None:
+        """Return the latest progress report of the script's loop, with the step from which it resumed."""
+        loop, program = self._relay.progress, self._manager.program
+        if loop and loop.marks and program and program.first_top and not self._has_survivors:
+            # The rendezvous took place before the script had loaded its checkpoint.
+            return replace(loop, marks=replace(loop.marks, resume_step=program.first_top))
+        return loop
+
+    def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
+        """Ask the script to exit, and kill it when the grace period for saving its state expires.
+
+        A ``distroml.elastic`` loop stops without a signal.
+        """
+        manager = self._manager
+        manager.standby.dismiss("the script was stopped")
+        orders, generation, began_s = self._context.orders, self._join.generation, time.monotonic()
+        usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
+        ends_s = orders.deadline_s(generation) or began_s + usual_s
+        deadline.announce(self._deadline_file, ends_s - began_s)
+        joins_survivors = self._has_survivors and self._relay.progress is None
+        if self._survival.in_place or not (self._relay.attached or joins_survivors):
+            manager.terminate()
+            self._asked_ns = time.time_ns()
+        while not manager.has_terminated() and not self._has_lost_peers(observer):
+            self._check()
+            if (noticed_s := orders.deadline_s(generation)) is not None:
+                observer.signs_of_life += 1  # a silent save within the notice is not a hang
+                if noticed_s != ends_s:
+                    ends_s = noticed_s
+                    deadline.announce(self._deadline_file, ends_s - time.monotonic())
+            if time.monotonic() >= ends_s:
+                waited_s = max(0.0, ends_s - began_s)
+                say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
+                break
+            self._poll(observer)
+            self._context.alarm.wait(POLL_S)
+        return self._finish(observer, program.exit_code(), stopped=True)
+
+    def _has_lost_peers(self, observer: Observer) -> bool:
+        """Return whether a stopping script has lost its peers, so that waiting for it is pointless.
+
+        A script that recovers in place may still be saving, so it gets more time while it is busy.
+        """
+        is_busy = self._survival.in_place and time.monotonic() - observer.busy_s < IDLE_PARK_S
+        return bool(self._relay.broken) and not is_busy
+
+    # --- when it has ended -------------------------------------------------------------------------------------
+
+    def _failed(
+        self, program: Program, observer: Observer, exit_code: int
+    ) -> WorkerOutcome | Departure:
+        """Classify the script's failure, and clean up its processes and working directory."""
+        self._manager.folder.pause()
+        native = self._native.read() if self._native is not None else None
+        end = end_of(exit_code, host_time(), program.error_file, observer.last_output(), native)
+        self._poll(observer)
+        error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
+        if reason := self._survival.kill_if_restart_needed(error):
+            end = replace(end, error=_given_up(reason).error)
+        elif self._manager.await_shutdown():
+            end = replace(end, error=HOST_LEAVES)
+        elif self._has_outdated_store:
+            end = replace(end, error=STORE_OUTDATED)
+        self._kill()
+        if exit_code > 0:
+            by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
+            if by_itself and not reason and not device_error_in(end.error):
+                self._note_failure(error)
+                if self._manager.launcher and self._manager.last_start.lacked_save:
+                    end = replace(end, error=NO_SAVE_YET)
+            waiting = self._while_committing if self._may_end_the_job(exit_code) else None
+            self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
+        elif self._may_end_the_job(exit_code):
+            self._manager.folder.leave_failed(
+                by_itself=True, was_killed=True, waiting=self._while_committing
+            )
+        # Another rank may have got the stop first.
+        if self._context.orders.should_stop(self._join.generation):
+            return self._finish(observer, None, stopped=True)
+        return Departure("its script failed", end)
+
+    def _may_end_the_job(self, exit_code: int) -> bool:
+        """Return whether this failure may be final, so that files should be committed before reporting it.
+
+        This is never true with several ranks, where a late report would put the blame on another rank.
+        """
+        join, spec = self._join, self._context.plan.spec
+        is_last = exit_code == MISCONFIGURED_EXIT or join.generation > spec.max_restarts
+        return is_last and join.world_size == 1
+
+    def _while_committing(self) -> None:
+        self._check()
+        self.status.report_preparing()
+
+    def _note_failure(self, error: str) -> None:
+        """Record the failure for the next start.
+
+        A script that fails before its first step may have found an incomplete checkpoint, or none.
+        """
+        manager, at_start = self._manager, self.progress.stepped_s is None
+        kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
+        folder = manager.view.path if manager.view else manager.folder.path
+        may_lack = at_start and manager.was_told_to_resume and not self.progress.saves
+        manager.last_start = LastStart(
+            error=kind,
+            failed_at_start=at_start and kind != manager.last_start.error,
+            lacked_save=may_lack and lacked_save(error, folder),
+        )
+
+    def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
+        manager = self._manager
+        manager.folder.pause()
+        self._poll(observer, final=True)
+        self.status.report_finishing()
+        manager.standby.dismiss("the script had ended")
+        self._kill()
+        asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
+        chose_the_moment = exit_code is not None and exit_code >= 0
+        manager.folder.finish(
+            self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
+        )
+        return self._outcome(stopped=stopped)
+
+    def _wait_until_parked(self) -> bool:
+        """Wait for the script to pause for the next generation with its state, and return whether it did in time."""
+        began_s = time.monotonic()
+        while self._relay.attached:
+            if self._relay.await_parked(self._join.generation, POLL_S):
+                return True
+            if self._observer is None:
+                break
+            self._observer.poll(self._manager.standby.pids)
+            idle_since_s = max(began_s, self._observer.busy_s)
+            if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
+                say("distroml: the script does not finish its step, and is killed")
+                break
+        return False
+
+    def _kill(self) -> None:
+        if self._observer is not None:
+            self._observer.end()
+        self._manager.kill()
+        self._relay.forget()
+
+    def _outcome(self, *, stopped: bool) -> WorkerOutcome:
+        return WorkerOutcome(
+            step=self.progress.step,
+            epoch=0,
+            state_digest="",
+            sample_digest="",
+            metrics=first_of(self.progress.latest, MAX_METRIC_NAMES),
+            stopped=stopped,
+            checkpoint_step=None,
+            alone=self.progress.alone,
+        )
+
+
+def _given_up(reason: str) -> ProgramEnd:
+    return ProgramEnd(
+        exit_code=1,
+        at=host_time(),
+        error=GIVEN_UP + reason,
+    )

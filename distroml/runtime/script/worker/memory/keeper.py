@@ -1,0 +1,53 @@
+"""The workers' service that holds a node's memory snapshots open while its scripts restart.
+
+The files are anonymous, so the kernel frees them when the job's last worker on the node exits, however that happens. A
+script passes their descriptors to all workers of its node, and the next script requests them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from distroml.runtime.script.inside.memory.keepers import TIMEOUT_S, close, receive, short_path
+from distroml.runtime.script.inside.memory.plans import Seat
+
+
+class Keeper:
+    """A worker's background server that holds the descriptors of memory snapshots.
+
+    It listens on a socket in ``directory``. If that cannot be created, scripts run without snapshots.
+    """
+
+    def __init__(self, directory: Path, worker: int) -> None:
+        self.seat: Callable[[], Seat | None] = lambda: None
+        """A callback that returns the rank's identity and topology (``Seat``) in this generation.
+
+        It is lazy, because few scripts need the result.
+        """
+        self._files: list[int] = []
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with contextlib.suppress(OSError):
+            directory.mkdir(0o700, parents=True, exist_ok=True)
+            with short_path(directory) as short:
+                self._listener.bind(f"{short}/{worker}")
+            self._listener.listen(socket.SOMAXCONN)
+            threading.Thread(target=self._serve, name="snapshot-keeper", daemon=True).start()
+
+    def _serve(self) -> None:
+        while True:
+            with contextlib.suppress(OSError), self._listener.accept()[0] as client:
+                client.settimeout(TIMEOUT_S)
+                request, files = receive(client)
+                if request == b"keep":
+                    files, self._files = self._files, files
+                    close(files)
+                    client.send(b"kept")
+                else:
+                    close(files)
+                    socket.send_fds(client, [msgspec.msgpack.encode(self.seat())], self._files)

@@ -1,0 +1,274 @@
+"""Management of a worker's script and standby process across generations."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from distroml.common.host.process_tree import cleaner_of
+from distroml.runtime.accelerators.interfaces import interface_of, nccl_defaults, with_defaults
+from distroml.runtime.accelerators.locks import claim, lock_directory
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.in_place.originals import Originals
+from distroml.runtime.script.worker.processes import torchrun_env
+from distroml.runtime.script.worker.processes.addresses import LastStart
+from distroml.runtime.script.worker.processes.descendants import descendants, end_all, reap, send
+from distroml.runtime.script.worker.processes.generation_lock import await_earlier_processes
+from distroml.runtime.script.worker.processes.launcher_link import LauncherLink
+from distroml.runtime.script.worker.processes.on_restart import restart_arguments
+from distroml.runtime.script.worker.processes.program import Launch, Program
+from distroml.runtime.script.worker.processes.same_path import SamePath, View
+from distroml.runtime.script.worker.processes.standby import Activity, StandbySlot
+from distroml.runtime.script.worker.progress.kept_saves import KeptSaves
+from distroml.runtime.workspace.external.between_saves import Votes
+from distroml.runtime.workspace.external.folder import ExternalFolder
+from distroml.runtime.workspace.provisioning import stack_for
+from distroml.runtime.workspace.secrets import secrets_of
+from distroml.runtime.workspace.workdir.restoring import Restart
+from distroml.runtime.workspace.workdir.working import Folder
+from distroml.spec.frameworks.launchers import LOCAL_RANK
+from distroml.spec.scripts import command_of, variables_of
+
+_ACCELERATORS = (
+    "/dev/nvidiactl",
+    "/dev/kfd",
+    "/dev/dxg",
+    "/dev/dri/renderD128",
+    "/dev/accel",
+    "/dev/accel0",
+    "/dev/neuron0",
+    "/dev/davinci0",
+)
+
+
+class ProcessManager:
+    """The owner of a worker's script process, standby process and working directory. Main thread only."""
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
+        self._plan, self._link = plan, link
+        self._root = Path(plan.run_dir) / "programs"
+        self._python = ""
+        self._variables: dict[str, str] = {}
+        self._terminated_all = False
+        self._is_short = False
+        self._votes: Votes | None = None
+        """The search for a moment between saves, while a script waits to be terminated."""
+        self._gpu_lock: tuple[int, ...] = ()
+        self._gpu_note = ""
+        self.launcher = LauncherLink.connect()
+        self.launch: Launch | None = None
+        """The command and environment of the script's latest start."""
+        self.was_told_to_resume = False
+        """Whether the ``on_restart`` arguments were added at the latest start."""
+        self.last_start = LastStart()
+        self.local_rank = 0
+        """The local rank that the script was started with."""
+        self.has_fallen_back = False
+        """Whether the worker's last script could not recover in place, although the job requests that."""
+        self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
+        self._kept_saves: KeptSaves | None = None
+        if self.launcher is not None and isinstance(self.folder, ExternalFolder):
+            self._kept_saves = KeptSaves(
+                self.folder.history, self.launcher.streams[2], plan.spec.on_restart
+            )
+        lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
+        self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
+        self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
+        self.view: View | None = None
+        """The folder as scripts see it, from ``prepare`` on."""
+        self.standby = StandbySlot(self._root, wanted=plan.spec.standby)
+        self.program: Program | None = None
+        """The current script process. It outlives generations with ``distroml.elastic`` or recovery in place."""
+
+    def install(self, check: Callable[[], None]) -> None:
+        """Fetch the job's secrets and install its packages, once. ``check`` may raise to abort.
+
+        Raises:
+            DistroMLError: they are unavailable.
+        """
+        if self._python or self.launcher is not None:
+            return
+        plan = self._plan
+        job_variables = variables_of(plan.spec.env) | secrets_of(plan)
+        stack = stack_for(plan, self._link, check)
+        self._python = stack.python
+        self._variables = stack.environment(
+            torchrun_env.inherited(os.environ, stack.python), job_variables
+        )
+        if stack.container is not None:
+            self._same_path.use_container(stack.container, self._variables)
+
+    def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
+        """Wait for earlier generations' processes to exit, lock the GPU, and synchronize the working directory."""
+        await_earlier_processes(self._root, join.generation, check)
+        if self._plan.gpu and not self._gpu_lock:
+            self._gpu_lock = (claim(lock_directory(), [self._plan.gpu], check=check).descriptor,)
+        self.view = self._same_path.view(self._variables, check)
+        if join.generation > 1 or join.node_count > 1:
+            self._same_path.warn()
+        self._originals.put_back()
+        self.folder.prepare(join, check, restart)
+
+    def start(
+        self, join: Join, late: Mapping[str, str], *, lacked_save: bool, joins: bool
+    ) -> Program:
+        """Run the script as this rank, using the surviving process, else the standby process, else a new one.
+
+        Args:
+            late: the environment variables of this generation.
+            lacked_save: the last start got the ``on_restart`` arguments, but did not find the checkpoint that they
+                name.
+            joins: the script gets its state from survivors that recover in place, so it must not load a checkpoint.
+
+        Raises:
+            InvalidSpec: there is no such command or file.
+        """
+        self.launch = launch = self._launch(join)
+        self._is_short = join.world_size < self._plan.spec.resources.workers
+        if self.program is not None:
+            self.program.generation_lock.begin(join.generation)
+            return self.program
+        if join.local_rank == 0 and join.gpu_note not in ("", self._gpu_note):
+            say(f"distroml: {join.gpu_note}")
+        self._gpu_note, self.local_rank = join.gpu_note, join.local_rank
+        spec, restarts = self._plan.spec, join.generation > 1
+        may_resume = (restarts or spec.continues is not None) and not joins
+        # A pattern shows by itself whether there is a save, which may lie outside of the folder.
+        has_save = self.folder.may_have_saved(lacked_save=lacked_save) or "*" in spec.on_restart
+        resumes = may_resume and not lacked_save and has_save
+        added = restart_arguments(
+            spec.on_restart if resumes else "",
+            launch.folder,
+            self.folder.is_foreign,
+            self.view.path if self.view else None,
+        )
+        self.was_told_to_resume = bool(added)
+        prepared, why_cold = self.standby.take(launch)
+        if restarts:
+            how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
+            say(f"distroml: {how}")
+        if may_resume and spec.on_restart:
+            description = shlex.join(added) or "nothing, since the job's folder has no save for it"
+            say(f"distroml: on_restart adds {description}")
+        self.program = prepared or Program(launch, self._root)
+        own = {line.JOINS: str(time.time_ns())} if joins else {}
+        if self._kept_saves is not None:
+            self.program.pipe.listener = self._kept_saves.hear
+            if restarts:
+                own |= self._kept_saves.variables(self._plan.run_id, join.generation)
+        if self.launcher is not None:
+            late = torchrun_env.as_under_torchrun(late)
+            files = self.launcher.starting(join.rank, join.local_rank, join.generation - 1)
+            self.program.redirect(files, self._plan.log_path)
+        self.program.start(join.generation, {**late, **own}, added)
+        if self.launcher is not None:
+            self.launcher.started(self.program.pid)
+        return self.program
+
+    def maintain_standby(self, activity: Activity) -> None:
+        if self.program is not None and self.launch is not None:
+            self.standby.maintain(self.program, self.launch, self.folder.code, activity)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to a Python script alone, or to all processes of any other command.
+
+        A shell would not forward the signal, while Python needs its data loader processes in order to save. A run
+        that may be ending only to grow gets the signal once no rank is in the middle of a save.
+        """
+        folder = self.folder
+        if self._is_short and self.launcher is not None and isinstance(folder, ExternalFolder):
+            self._votes = Votes(
+                self._link.meetings,
+                lambda is_strict: folder.is_saving(descendants(self.standby.pids), is_strict),
+                lambda number: send(descendants(self.standby.pids), number),
+            )
+        else:
+            self._terminate()
+
+    def _terminate(self) -> None:
+        if self.program is not None and self.program.exit_code() is None:
+            if self.program.can_be_fenced:
+                send([self.program.pid], signal.SIGTERM)
+            else:
+                self._terminate_all()
+
+    def has_terminated(self) -> bool:
+        """Return whether the script has exited. If SIGTERM killed it, its children are signaled and must exit too."""
+        exit_code = self.program.exit_code() if self.program is not None else 0
+        if exit_code is None:
+            if self._votes is not None and self._votes.end_if_between_saves(self._terminate):
+                self._votes = None
+            return False
+        if exit_code == -signal.SIGTERM and not self._terminated_all:
+            self._terminate_all()
+        reap(descendants(self.standby.pids))
+        return not (self._terminated_all and descendants(self.standby.pids))
+
+    def await_shutdown(self) -> bool:
+        """If ``distroml-run`` has passed a signal on to the script, wait until that has ended and return True."""
+        launcher, program = self.launcher, self.program
+        return launcher is not None and program is not None and launcher.await_shutdown(program.pid)
+
+    def kill(self) -> None:
+        """Kill the script and all its descendants, but not the standby process.
+
+        Raises:
+            KillFailed: a killed process did not exit in time.
+        """
+        self.await_shutdown()
+        end_all(but_for=self.standby.pids)
+        program, self.program, self._terminated_all = self.program, None, False
+        self._votes = None
+        if program is not None:
+            if self._kept_saves is not None:
+                self._kept_saves.end(program.pipe)
+            program.close()
+            if not program.has_caught_up:
+                self._originals.put_back()
+
+    def _terminate_all(self) -> None:
+        self._terminated_all = True
+        send([pid for pid in descendants(self.standby.pids) if not cleaner_of(pid)], signal.SIGTERM)
+
+    def _launch_of(self, launcher: LauncherLink, join: Join) -> Launch:
+        own = launcher.greeting.ranks[join.local_rank]
+        rank_variables = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
+        defaults = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
+        return Launch(
+            own.command,
+            defaults | launcher.greeting.environment | rank_variables | own.variables,
+            self.folder.path,
+            bool(self._plan.spec.on_restart),
+            self.view,
+            streams=launcher.streams,
+        )
+
+    def _launch(self, join: Join) -> Launch:
+        if self.launcher is not None:
+            return self._launch_of(self.launcher, join)
+        spec = self._plan.spec
+        words = command_of(spec.script or "")
+        words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
+        has_accelerator = any(map(os.path.exists, _ACCELERATORS))
+        if join.visible_gpus is not None:
+            has_accelerator = bool(join.visible_gpus)
+        interface = interface_of(join.host)
+        defaults = torchrun_env.defaults(join, interface, has_accelerator=has_accelerator)
+        defaults |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
+        environment = with_defaults(defaults, self._variables)
+        environment |= torchrun_env.of_rank(self._plan, join)
+        return Launch(
+            torchrun_env.command(words, self._python),
+            environment,
+            self.folder.path,
+            bool(spec.on_restart),
+            self.view,
+            self._gpu_lock,
+        )

@@ -1,0 +1,336 @@
+"""One start of a script: its process, with the files through which it and its worker communicate."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.common.host import open_files
+from distroml.errors import InvalidSpec
+from distroml.model.layout.script_facts import Risk
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.streams import identity
+from distroml.runtime.script.worker.processes.descendants import (
+    die_with_parent,
+    send,
+    set_expendable,
+)
+from distroml.runtime.script.worker.processes.generation_lock import GenerationLock
+from distroml.runtime.script.worker.processes.launcher_link import LogFiles
+from distroml.runtime.script.worker.processes.same_path import View
+from distroml.runtime.script.worker.processes.torchrun_env import LATE
+from distroml.runtime.script.worker.progress.pipe import (
+    AtRisk,
+    CaughtUp,
+    Elastic,
+    ElasticLoop,
+    InMemory,
+    Met,
+    News,
+    ProgressPipe,
+    Started,
+    Trains,
+    Waits,
+)
+
+_STARTUP: Final = str(Path(line.__file__).with_name("startup"))
+_ERROR_FILE: Final = "TORCHELASTIC_ERROR_FILE"
+_PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
+
+
+class Launch(Struct, frozen=True):
+    """The command, environment and directory of a script, without the settings of a specific generation."""
+
+    command: list[str]
+    environment: dict[str, str]
+    folder: Path
+    has_late_words: bool = False
+    """Whether arguments may be added to the command when it starts (``on_restart``)."""
+    mounted: View | None = None
+    """The process's view of ``folder``, or None if it sees the real path."""
+    locks: tuple[int, ...] = ()
+    """Inherited lock descriptors, which keep the GPU locked until the process exits, even without its worker."""
+    streams: tuple[int, ...] = ()
+    """The descriptors of the launcher's stdin, stdout and stderr, under ``distroml-run``."""
+
+    @property
+    def view(self) -> View:
+        return self.mounted or View(self.folder, self.folder)
+
+
+class StandbyOrders(Struct, frozen=True, kw_only=True):
+    """The settings of a standby process, read by ``injected.gate`` and ``injected.fence``."""
+
+    command: list[str]
+    code: list[str]
+    """Files in the folder that were submitted."""
+    has_late_words: bool
+    late: tuple[str, ...] = LATE
+    log: int
+    """The descriptor to which the process's output goes once it is released."""
+    imports: int
+    """The descriptor of the file that lists the running script's imports."""
+
+
+class Program:
+    """One script process, and the status that it has reported.
+
+    Call ``start`` and ``stand_by`` on the main thread, because the process dies with the thread that spawned it.
+
+    Args:
+        root: the parent of the run's program directories.
+    """
+
+    def __init__(self, launch: Launch, root: Path) -> None:
+        self.launch = launch
+        self.generation_lock = GenerationLock(root)
+        self.pipe = ProgressPipe(self.file(line.PIPE))
+        self.error_file = self.file("error.json")
+        self.held_errors = self.file(line.HELD_ERRORS if launch.streams else line.HELD_OUTPUT)
+        """The file that receives the process's stderr while it is on standby."""
+        self._targets: list[int | str] = []
+        self.pid = 0
+        self.is_cold = True
+        """Whether the process became a rank without first being a ready standby process."""
+        self.can_be_fenced = False
+        """Whether the command runs Python directly and has loaded ``inside``, as a standby process requires."""
+        self.waits_before = ""
+        """A description of the action before which the standby process is blocked, or "" if it is not ready."""
+        self.has_met = self.has_caught_up = self.is_elastic = False
+        self.first_top: int | None = None
+        """The number of completed steps when the process reached its first step boundary."""
+        self.risk: Risk | None = None
+        self.needs_resume_argument = False
+        self.elastic_loop: ElasticLoop | None = None
+        self.snapshot_interval: int | None = None
+        """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
+        self._pending_messages: list[News] = []
+        self._gate: int | None = None
+        self._exit_code: int | None = None
+
+    def file(self, name: str) -> Path:
+        return self.generation_lock.directory / name
+
+    def redirect(self, files: LogFiles, log: str) -> None:
+        """Set the process's streams, and the log that gets a copy. Call before ``start`` under ``distroml-run``."""
+        stdin, stdout, stderr = self.launch.streams
+        self._targets = [stdin, files.stdout or stdout, files.stderr or stderr]
+        self.error_file = Path(files.error_file or self.error_file)
+        identities = [identity(target) for target in self._targets[1:]]
+        orders = {"targets": self._targets, "identities": identities, "log": log}
+        self.file(line.STREAMS).write_text(json.dumps(orders))
+
+    def start(self, generation: int, late: Mapping[str, str], words: Sequence[str] = ()) -> None:
+        """Run the script as a rank of ``generation``, by releasing it from standby or by spawning it.
+
+        ``late`` holds the generation's environment variables, and ``words`` any extra command-line arguments.
+
+        Raises:
+            InvalidSpec: there is no such command or file.
+            OSError: there are no resources for another process.
+        """
+        self.generation_lock.begin(generation)
+        gate, self._gate = self._gate, None
+        if gate is None:
+            with contextlib.ExitStack() as opened:
+                streams = [
+                    target if isinstance(target, int) else opened.enter_context(open(target, "ab"))
+                    for target in self._targets
+                ]
+                self._spawn(late, words, streams=streams or (subprocess.DEVNULL, None, None))
+            return
+        set_expendable(self.pid, False)
+        self.is_cold = not self.waits_before
+        if self.is_cold:
+            send([self.pid], signal.SIGURG)  # interrupt it to read the release message
+        send([self.pid], signal.SIGCONT)
+        with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
+            pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
+
+    def stand_by(self, running: Program, code: Collection[str]) -> None:
+        """Spawn the script as the standby process for ``running``. It blocks before its first side effect.
+
+        ``code`` lists the submitted files, which it may read without blocking.
+
+        Raises:
+            InvalidSpec, OSError: as for ``start``.
+        """
+        waiting, self._gate = os.pipe()
+        with (
+            open(waiting, "rb"),
+            open(os.dup(1), "ab") as log,
+            running.file(line.IMPORTS).open("rb") as imports,
+            self.file(line.HELD_OUTPUT).open("ab") as held,
+            self.held_errors.open("ab") as held_errors,
+        ):
+            orders = StandbyOrders(
+                command=self.launch.command,
+                code=list(code),
+                has_late_words=self.launch.has_late_words,
+                log=log.fileno(),
+                imports=imports.fileno(),
+            )
+            self.file(line.ORDERS).write_text(json.dumps(msgspec.to_builtins(orders)))
+            passed = (waiting, orders.log, orders.imports, *self.launch.streams)
+            self._spawn(
+                {line.GATE: str(waiting)},
+                pass_fds=passed,
+                streams=(subprocess.DEVNULL, held, held_errors),
+            )
+        set_expendable(self.pid, True)
+
+    def read_messages(self) -> list[News]:
+        """Return the messages that the script has sent since the last call."""
+        self.listen()
+        messages, self._pending_messages = self._pending_messages, []
+        return messages
+
+    def listen(self) -> None:
+        """Read the script's pending messages, update the status from them, and queue them for ``read_messages``."""
+        for message in self.pipe.read():
+            self._pending_messages.append(message)
+            if isinstance(message, Started):
+                self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
+            elif isinstance(message, Met):
+                self.has_met = True
+            elif isinstance(message, CaughtUp):
+                self.has_caught_up, self.first_top = True, message.step
+            elif isinstance(message, AtRisk):
+                self.risk = Risk(message.reason, message.advice) if message.reason else None
+            elif isinstance(message, Trains):
+                self.needs_resume_argument = message.needs_resume_argument
+            elif isinstance(message, ElasticLoop):
+                self.elastic_loop = message
+            elif isinstance(message, InMemory):
+                self.snapshot_interval = message.every_n_steps
+            elif isinstance(message, Elastic):
+                self.is_elastic = True
+            elif isinstance(message, Waits):
+                self.waits_before = message.before
+
+    def exit_code(self) -> int | None:
+        """Return the exit code (negative for a signal), or None while the process is running."""
+        if self._exit_code is None:
+            with contextlib.suppress(ChildProcessError):
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                if pid:
+                    self._exit_code = os.waitstatus_to_exitcode(status)
+        return self._exit_code
+
+    def close(self) -> None:
+        """Close the pipes and remove the program directory, once its processes are gone."""
+        if self._gate is not None:
+            os.close(self._gate)
+        self.pipe.close()
+        self.generation_lock.end()
+
+    def _spawn(
+        self,
+        variables: Mapping[str, str],
+        words: Sequence[str] = (),
+        pass_fds: Sequence[int] = (),
+        *,
+        streams: Sequence[Any],
+    ) -> None:
+        launch = self.launch
+        if not launch.streams:
+            _check_file(launch)
+        path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
+        own = {
+            line.DIRECTORY: str(self.generation_lock.directory),
+            "PYTHONPATH": os.pathsep.join(path),
+            _ERROR_FILE: str(self.error_file),
+        }
+        try:
+            process = launch.view.popen(
+                [*launch.command, *words],
+                env={**launch.environment, **own, **variables},
+                stdin=streams[0],
+                stdout=streams[1],
+                stderr=streams[2],
+                pass_fds=(*pass_fds, *launch.locks),
+                preexec_fn=functools.partial(_prepare, launch, is_standby=line.GATE in variables),
+            )
+        except OSError as error:
+            if error.filename != launch.command[0]:
+                raise
+            raise InvalidSpec(_cannot_run(launch, error), field="script") from None
+        process.returncode = 0  # this class reaps it, not subprocess
+        self.pid = process.pid
+
+
+def _prepare(launch: Launch, *, is_standby: bool) -> None:
+    """Set up a new process before it runs the command."""
+    if launch.streams:
+        # It outlives its worker, since the launcher gives it time to save when the run ends.
+        os.setsid()
+        signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    else:
+        die_with_parent()
+    if is_standby:  # the signal is kept until the fence can handle it
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
+    open_files.set_limit(open_files.INHERITED)  # the worker raises its own for large jobs
+
+
+def _first_line(launch: Launch) -> bytes | None:
+    """Return the first line of the command's executable, or None if it cannot be read."""
+    name = launch.command[0]
+    path = name if os.sep in name else launch.view.which(name, launch.environment.get("PATH"))
+    with contextlib.suppress(OSError), launch.view.real_path(path or "").open("rb") as file:
+        return file.readline(256)
+    return None
+
+
+def _is_python(launch: Launch) -> bool:
+    """Return whether the command runs Python directly.
+
+    A shell script that ends with ``exec python`` does not count, because its earlier effects cannot be fenced.
+    """
+    first = _first_line(launch) or b""
+    named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
+    return any(_PYTHON.match(os.path.basename(word)) for word in (launch.command[0], *named))
+
+
+def _cannot_run(launch: Launch, error: OSError) -> str:
+    name, first = launch.command[0], _first_line(launch)
+    if first is None and launch.view.container is not None:
+        return f"script: the job's image has no command '{name}'. Add it to the image and its PATH, or name a file of the submitted code as ./NAME."
+    if first is None and _PYTHON.match(os.path.basename(name)):
+        return f"script: this node has no '{name}'. Install that Python on all nodes, or write 'python' for the node's own."
+    if first is None:
+        return (
+            f"script: this node has no command '{name}'. Install it on all nodes, add its package to the job's environment, "
+            "or name a file of the submitted code as ./NAME."
+        )
+    if isinstance(error, PermissionError):
+        return f"script: '{name}' is not executable; run 'chmod +x {name}' and submit it again."
+    if first.endswith(b"\r\n"):
+        return f"script: '{name}' has Windows line endings (CRLF), so its interpreter is not found; save it with LF."
+    return f"script: '{name}' cannot be run ({error.strerror}); it must begin with #! and an interpreter that the nodes have."
+
+
+def _check_file(launch: Launch) -> None:
+    """Raise ``InvalidSpec`` if the Python file to run is missing, with a clearer message than Python's."""
+    python, *words = launch.command
+    first = next((word for word in words if word not in ("-u", "-O", "-B")), "")
+    is_file = _PYTHON.match(os.path.basename(python)) and first.endswith(".py")
+    if is_file and not launch.view.real_path(first).exists():
+        where = (
+            "all nodes have" if launch.view.container is None else "the image or its mounts have"
+        )
+        raise InvalidSpec(
+            f"script: there is no file '{first}' in the job's folder. Submit it from the directory that has the file, or "
+            f"name it by a path that {where}.",
+            field="script",
+        )

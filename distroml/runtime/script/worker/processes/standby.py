@@ -1,0 +1,181 @@
+"""The process that a worker keeps ready: the next start of its script, held back before its first effect (``injected.fence``)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.errors import InvalidSpec
+from distroml.model.reports import Standby
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.worker.processes.descendants import own_memory_bytes, send
+from distroml.runtime.script.worker.processes.program import Launch, Program
+from distroml.runtime.script.worker.progress.failure import end_of_file, last_traceback
+
+AFTER_STEP_S = 0.5
+"""The delay from the script's first step to the standby start, so that slower ranks are not disturbed."""
+AFTER_IMPORTS_S = 3.0
+"""The time without imports after which the standby process starts, if no steps are observed."""
+WHILE_STARTING_S = 15.0
+"""The longer time without imports for a script that probably still needs the CPU for its startup."""
+MAX_STARTS = 3
+"""The limit on starts per generation of a standby process that keeps being killed, as by the OOM killer."""
+MAX_HELD_BYTES = 8 * 2**20
+"""The limit on the output of a standby process, which is held in files until its release."""
+_NOT_READY = "its standby process was not ready yet"
+
+
+class Activity(NamedTuple):
+    """The monotonic timestamps of a running script's observed activity."""
+
+    stepped_s: float | None
+    """The time of the script's first step, or None before it."""
+    busy_s: float
+    """The last time at which the script computed or read."""
+
+
+class StandbySlot:
+    """The manager of a worker's standby process, of which there is at most one.
+
+    Args:
+        root: the parent of the run's program directories.
+    """
+
+    def __init__(self, root: Path, *, wanted: bool) -> None:
+        self._root, self._wanted = root, wanted
+        self._program: Program | None = None
+        self._starts = 0
+        self._why_none = "this rank's worker is new on this node" if wanted else "standby is off"
+        self.fact: Standby | None = None
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        return () if self._program is None else (self._program.pid,)
+
+    def maintain(
+        self, running: Program, launch: Launch, code: Collection[str], activity: Activity
+    ) -> None:
+        """Start the standby process when it is due, or poll the existing one."""
+        if self._program is not None and self._program.launch != launch:
+            self.dismiss(_NOT_READY)  # a survivor has another rank now
+            self._starts = 0
+        if self._program is not None:
+            self._look(self._program)
+        elif not self._wanted or self._starts >= MAX_STARTS:
+            return
+        elif not running.can_be_fenced:
+            self._why_none = (
+                "only a command that begins with Python, without -I, -E or -S, can stand by"
+            )
+        elif is_due(running, activity):
+            self._start(running, launch, code)
+        else:
+            self._why_none = _NOT_READY
+
+    def take(self, launch: Launch) -> tuple[Program | None, str]:
+        """Hand over the standby process if it matches ``launch``, with the reason if the start will be cold."""
+        if self._program is not None:
+            self._look(self._program)
+        if self._program is not None and (reason := _difference(self._program.launch, launch)):
+            self.dismiss(reason)
+        program, reason = self._program, self._why_none
+        self._program, self.fact, self._starts = None, None, 0
+        if self._wanted:
+            self._why_none = _NOT_READY
+        if program is None:
+            return None, reason
+        return program, "" if program.waits_before else _NOT_READY
+
+    def dismiss(self, why: str) -> None:
+        """Kill the standby process, if any, and record ``why`` as the reason for a cold start."""
+        program, self._program, self.fact = self._program, None, None
+        if program is None:
+            return
+        self._why_none = why
+        if program.pid and program.exit_code() is None:
+            send([program.pid], signal.SIGKILL)
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(program.pid, 0)
+        program.close()
+
+    def _start(self, running: Program, launch: Launch, code: Collection[str]) -> None:
+        self._starts += 1
+        try:
+            self._program = Program(launch, self._root)
+            self._program.stand_by(running, code)
+        except (OSError, InvalidSpec) as error:  # training continues without
+            self._give_up(f"its standby process could not be started: {error}")
+        else:
+            self.fact = Standby(pid=self._program.pid, ready=False)
+
+    def _look(self, program: Program) -> None:
+        was_ready = bool(program.waits_before)
+        program.listen()
+        exit_code = program.exit_code()
+        if exit_code is not None and exit_code < 0:
+            self.dismiss("its standby process was killed")
+        elif exit_code is not None:
+            error, _ = last_traceback(end_of_file(program.held_errors))
+            self._give_up(f"its standby process exited on its own: {error or f'code {exit_code}'}")
+        elif _held_bytes(program) > MAX_HELD_BYTES:
+            self._give_up("its standby process prints too much before it has to wait")
+        else:
+            memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
+            self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
+            if ready and not was_ready:
+                _log_line(
+                    f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
+                    f"{program.waits_before}"
+                )
+
+    def _give_up(self, reason: str) -> None:
+        self.dismiss(reason)
+        self._starts, self._why_none = MAX_STARTS, reason
+        _log_line(f"this rank would start cold after a failure: {reason}")
+
+
+def _held_bytes(program: Program) -> int:
+    with contextlib.suppress(OSError):  # the folder may have been cleaned
+        return sum(
+            path.stat().st_size for path in {program.file(line.HELD_OUTPUT), program.held_errors}
+        )
+    return 0
+
+
+def _log_line(text: str) -> None:
+    """Log ``text`` on a new line, even if the script's progress bar occupies the current one."""
+    last = end_of_file(Path("/proc/self/fd/1"))[-1:]
+    say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")
+
+
+def is_due(running: Program, activity: Activity) -> bool:
+    """Return whether a standby process can start without delaying the first step of ``running``."""
+    now_s = time.monotonic()
+    if activity.stepped_s is not None:
+        return now_s - activity.stepped_s >= AFTER_STEP_S
+    imports = running.file(line.IMPORTS)
+    try:
+        quiet_s = abs(time.time() - imports.stat().st_mtime)
+        if quiet_s < AFTER_IMPORTS_S:
+            return False
+        if quiet_s >= WHILE_STARTING_S:
+            return True
+        if running.has_met:  # it may be loading its data, or compiling
+            return now_s - activity.busy_s >= AFTER_IMPORTS_S
+        return b"torch" not in imports.read_bytes()
+    except OSError:
+        return False
+
+
+def _difference(prepared: Launch, wanted: Launch) -> str:
+    if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
+        return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
+    if wanted.view != prepared.view:
+        return f"{prepared.view.path.parent} was removed while the standby process waited"
+    return ""

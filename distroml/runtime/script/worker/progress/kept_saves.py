@@ -1,0 +1,80 @@
+"""The worker's side of the guard that keeps a restarted script's unread saves (``injected.workdir.unread_saves``)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+
+import msgspec
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside.injected.line import RESTART
+from distroml.runtime.script.worker.progress.pipe import (
+    News,
+    Notice,
+    NoticeIsDue,
+    ProgressPipe,
+    StartsOver,
+    Trains,
+)
+from distroml.runtime.workspace.external.history import History, RestartOrders
+from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
+
+MAX_WAITING_NOTICES = 8
+
+
+class KeptSaves:
+    """The source of the guard's settings, and the printer of its notices.
+
+    Args:
+        terminal: the launcher's stderr. The script's own may be redirected.
+        on_restart: the arguments that the user has given for restarts.
+    """
+
+    def __init__(self, history: History, terminal: int, on_restart: str = "") -> None:
+        self._history, self._terminal = history, terminal
+        self._remark = (
+            on_restart and f" The given --on-restart={shlex.quote(on_restart)} was not enough."
+        )
+        self._waiting: list[str] = []
+
+    def variables(self, run: str, start: int) -> dict[str, str]:
+        """Return the environment variables that turn the guard on in a script that starts now."""
+        orders = RestartOrders(
+            run=run,
+            start=start,
+            began_ns=file_time_ns(),
+            trained_ns=self._history.trained_ns,
+            started_over_ns=self._history.started_over_ns,
+        )
+        return {RESTART: msgspec.json.encode(orders).decode()}
+
+    def hear(self, message: News) -> None:
+        match message:
+            case Trains(at_ns=at_ns):
+                self._history.stepped(at_ns)
+            case StartsOver(began_ns=began_ns, is_over=is_over):
+                self._history.started(began_ns, is_over=is_over)
+            case Notice(text=text, is_due=is_due):
+                self._waiting = [*self._waiting, text + self._remark][:MAX_WAITING_NOTICES]
+                if is_due:
+                    self._print()
+            case NoticeIsDue(is_due=True):
+                self._print()
+            case NoticeIsDue():
+                self._waiting.clear()
+
+    def end(self, pipe: ProgressPipe) -> None:
+        """Print what a script that has ended had still to say."""
+        pipe.read()
+        self._print()
+
+    def _print(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for text in waiting:
+            say(f"distroml: {text}")
+            with contextlib.suppress(OSError):
+                os.write(
+                    self._terminal, f"distroml-run: {text}\n".encode(errors="backslashreplace")
+                )

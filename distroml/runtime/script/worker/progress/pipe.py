@@ -1,0 +1,230 @@
+"""The messages that a script sends to its worker (``injected.line``), and the reading end of their pipe."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from distroml.runtime.script.inside.log import LAST_STEP
+
+PIPE_BYTES = 1024 * 1024
+MAX_LINE_BYTES = 4096
+
+_Step = Annotated[int, Meta(ge=0, le=LAST_STEP)]
+
+
+class _News(Struct, frozen=True, tag=True, array_like=True):
+    pass
+
+
+class Started(_News, frozen=True):
+    """An interpreter has loaded the reporting hooks."""
+
+    pid: int
+
+
+class Waits(_News, frozen=True):
+    """A standby process is blocked until its release, before the action described by ``before``."""
+
+    before: str
+
+
+class Meets(_News, frozen=True):
+    """The script is waiting for the other ranks in ``init_process_group``."""
+
+
+class Met(_News, frozen=True):
+    """The script has returned from ``init_process_group``, or has imported JAX or TensorFlow."""
+
+
+class Stepped(_News, frozen=True):
+    """The script's optimizers have made a step."""
+
+    monotonic_s: float
+    step: _Step | None = None
+    """The optimizer's own step count, if it has one. It is sent only with the first step."""
+    pid: int = 0
+
+
+class Trains(_News, frozen=True):
+    """The script has made its first step, at ``at_ns`` on the file system's clock."""
+
+    at_ns: int
+    needs_resume_argument: bool
+
+
+class SaveBegins(_News, frozen=True):
+    """The training thread has started to serialize state, for the first time since its last step."""
+
+    at_ns: int
+    step: _Step | None
+    """The current step if the script's loop counts steps itself, or None."""
+
+
+class SaveEnds(_News, frozen=True):
+    """The script has made its first step since ``SaveBegins``."""
+
+    at_ns: int
+
+
+class Declared(_News, frozen=True):
+    """The script has called ``distroml.saved``."""
+
+    at_ns: int
+    step: _Step | None
+
+
+class Saved(_News, frozen=True):
+    """``torch.save`` has written a file, or a distributed checkpoint has got its metadata."""
+
+    modified_ns: int
+    step: _Step | None = None
+    steps_ago: _Step = 0
+    """The number of steps made while the checkpoint was written in the background."""
+
+
+class Loaded(_News, frozen=True):
+    """Torch has loaded a checkpoint file with this modification time."""
+
+    modified_ns: int
+
+
+class Logged(_News, frozen=True):
+    """One value of ``distroml.log``."""
+
+    step: _Step | None
+    name: str
+    value: float
+
+
+class FallsBack(_News, frozen=True):
+    """The script has disabled recovery in place, although the job requests it."""
+
+    reason: str
+    step: _Step | None = None
+    """The number of steps that the script's loop had counted, or None if it had not started."""
+
+
+class AtRisk(_News, frozen=True):
+    """A failure would currently restart the script. An empty reason withdraws the report."""
+
+    reason: str
+    advice: str
+
+
+class CaughtUp(_News, frozen=True):
+    """The script has the state of a job that recovers in place, and could send it to a replacement process."""
+
+    step: _Step | None = None
+
+
+class Elastic(_News, frozen=True):
+    """The script uses ``distroml.elastic``, which has its own recovery."""
+
+
+class ElasticLoop(_News, frozen=True):
+    """The loop of ``distroml.elastic`` begins. The fields are as in ``ScriptFact``."""
+
+    has_pieces: bool
+    copy_every_n_steps: _Step
+
+
+class InMemory(_News, frozen=True):
+    """The script takes a memory snapshot every ``every_n_steps`` steps; 0 means that it has none yet."""
+
+    every_n_steps: _Step
+
+
+class Counted(_News, frozen=True):
+    """The step count of a loop that restarts from memory, sent when it starts and after each step."""
+
+    monotonic_s: float
+    step: _Step
+    has_stepped: bool
+
+
+class StartsOver(_News, frozen=True):
+    """Whether the start that began at ``began_ns`` has made its first step without reading one of the run's saves."""
+
+    began_ns: Annotated[int, Meta(ge=0, lt=2**62)]
+    is_over: bool
+
+
+class Notice(_News, frozen=True):
+    """A message for the terminal of ``distroml-run``. One that is not due waits for ``NoticeIsDue`` or the script's end."""
+
+    text: str
+    is_due: bool
+
+
+class NoticeIsDue(_News, frozen=True):
+    """The waiting notices are to be printed now, or else dropped."""
+
+    is_due: bool
+
+
+News = (
+    Started
+    | Waits
+    | Meets
+    | Met
+    | Stepped
+    | Trains
+    | SaveBegins
+    | SaveEnds
+    | Declared
+    | Saved
+    | Loaded
+    | Logged
+    | FallsBack
+    | AtRisk
+    | CaughtUp
+    | Elastic
+    | ElasticLoop
+    | InMemory
+    | Counted
+    | StartsOver
+    | Notice
+    | NoticeIsDue
+)
+_decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
+
+
+class ProgressPipe:
+    """The worker's end of the named pipe for a script's messages. The constructor creates the pipe."""
+
+    def __init__(self, path: Path) -> None:
+        os.mkfifo(path, 0o600)
+        # Open it for writing too, or reads would see end-of-file whenever there is no writer.
+        self.descriptor = os.open(path, os.O_RDWR | os.O_NONBLOCK)
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        self._rest = b""
+        self.listener: Callable[[News], None] = lambda message: None
+        """A callback that sees each message as it is read."""
+
+    def read(self) -> list[News]:
+        """Return the messages received since the last call, skipping malformed ones."""
+        try:
+            data = os.read(self.descriptor, PIPE_BYTES)
+        except BlockingIOError:
+            return []
+        *lines, rest = (self._rest + data).split(b"\n")
+        self._rest = rest[:MAX_LINE_BYTES]
+        messages = []
+        for line in lines:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+                messages.append(_decoder.decode(line))
+        for message in messages:
+            self.listener(message)
+        return messages
+
+    def close(self) -> None:
+        os.close(self.descriptor)

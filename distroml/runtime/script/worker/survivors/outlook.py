@@ -1,0 +1,100 @@
+"""Facts about how a script would recover from a failure, which ``model.layout.protection`` evaluates."""
+
+from __future__ import annotations
+
+import time
+
+from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
+from distroml.runtime.script.worker.processes.program import Program
+from distroml.runtime.script.worker.progress.resuming import resumption_shown
+from distroml.runtime.script.worker.progress.tracker import ScriptProgress
+from distroml.runtime.script.worker.survivors.survival import Survival
+from distroml.runtime.workspace.workdir.interface import WorkingDirectory
+
+UNSEEN_STEPS_S = 60.0
+"""The time without a visible step after which a script is provisionally assumed to recover by restart."""
+
+
+class RecoveryEvidence:
+    """A collector of evidence on how one rank's script recovers, and on its newest checkpoint.
+
+    It lives as long as the worker, because what a restart has shown still holds after later recoveries.
+    """
+
+    def __init__(self, folder: WorkingDirectory) -> None:
+        self._folder = folder
+        self._resumption = Resumption.UNKNOWN
+        self._is_restart = self._has_survivors = False
+        self._save: StoredSave | None = None
+        self._first_save: StoredSave | None = None
+        """The newest stored checkpoint at the start of the generation."""
+        self._looked_at: object = None
+        self._began_s = 0.0
+
+    def begin(self, progress: ScriptProgress, *, is_restart: bool, has_survivors: bool) -> None:
+        """Start a generation whose working directory is ready."""
+        self._is_restart, self._has_survivors = is_restart and not has_survivors, has_survivors
+        self._began_s, self._looked_at = time.monotonic(), None
+        self._first_save = self._newest_save(progress)
+
+    def fact(
+        self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
+    ) -> ScriptFact:
+        """Return the script's current recovery mechanism, risk and newest checkpoint."""
+        save = self._newest_save(progress)
+        if self._is_restart and (progress.counted or progress.has_ignored_saves):
+            self._resumption = resumption_shown(
+                progress, had_save=self._first_save is not None, had_files=self._folder.saved
+            )
+            if save and save == self._first_save and save.step is None:
+                save = StoredSave(save.modified_ns, progress.resume_step or None)
+        resumption, elastic = self._resumption, program.elastic_loop
+        if elastic is not None and resumption is not Resumption.FROM_ELSEWHERE:
+            resumption = Resumption.BUILT_IN
+        elif resumption is Resumption.UNKNOWN and program.needs_resume_argument:
+            resumption = Resumption.NEEDS_ARGUMENT
+        risk = survival.risk(has_ended=has_ended)
+        if (interval := program.snapshot_interval) is not None:
+            # A restart from memory shows nothing about the script's own saves.
+            if not progress.has_ignored_saves:
+                is_trainer = program.needs_resume_argument
+                resumption = Resumption.NEEDS_ARGUMENT if is_trainer else Resumption.UNKNOWN
+            return ScriptFact(
+                recovery=Recovery.MEMORY if interval else Recovery.UNKNOWN,
+                risk=program.risk,
+                save=save,
+                resumption=resumption,
+                copy_every_n_steps=interval or 1,
+            )
+        return ScriptFact(
+            recovery=self._recovery(program, progress, survival, has_ended=has_ended),
+            risk=risk,
+            save=save,
+            resumption=resumption,
+            has_pieces=elastic is not None and elastic.has_pieces,
+            copy_every_n_steps=elastic.copy_every_n_steps if elastic else 1,
+        )
+
+    def _recovery(
+        self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
+    ) -> Recovery:
+        has_stepped = progress.stepped_s is not None
+        if program.elastic_loop is not None:
+            return Recovery.SURVIVORS if has_stepped or has_ended else Recovery.UNKNOWN
+        if survival.in_place and not survival.is_plain:
+            is_past_the_first = progress.step > (progress.resume_step or 0) or self._has_survivors
+            return Recovery.SURVIVORS if is_past_the_first or has_ended else Recovery.UNKNOWN
+        if survival.in_place:
+            return Recovery.RESTART if progress.fallback or has_ended else Recovery.UNKNOWN
+        is_late = time.monotonic() - self._began_s >= UNSEEN_STEPS_S
+        is_shown = has_stepped or has_ended or is_late or self._save != self._first_save
+        return Recovery.RESTART if is_shown else Recovery.UNKNOWN
+
+    def _newest_save(self, progress: ScriptProgress) -> StoredSave | None:
+        stored, times = self._folder.stored_files(), progress.save_times
+        if (looked_at := (stored, times.revision, progress.saves)) != self._looked_at:
+            known = dict(progress.saves)
+            if self._save is not None and self._save.step is not None:  # both records are bounded
+                known.setdefault(self._save.modified_ns, self._save.step)
+            self._looked_at, self._save = looked_at, times.newest(stored, known)
+        return self._save

@@ -1,0 +1,101 @@
+"""Named places at which a script of the tests kills itself, once, if the test has set a trap there."""
+
+from __future__ import annotations
+
+import functools
+import os
+import random
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.in_place.channel import Channel
+from distroml.runtime.script.inside.in_place.collectives.operation import Kind
+from distroml.runtime.script.inside.in_place.hooks import gradients
+from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
+from distroml.runtime.script.inside.in_place.session import session
+from distroml.runtime.script.inside.in_place.state.trained import keeper
+from distroml.runtime.script.inside.in_place.state.trained.hooks import UpdateHooks
+from distroml.runtime.script.inside.injected.imports import wrap
+
+FOLDER = "TRAPS_FOLDER"
+AT_RISK = "at risk from"
+LIVE = {"SNAPSHOTS": "live"}
+"""With this in its environment, a script treats the smallest model as a large one. Set it for pytest to run all tests so."""
+ADOPTS = "adopts a survivor's update"
+COPIES = "each step copies all weights"
+
+
+def trap(place: str) -> None:
+    """A file for each trap: it springs in one process only."""
+    path = Path(os.environ[FOLDER], f"trap {os.environ['RANK']} {place}")
+    if path.exists():
+        path.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def install() -> None:
+    """The places that every script has."""
+    wrap(steps, "top_of_step", _top_of_step)
+    wrap(steps, "end_of_training", functools.partial(_before, "end"))
+    wrap(Holdings, "exchange", functools.partial(_before, "transfer"))
+    wrap(session, "exit", functools.partial(_before, "exit"))
+    wrap(session, "updated", _updated)
+    wrap(Channel, "_result", _result)
+    wrap(log, "at_risk", _at_risk)
+    wrap(UpdateHooks, "skip_update", _skip_update)
+    if LIVE.items() <= os.environ.items():
+        gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = 0
+        keeper.MAX_COPIED_BYTES = 0
+
+
+def _skip_update(call: Callable[..., None], hooks: UpdateHooks) -> None:
+    trap("adoption")
+    print(ADOPTS)
+    call(hooks)
+
+
+def _at_risk(call: Callable[..., None], source: str, reason: str, advice: str = "") -> None:
+    if reason:
+        print(f"{AT_RISK} {source}: {reason}")
+    call(source, reason, advice)
+
+
+def _before(place: str, call: Callable[..., Any], *arguments: Any) -> Any:
+    trap(place)
+    return call(*arguments)
+
+
+def _top_of_step(call: Callable[..., Any], step: int, *more: Any, **named: Any) -> None:
+    call(step, *more, **named)
+    if session.is_behind:
+        trap("replay")
+    trap(f"top {step}")
+    Path(os.environ[FOLDER], f"stepped {os.getpid()}").touch()
+
+
+def _updated(call: Callable[..., Any]) -> None:
+    if session.loop is not None:
+        trap(f"update {session.loop.step}")
+    call()
+
+
+def _result(call: Callable[..., Any], channel: Channel, queued: Any) -> Any:
+    loop = session.loop
+    if loop is None or not loop.top:
+        return call(channel, queued)
+    kinds = ["collective", "gradients"][: 1 + (queued.operation.kind is Kind.GRADIENTS)]
+    for kind in kinds:
+        trap(f"{kind} {loop.step}")
+    result = call(channel, queued)
+    for kind in kinds:
+        trap(f"after {kind} {loop.step}")
+    return result
+
+
+def hidden_draws() -> Callable[[], float]:
+    """Random numbers from a generator that only native code refers to, so that no process is given its state."""
+    return iter(random.Random(0).random, None).__next__
