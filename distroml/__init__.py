@@ -17,11 +17,10 @@ if TYPE_CHECKING:
     from distroml.runtime.control.worker_side.barriers import BarrierTimeout as BarrierTimeout
     from distroml.runtime.script.inside.deadline import time_left as time_left
     from distroml.runtime.script.inside.elastic.run import elastic as elastic
-    from distroml.runtime.script.inside.in_place.frameworks.accelerate.epochs import (
-        epochs as epochs,
-    )
     from distroml.runtime.script.inside.log import log as log
     from distroml.runtime.script.inside.log import saved as saved
+    from distroml.runtime.script.inside.loops.batches import batches as batches
+    from distroml.runtime.script.inside.loops.epochs import epochs as epochs
     from distroml.runtime.script.inside.loops.steps import steps as steps
     from distroml.runtime.training.adapter.base import FrameworkAdapter as FrameworkAdapter
     from distroml.runtime.training.checkpointing.manager import (
@@ -63,10 +62,11 @@ _LAZY = {
     "TrainingOrchestrator": "distroml.sdk.orchestrator",
     "WorkerFenced": "distroml.errors",
     "WorkerLost": "distroml.errors",
+    "batches": "distroml.runtime.script.inside.loops.batches",
     "communicator": "distroml.runtime.training.communication.launched",
     "dataset": "distroml.sdk.datasets",
     "elastic": "distroml.runtime.script.inside.elastic.run",
-    "epochs": "distroml.runtime.script.inside.in_place.frameworks.accelerate.epochs",
+    "epochs": "distroml.runtime.script.inside.loops.epochs",
     "log": "distroml.runtime.script.inside.log",
     "resubmit": "distroml.sdk.jobs.resubmitting",
     "saved": "distroml.runtime.script.inside.log",
@@ -93,6 +93,7 @@ __all__ = [
     "WorkerFenced",
     "WorkerLost",
     "__version__",
+    "batches",
     "communicator",
     "dataset",
     "elastic",

@@ -29,7 +29,7 @@ _PICKLED: Final = {
     "runtime.control.meetings": "runtime.control.worker_side.barriers",
     "runtime.elastic.run": "runtime.script.inside.elastic.run",
     "runtime.script.deadline": "runtime.script.inside.deadline",
-    "runtime.script.in_place.frameworks.accelerate.epochs": "runtime.script.inside.in_place.frameworks.accelerate.epochs",
+    "runtime.script.in_place.frameworks.accelerate.epochs": "runtime.script.inside.loops.epochs",
     "runtime.script.memory.loop": "runtime.script.inside.loops.steps",
     "runtime.script.telling": "runtime.script.inside.log",
     "runtime.training.adapter": "runtime.training.adapter.base",  # the package forwards its class

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
 from distroml.common.text.losses import NOT_IN_PLACE
@@ -119,6 +119,23 @@ def loop_ended() -> None:
     """Report that the loop has finished, and that no more ``step_committed`` calls follow."""
     if (rank := _rank()) is not None:
         rank.loop_ended()
+
+
+def is_rank() -> bool:
+    """Return whether this process is a rank of a job."""
+    return _rank() is not None
+
+
+def await_release() -> None:
+    """Block a standby process until it takes over."""
+    if (rank := _rank()) is not None:
+        rank.await_release()
+
+
+def steps_of(optimizers: Iterable[object]) -> int:
+    """Return the steps that optimizers have counted, including those of a checkpoint, or 0 if they count none."""
+    rank = _rank()
+    return 0 if rank is None else max((rank.steps_of(item) or 0 for item in optimizers), default=0)
 
 
 def begins_loop() -> bool:

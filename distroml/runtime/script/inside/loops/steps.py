@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import operator
-import os
 from collections.abc import Iterable, Iterator
 from typing import Any, SupportsIndex, TypeVar, overload
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.in_place import steps as in_place
-from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.loops import starting
+from distroml.runtime.script.inside.loops.options import Options
 from distroml.runtime.script.inside.memory.state.batches import Epochs
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
 from distroml.runtime.script.inside.memory.training import Training, begin
@@ -47,10 +46,7 @@ def steps(
         DistroMLError: an argument is invalid.
     """
     numbers = _range_of(bounds)
-    if every is not None and (type(every) is not int or every < 1):
-        raise DistroMLError(
-            f"distroml.steps was given every={every!r}; give a number of steps from 1 on, or leave it out."
-        )
+    Options("steps", every).check()
     if isinstance(batches, Iterator) or not isinstance(batches, Iterable | None):
         raise DistroMLError(
             f"distroml.steps needs a loader as batches=, which can be iterated once in each epoch, not a {type(batches).__name__}."
@@ -93,10 +89,8 @@ def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
 
 def _begin(every: int | None, epochs: Epochs | None, objects: dict[str, Any]) -> Training | None:
     """Set up memory snapshots, or report why that is impossible and return None. All ranks decide the same."""
-    if not log.begins_loop():
+    if not starting.announce(Options("steps")):
         return None
-    if line.IN_PLACE in os.environ:
-        in_place.leave("it uses distroml.steps, which restarts all ranks from memory")
     training = begin(every, _why_not_protected(epochs))
     if training is not None:
         if epochs is not None:

@@ -20,6 +20,8 @@ class Notes(msgspec.Struct):
     """The number of starts that loaded the snapshot but completed no step."""
     decisions: dict[int, list[bytes]] = {}
     """The results of ``steps.decide`` in order, by preceding step boundary (0 before the first)."""
+    is_outdated: bool = False
+    """Whether a later snapshot was due and could not be taken, so that the script's own save may be much newer."""
 
 
 def merged(found: Sequence[Notes], generation: int) -> Notes:
@@ -32,6 +34,7 @@ def merged(found: Sequence[Notes], generation: int) -> Notes:
     for rank_notes in found:
         if rank_notes.generation == newest >= generation:
             notes.attempts = max(notes.attempts, rank_notes.attempts)
+            notes.is_outdated |= rank_notes.is_outdated
             for top, decisions in rank_notes.decisions.items():
                 notes.decisions[top] = max(decisions, notes.decisions.get(top, []), key=len)
     return notes

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import torch
 
@@ -33,6 +33,7 @@ is one, because the same error twice would end the job.
 """
 COLD_SNAPSHOTS: Final = 2
 """The number of initial snapshots that are not timed, since page faults make them several times slower."""
+T = TypeVar("T")
 _SOURCE: Final = "snapshots"
 _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
@@ -61,6 +62,11 @@ def begin(every: int | None, obstacle: str = "") -> Training | None:
     assert seat is not None
     training = _begun[-1] = Training(directory, seat, every or _interval_in_environment())
     return training
+
+
+def has_begun() -> bool:
+    """Return whether this process has called ``begin``."""
+    return bool(_begun)
 
 
 def report(why: str) -> None:
@@ -115,6 +121,10 @@ class Training:
         self._retry_steps = 0
         """The steps until the next attempt while memory is short, and else 0."""
         self._hooks: list[Any] = []
+        self._blocking_s = 0.0
+        """How long the last snapshot has held up the script."""
+        self.rereading_s = 0.0
+        """How long a restart would read data again to reach the last snapshot, as the loop estimates it."""
         self._peers = self.connect("script")
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
 
@@ -122,6 +132,19 @@ class Training:
     def follows_failure(self) -> bool:
         """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
         return self._snapshots.follows_failure
+
+    @property
+    def is_nearly_due(self) -> bool:
+        """Whether a snapshot may follow the present step."""
+        return self._step + 1 >= self._due_step
+
+    def agree(self, value: T, reduce: Callable[[list[T]], T]) -> T:
+        """Return what ``reduce`` makes of the values of all ranks."""
+        return self._peers.agree(value, reduce)
+
+    def set_interval(self, every: int) -> None:
+        """Take a snapshot after each ``every`` steps, instead of choosing the interval."""
+        self._every, self._is_set = every, True
 
     def connect(self, name: str) -> Peers:
         """Return another group of all ranks, for use within ``unless_late``."""
@@ -175,11 +198,20 @@ class Training:
                 reason = f"an earlier start made no step from the snapshot of step {label.step}"
             else:
                 self.label, self.notes.decisions = label, known.decisions
-                self.notes.attempts = known.attempts + 1
+                self.notes.attempts, self.notes.is_outdated = known.attempts + 1, known.is_outdated
         if self.label is None and had_any:
-            self._say(f"{reason}, so the script goes on from its own state")
-            self._snapshots.clear()
+            self._go_without(reason)
         self.write_notes()
+
+    def drop(self, reason: str) -> None:
+        """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop"."""
+        assert self.label is not None
+        step, self.label = self.label.step, None
+        self._go_without(f"the snapshot of step {step} {reason}")
+
+    def differs(self, what: str) -> None:
+        """Report that a resume has produced something else than the lost process."""
+        say(f"distroml: on rank {self.seat.rank}, {what} differs from what the lost process had")
 
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
@@ -192,12 +224,13 @@ class Training:
         self._step = self._last_step = step if label is None else label.step
         if label is not None:
             self._restore()
-            self._say(f"the state of step {label.step} comes from memory")
+            self.say(f"the state of step {label.step} comes from memory")
         log.count_steps(lambda: self._step)
         log.loop_resumes(self._step)
         if label is not None:
             self._snapshot(position)  # the loss of a node has left parts without a copy
         wait = torch.compiler.disable(self._before_update)
+        self._remove_hooks()
         self._hooks = [
             optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
         ]
@@ -206,22 +239,47 @@ class Training:
         return self._step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
-        """Report a step, and take a snapshot if the caller or the interval asks for one."""
+        """Report a step, and take a snapshot if the caller or the interval asks for one.
+
+        ``position`` may be a function, which is called only for a snapshot.
+        """
+        self.count(completed)
+        if not self._has_given_up and (is_due or completed >= self._due_step):
+            with self.unless_late():
+                if is_due or self._is_strict or self._is_idle():
+                    self._snapshot(position)
+
+    def between_steps(self, position: object) -> None:
+        """Take a snapshot after an evaluation or a save, if that has taken long enough to be worth one."""
+        self.count(self._step)
+        if self._has_given_up:
+            return
+        with self.unless_late():
+            since_s = time.monotonic() - self._last_s
+            is_worth = (
+                since_s * plans.COST_SHARE >= self._blocking_s and not self._snapshots.is_busy
+            )
+            if self._every == 1 if self._is_strict else self._peers.agree(is_worth, all):
+                self._snapshot(position)
+
+    def miss(self, completed: int, why: str) -> None:
+        """Report a step after which no snapshot can be taken, and why, in the format of ``report``."""
+        self.count(completed)
+        report(why)
+        self._note_outdated(is_outdated=True)
+
+    def count(self, completed: int) -> None:
+        """Report a step without taking a snapshot."""
         self._step = completed
         self._snapshots.copies.join()  # the step may have had no update
         log.loop_stepped(completed)
         if self.notes.attempts:
             self.notes.attempts = 0
             self.write_notes()
-        if not self._has_given_up and (is_due or completed >= self._due_step):
-            with self.unless_late():
-                if is_due or self._is_strict or self._is_idle():
-                    self._snapshot(position)
 
     def end(self) -> None:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._remove_hooks()
         log.count_steps(None)
         log.loop_ended()
         self._snapshots.copies.join()
@@ -238,6 +296,24 @@ class Training:
 
     def write_notes(self) -> None:
         notes.write(self._directory, self.seat.rank, self.notes)
+
+    def say(self, text: str) -> None:
+        """Print a line for all ranks."""
+        if self.seat.rank == 0:
+            say(f"distroml: {text}")
+
+    def _go_without(self, reason: str) -> None:
+        self.say(f"{reason}, so the script goes on from its own state")
+        self._snapshots.clear()
+
+    def _note_outdated(self, *, is_outdated: bool) -> None:
+        if self.notes.is_outdated != is_outdated:
+            self.notes.is_outdated = is_outdated
+            self.write_notes()
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
 
     @property
     def _is_strict(self) -> bool:
@@ -269,6 +345,8 @@ class Training:
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
         sending_s, began_s = snapshots.sending_s, time.monotonic()
         is_taken = self._take(position)
+        self._blocking_s = time.monotonic() - began_s
+        self._note_outdated(is_outdated=not is_taken)
         is_measurable = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
         steps = self._step - self._last_step
         if steps > 0 and (self._retry_steps or (is_measurable and not self._is_set)):
@@ -293,7 +371,8 @@ class Training:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
         draft, problem = None, ""
         try:
-            draft = self._snapshots.draft(self._step, self._state.capture(position))
+            captured = self._state.capture(position() if callable(position) else position)
+            draft = self._snapshots.draft(self._step, captured)
         except Exception as error:  # the script's own state_dict may raise anything
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"
         try:
@@ -323,10 +402,6 @@ class Training:
             raise DistroMLError(
                 f"DistroML cannot load its snapshot on rank {rank} ({problem}). The next start uses the script's own save."
             )
-
-    def _say(self, text: str) -> None:
-        if self.seat.rank == 0:
-            say(f"distroml: {text}")
 
 
 def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:

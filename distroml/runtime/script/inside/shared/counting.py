@@ -41,17 +41,17 @@ def enumerate_counts_skipped() -> Iterator[None]:
         setattr(builtins, "enumerate", plain)  # noqa: B010
 
 
-def iterators_that_wait(package: str = __package__) -> set[str]:
+def iterators_that_wait(package: str, iterator_id: int = 0) -> set[str]:
     """Return the names of the built-in iterators, such as ``zip``, around a running generator of ``package``.
 
-    They have no stack frames, so this searches all objects, which takes about 0.1 s.
+    Those around the iterator with ``iterator_id`` count too. They have no stack frames, so this searches all objects, which takes about 0.1 s.
     """
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if _is_adapter(kind)}
     return {
         type(obj).__name__.strip("_").lower()
         for obj in objects
-        if type(obj) in kinds and _waits(obj, (*PROGRESS_BARS, package), MAX_NESTING)
+        if type(obj) in kinds and _waits(obj, (*PROGRESS_BARS, package), iterator_id, MAX_NESTING)
     }
 
 
@@ -59,12 +59,16 @@ def _is_adapter(kind: type) -> bool:
     return issubclass(kind, zip | map | filter | enumerate) or kind.__module__ == "itertools"
 
 
-def _waits(obj: object, packages: tuple[str, ...], depth: int) -> bool:
+def _waits(obj: object, packages: tuple[str, ...], iterator_id: int, depth: int) -> bool:
+    if id(obj) == iterator_id:
+        return True
     if type(obj) is GeneratorType:
         module = obj.gi_frame.f_globals.get("__name__", "") if obj.gi_frame else ""
         return obj.gi_running and module.startswith(packages)
     is_followed = depth > 0 and (type(obj) is tuple or _is_adapter(type(obj)))
-    return is_followed and any(_waits(part, packages, depth - 1) for part in gc.get_referents(obj))
+    return is_followed and any(
+        _waits(part, packages, iterator_id, depth - 1) for part in gc.get_referents(obj)
+    )
 
 
 PROGRESS_BARS = ("tqdm", "rich")

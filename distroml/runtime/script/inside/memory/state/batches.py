@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from distroml.errors import DistroMLError
@@ -36,11 +37,8 @@ class Epochs:
         Raises:
             DistroMLError: an epoch has none.
         """
-        before = set(_open)
-        try:
+        with own_reads():
             return self._next()
-        finally:
-            _open.intersection_update(before)
 
     def state_dict(self) -> tuple[int, Any]:
         assert self._tracked is not None
@@ -49,11 +47,10 @@ class Epochs:
     def load_state_dict(self, state: tuple[int, Any]) -> None:
         assert self._tracked is not None
         self._epoch, position = state
-        before = set(_open)
-        self._set_epoch()
-        self._tracked.resume(position)
-        self._iterator = iter(self.loader)
-        _open.intersection_update(before)
+        with own_reads():
+            self._set_epoch()
+            self._tracked.resume(position)
+            self._iterator = iter(self.loader)
 
     def _next(self) -> Any:
         if self._iterator is not None:
@@ -90,6 +87,16 @@ def watch_iterators() -> None:
     wrap(torch_compat.LoaderIterator, "__next__", next_batch)
 
 
+@contextmanager
+def own_reads() -> Iterator[None]:
+    """Leave the iterators that the block reads out of ``open_iterators``, because a snapshot has their position."""
+    before = set(_open)
+    try:
+        yield
+    finally:
+        _open.intersection_update(before)
+
+
 def open_iterators() -> list[Any]:
-    """Return the loader iterators that are in the middle of an epoch, except those of ``Epochs``."""
+    """Return the loader iterators that are in the middle of an epoch, except those of ``own_reads``."""
     return list(_open)

@@ -1,11 +1,14 @@
-"""Discovery of a script's models, optimizers and other state for ``distroml.steps``."""
+"""Discovery of a script's models, optimizers and other state for its own loops."""
 
 from __future__ import annotations
 
 import concurrent.futures
 import gc
-from collections.abc import Iterator, Mapping
-from typing import Any
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -13,15 +16,26 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.memory.state import batches, shards
+from distroml.runtime.script.inside.memory.state import batches, discovery, shards
 from distroml.runtime.script.inside.memory.state.batches import Epochs
+from distroml.runtime.script.inside.memory.state.tensors import outermost
+from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals, tensors_in
 from distroml.runtime.script.inside.shared.variables.carried import Variables
-from distroml.runtime.script.inside.shared.variables.frames import Callers
+from distroml.runtime.script.inside.shared.variables.frames import Callers, script_frames
 from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
 from distroml.runtime.training.state.values.variables import members
+
+MAX_LISTED = 8
+
+
+class Readers(Protocol):
+    """The marked loops of a script, which restore the positions of what they read by themselves."""
+
+    def trackers(self) -> list[Batches]: ...
+    def mover_of(self, iterator: object) -> object | None: ...
 
 
 class ScriptObjects:
@@ -30,56 +44,88 @@ class ScriptObjects:
     Create it on the script's thread when the loop starts.
 
     Args:
-        objects: the objects that the script passed, by name. Models, optimizers and loaders among its variables are
-            included too.
+        objects: the objects that the script passed, by name. Models, optimizers and loaders that can be reached from its
+            variables are included too.
+        readers: the loader of ``distroml.steps``, or the script's marked loops.
     """
 
-    def __init__(self, objects: Mapping[str, Any], epochs: Epochs | None) -> None:
-        self._objects, self._epochs = _flattened(objects), epochs
-        self._callers = Callers()
-        named = {
-            **self._objects,
-            **{f"{root} {name}": value for root, name, value in self._variables()},
-        }
-        self.modules, self.optimizers = _of_type(named, nn.Module), _of_type(named, Optimizer)
-        self._engines = shards.engines_among([*self.modules.values()])
-        self._stateful = {
-            name: value
-            for name, value in self._objects.items()
-            if has_state_dict(value) and not isinstance(value, nn.Module | Optimizer)
-            if not any(engine.owns(value) for engine in self._engines)
-        }
+    def __init__(self, objects: Mapping[str, Any], readers: Epochs | Readers | None) -> None:
+        self._objects = _flattened(objects)
+        self._epochs = readers if isinstance(readers, Epochs) else None
+        self._readers = None if isinstance(readers, Epochs) else readers
+        self._callers = Callers(may_end=True)
+        self._found = discovery.find(self._objects, self._callers.roots())
+        self._sort()
         self._loaders = PersistentLoaders()
-        for name, loader in _of_type(named, DataLoader).items():
-            if name not in self._stateful and not (epochs and loader is epochs.loader):
+        own = discovery.find({"": self._epochs.loader}, {}).values() if self._epochs else ()
+        for name, loader in _of_type(self._found, DataLoader).items():
+            if name not in self._stateful and not any(loader is part for part in own):
                 self._loaders.add(loader, name)
-        self._originals = Originals(self._stateful)
+        self._movers: dict[int, tuple[object, weakref.ref[Any]]] = {}
+        """The iterators that marked loops have read, each with the first such loop."""
+        self._pull_forward: Callable[[dict[str, Any]], None] | None = None
         self._for_graphs = {
             name
             for _, name, value in (self._variables() if _has_captured_graph() else ())
             if tensors_in({name: value})
         }
         """The variables that a CUDA graph may read and write, although the script's code never does again."""
-        self._watched = Variables(self._roots, self._apart, self._ignores)
+        self.variables = Variables(
+            self._roots, self._apart, self._ignores, is_replayed=self._is_replayed
+        )
         batches.watch_iterators()
 
+    def add(self, objects: Mapping[str, Any]) -> bool:
+        """Include the objects that an inner loop names, and return whether any of them is new."""
+        known = {id(value) for value in (*self._objects.values(), *self._found.values())}
+        new = {name: value for name, value in _flattened(objects).items() if id(value) not in known}
+        self._objects |= new
+        if new and not self.variables.is_training:
+            self._found |= discovery.find(new, {})
+            self._sort()
+        return bool(new)
+
+    def summary(self) -> str:
+        """Return what snapshots contain, for the log."""
+        names = [*outermost(self.modules), *self.optimizers, *self._stateful]
+        listed = [f"'{name}'" for name in names[:MAX_LISTED]]
+        listed += [f"{len(names) - MAX_LISTED} more objects"] * (len(names) > MAX_LISTED)
+        return ", ".join([*listed, "the random generators and the script's variables"])
+
+    def computed_tensors(self) -> list[torch.Tensor]:
+        """Return the tensors in the script's own variables that are part of an autograd graph."""
+        tensors = (value for *_, value in self._variables() if isinstance(value, torch.Tensor))
+        return [tensor for tensor in tensors if tensor.grad_fn is not None]
+
+    @contextmanager
+    def loading(self, pull_forward: Callable[[dict[str, Any]], None]) -> Iterator[None]:
+        """Let ``load_state_dict`` call ``pull_forward`` with the saved variables, before it restores them."""
+        self._pull_forward = pull_forward
+        try:
+            yield
+        finally:
+            self._pull_forward = None
+
     def state_dict(self) -> dict[str, Any]:
-        self._watched.scan(is_thorough=True)
+        self.variables.scan(is_thorough=True)
         return {
             "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
             "replaced": self._originals.replaced(self._stateful),
             "iterators": self._iterators(),
             "epochs": self._epochs and self._epochs.state_dict(),
-            "loaders": self._loaders.state_dict(but=()),
-            "variables": self._watched.state_dict(),
+            "loaders": self._loaders.state_dict(self._readers.trackers() if self._readers else ()),
+            "variables": self.variables.state_dict(),
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        self._watched.load_what_fits(saved["variables"])  # fetching batches may read them
+        if self._pull_forward is None:
+            self.variables.load_what_fits(saved["variables"])  # fetching batches may read them
+        else:
+            self._pull_forward(saved["variables"])
         with self._originals.kept(lambda: self._stateful, saved["replaced"]):
             for name, stateful in self._stateful.items():
                 stateful.load_state_dict(saved["stateful"][name])
-        roots = self._callers.roots()
+        roots = self._scopes()
         for loader, places in saved["iterators"].items():
             iterator = iter(self._stateful[loader])
             for root, name in places:
@@ -87,7 +133,30 @@ class ScriptObjects:
         self._loaders.load_state_dict(saved["loaders"])
         if self._epochs is not None:
             self._epochs.load_state_dict(saved["epochs"])
-        self._watched.load_state_dict(saved["variables"])
+        self.variables.load_state_dict(saved["variables"])
+
+    def _sort(self) -> None:
+        self.modules = _of_type(self._found, nn.Module)
+        self.optimizers = _of_type(self._found, Optimizer)
+        self._engines = shards.engines_among([*self.modules.values()])
+        self._stateful = {
+            name: value
+            for name, value in self._objects.items()
+            if has_state_dict(value) and not isinstance(value, nn.Module | Optimizer)
+            if not any(engine.owns(value) for engine in self._engines)
+        }
+        self._originals = Originals(self._stateful)
+
+    def _is_replayed(self, value: object) -> bool:
+        """Return whether a restart brings an iterator to its position. It cannot if an earlier loop has read it too."""
+        if self._readers is None or (loop := self._readers.mover_of(value)) is None:
+            return False
+        if id(value) not in self._movers:
+            # Not all iterators have weak references. Forget those that only this table holds.
+            self._movers = {
+                key: pair for key, pair in self._movers.items() if sys.getrefcount(pair[0]) > 2
+            }
+        return self._movers.setdefault(id(value), (value, weakref.ref(loop)))[1]() is loop
 
     def _iterators(self) -> dict[str, list[tuple[str, str]]]:
         """Return the script variables that hold each stateful loader's iterator, by loader name.
@@ -111,15 +180,21 @@ class ScriptObjects:
         log.at_risk(
             "iterators",
             "it reads a DataLoader whose position a snapshot cannot hold" * is_lost,
-            "write 'for step, batch in distroml.steps(..., batches=loader)'",
+            "wrap its iterator in distroml.batches where the script makes it"
+            if self._readers
+            else "write 'for step, batch in distroml.steps(..., batches=loader)'",
         )
         return holders
 
     def _variables(self) -> Iterator[tuple[str, str, object]]:
         """Yield (scope name, variable name, value) for the script's running functions and modules."""
-        for root, scope in self._callers.roots().items():
+        for root, scope in self._scopes().items():
             for name, value in members.members_of(scope).items():
                 yield root, str(name), value
+
+    def _scopes(self) -> dict[str, object]:
+        """Return the variables of the running functions. A marked loop may be in one that began later than this object."""
+        return self._callers.roots(script_frames() if self._readers else ())
 
     def _roots(self) -> dict[str, object]:
         kept = self._stateful.keys() | self.optimizers.keys()
@@ -131,7 +206,7 @@ class ScriptObjects:
         models = {
             f"model of engine {index}": engine.model for index, engine in enumerate(self._engines)
         }
-        return passed | models | self._callers.roots()
+        return passed | models | self._scopes()
 
     def _of_engines(self) -> list[object]:
         return [part for engine in self._engines for part in engine.parts]

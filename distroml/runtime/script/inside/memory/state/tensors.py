@@ -98,7 +98,7 @@ class State:
         optimizers: Mapping[str, Any],
         others: Stateful | Accessors,
     ) -> None:
-        self._modules, self._others = _outermost(modules), others
+        self._modules, self._others = outermost(modules), others
         submodules = [child for module in self._modules.values() for child in module.modules()]
         self._engines = shards.engines_among(submodules)
         self._optimizers = [
@@ -304,7 +304,8 @@ def _outline(digest: Digest, find: _Find) -> _Outline:
     return _Outline(*pickle.loads(find(digest).numpy().data))
 
 
-def _outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+def outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+    """Return the modules that are not part of another one."""
     inner = {
         id(child)
         for module in modules.values()

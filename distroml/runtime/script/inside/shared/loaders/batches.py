@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Self
 
 from distroml.common.host.process_tree import stat_of
 from distroml.errors import DistroMLError
@@ -101,6 +101,11 @@ class Batches(ABC):
         self._measured_at_s, self._workers_s = time.monotonic(), 0.0
         weakref.finalize(loader, log.at_risk, f"loader {id(self)}", "").atexit = False
         self._search(for_generators=True)
+
+    @property
+    def rereading_s(self) -> float:
+        """An estimate of how long ``restore`` would load batches to reach the present position."""
+        return self.progress.loading_s
 
     # --- while the script runs ---------------------------------------------------------------------------------
 
@@ -258,6 +263,11 @@ class Batches(ABC):
 
         self._instead = resumed
 
+    def continued(self, saved: dict[str, Any]) -> tuple[Iterator[Any], list[Any]]:
+        """Like ``restore``, but return an iterator whose further batches are tracked."""
+        iterator, last = self.restore(saved)
+        return _Iterator(self, iterator), last
+
     def restore(self, saved: dict[str, Any]) -> tuple[Iterator[Any], list[Any]]:
         """Advance the loader to the position in the state dict ``saved``. This changes the global RNG states.
 
@@ -341,21 +351,19 @@ class Batches(ABC):
         """Load the subclass's part of the state dict."""
 
 
-class _Iterator:
-    """A tracking proxy for the loader's iterator, which also passes its ``isinstance`` checks."""
+class Proxy:
+    """A stand-in for a loader's iterator, which also passes its ``isinstance`` checks."""
 
-    def __init__(self, batches: Batches, inner: Any, first: Iterable[Any] = ()) -> None:
-        self._batches, self._inner, self._first = batches, inner, deque(first)
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return type(self._inner)
+        kind: type = self._inner.__class__
+        return kind
 
-    def __iter__(self) -> _Iterator:
+    def __iter__(self) -> Self:
         return self
-
-    def __next__(self) -> Any:
-        return self._first.popleft() if self._first else self._batches.next_batch(self._inner)
 
     def __len__(self) -> int:
         return len(self._inner)
@@ -368,6 +376,17 @@ class _Iterator:
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self._inner.__reduce_ex__(protocol)
+
+
+class _Iterator(Proxy):
+    """A loader's iterator whose batches are tracked."""
+
+    def __init__(self, batches: Batches, inner: Any, first: Iterable[Any] = ()) -> None:
+        super().__init__(inner)
+        self._batches, self._first = batches, deque(first)
+
+    def __next__(self) -> Any:
+        return self._first.popleft() if self._first else self._batches.next_batch(self._inner)
 
 
 def has_persistent_workers(loader: object) -> bool:

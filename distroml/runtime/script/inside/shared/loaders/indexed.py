@@ -92,6 +92,10 @@ class IndexedBatches(Batches):
         if (started := getattr(loader, LOADER_ITERATOR)) is not None:
             setattr(started, INDEX_SAMPLER, Sampler(self, getattr(loader, INDEX_SAMPLER)))
 
+    @property
+    def rereading_s(self) -> float:
+        return self.progress.loading_s if self._loading.needs_all_batches else 0.0
+
     def tasks(self, indices: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch of a pass, recording or restoring the sampler's RNG states and variables."""
         self.progress.checksum = 0

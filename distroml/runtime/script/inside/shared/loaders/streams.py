@@ -73,6 +73,10 @@ class StreamBatches(Batches):
     def _can_replay_all(self) -> bool:
         return self._shortened_at < self.progress.first and self.progress.loading_s <= MAX_REPLAY_S
 
+    @property
+    def rereading_s(self) -> float:
+        return self.progress.loading_s - (self._checkpoint or _START).loading_s
+
     def _outlives_pass(self) -> bool:
         return self._is_persistent or self._inputs.has_open_iterator
 

@@ -25,6 +25,17 @@ _IMMUTABLE_TYPE = 1 << 8
 """The flag of a class whose methods cannot be replaced."""
 _tracked: weakref.WeakValueDictionary[int, Batches] = weakref.WeakValueDictionary()
 """The tracker of each loader, keyed by ``id`` because the loader's class may define equality."""
+begins_pass: Callable[[Any], Iterator[Any] | None] | None = None
+"""The function that ``intercept`` has set."""
+
+
+def intercept(begin: Callable[[Any], Iterator[Any] | None]) -> None:
+    """Make ``iter(loader)`` return ``begin(loader)`` unless that is None, for all classes of ``DataLoader`` that exist."""
+    global begins_pass
+    begins_pass, kinds = begin, [DataLoader]
+    for kind in kinds:
+        _patch_iter(kind)
+        kinds += kind.__subclasses__()
 
 
 def why_not_trackable(loader: object) -> str | None:
@@ -85,7 +96,11 @@ def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
 
     def iterate(plain: Callable[[Any], Iterator[Any]], loader: object) -> Iterator[Any]:
         # A subclass comes here through super(), and has been intercepted already.
-        batches = _batches_of(loader) if type(loader) is kind else None
+        if type(loader) is not kind:
+            return plain(loader)
+        if begins_pass is not None and (iterator := begins_pass(loader)) is not None:
+            return iterator
+        batches = _batches_of(loader)
         return plain(loader) if batches is None else batches.iterate()
 
     wrap(kind, "__iter__", iterate)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -12,6 +12,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals
+from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.snapshots.optimizers import (
     is_in_snapshot,
     is_users_optimizer,
@@ -22,6 +23,7 @@ from distroml.runtime.script.inside.shared.variables.entries import (
     Origin,
     entries_in,
 )
+from distroml.runtime.script.inside.shared.variables.frames import Locals
 from distroml.runtime.script.inside.shared.variables.process import Processes
 from distroml.runtime.script.inside.shared.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.shared.variables.restoring import Restoration
@@ -44,6 +46,10 @@ class NotCarried(DistroMLError):
     """A variable of the lost process cannot be restored in this process."""
 
 
+Mark = tuple[bytes, ...]
+"""The small variables at some moment, as the parts of the table's log."""
+
+
 class Variables:
     """All script variables that are reachable from ``roots``, as a stateful object.
 
@@ -53,6 +59,7 @@ class Variables:
         apart: returns the objects that a newcomer restores by other means, in the same order in every process.
         ignores: returns whether to skip a name of an object, or of a dict of globals.
         epoch: returns a value that changes with each epoch.
+        is_replayed: returns whether a value is an iterator that a newcomer pulls forward, and that needs no copy.
     """
 
     def __init__(
@@ -61,6 +68,7 @@ class Variables:
         apart: Callable[[], Iterable[object]] = tuple,
         ignores: Callable[[object, str], bool] = lambda owner, name: False,
         epoch: Callable[[], object] = lambda: None,
+        is_replayed: Callable[[object], bool] = lambda value: False,
     ) -> None:
         self._roots, self._apart, self._epoch = roots, apart, epoch
         self._watch = Watch(
@@ -68,14 +76,17 @@ class Variables:
                 ignores(owner, name) or is_of_fsdp(owner, name) or is_in_snapshot(owner, name)
             )
         )
+        self._watch.is_replayed = is_replayed
         self._optimizers: list[Callable[[], object]] = []
         """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
         self._clock_s = time.monotonic()
         self._last_epoch: object = None
-        self._is_training = self._is_scanned = False
+        self.is_training = self._is_scanned = False
         self._failure = ""
         """The reason why the last scan is incomplete, or an empty string."""
         self._unwatched: list[Path] = []
+        self._new_functions: set[str] = set()
+        """The roots of the present scan that are functions which the last scan did not find running."""
         self._adopted: list[Path] = []
         self._scopes: dict[str, object] = {}
         """The modules and classes that only the lost process had reached, through objects made during training."""
@@ -95,9 +106,9 @@ class Variables:
         With ``is_thorough``, the per-step time budget is ignored, and all changes of contents are returned too.
         """
         before, self._last_epoch = self._last_epoch, self._epoch()
-        begins_epoch = self._is_training and before != self._last_epoch
+        begins_epoch = self.is_training and before != self._last_epoch
         self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
-        self._is_training = self._is_scanned = True
+        self.is_training = self._is_scanned = True
         return Changes(
             [*map(spelled, self._watch.late)],
             [*map(spelled, self._watch.changed)] if is_thorough else [],
@@ -117,6 +128,36 @@ class Variables:
             "pid": os.getpid(),
             "clock_s": self._clock_s,
         }
+
+    def mark(self) -> Mark:
+        """Return the present values of the small variables."""
+        self._scan(self._origin)
+        return tuple(self._watch.table.flush().parts)
+
+    def changed_since(self, mark: Mark) -> set[Path]:
+        """Return the variables that have changed or appeared since ``mark``, which counts as the start of training."""
+        self.is_training = True
+        before, now = _entries_at(mark), _entries_at(self.mark())
+        return {path for path, entry in now.items() if before.get(path) != entry}
+
+    def go_back_to(
+        self, mark: Mark, state: dict[str, Any] | None = None, but: Container[Path] = ()
+    ) -> None:
+        """Restore as many variables as possible to another process's ``mark``.
+
+        Args:
+            state: a later state of that process. It serves for large values, and for all that is within ``but``.
+        """
+        later = entries_in(state["table"]) if state else {}
+        entries = {
+            path: later.get(path, entry) if entry.parts is None and entry.form != "alias" else entry
+            for path, entry in _entries_at(mark).items()
+            if not _is_within(path, but)
+        }
+        entries |= {path: entry for path, entry in later.items() if _is_within(path, but)}
+        self._restore(
+            state or {"logs": {}, "replaced": [], "clock_s": self._clock_s, "pid": 0}, entries
+        )
 
     def load_what_fits(self, state: dict[str, Any]) -> None:
         """Restore as many variables as possible, before the loaders are advanced to their positions."""
@@ -154,14 +195,15 @@ class Variables:
                 say(f"distroml: {text.format(_named(paths))}")
 
     def _origin(self, path: Path) -> Origin:
-        return "training" if self._is_training else "setup"
+        # A newcomer has called a new function too, so its variables need not be those of one process.
+        return "training" if self.is_training and path[0] not in self._new_functions else "setup"
 
     def _scan(self, origin_of: Callable[[Path], Origin], **how: bool) -> Found | None:
         """Scan the variables. On an error, record it and return None rather than fail the script."""
         watch = self._watch
         for _ in range(MAX_ATTEMPTS):
             try:
-                if not self._is_training:  # the framework is still making its objects
+                if not self.is_training:  # the framework is still making its objects
                     apart = list(self._apart())
                     watch.apart = Apart(apart)
                     self._optimizers = [
@@ -172,9 +214,10 @@ class Variables:
                     f"optimizer[{index}]": reference()
                     for index, reference in enumerate(self._optimizers)
                 }
-                found = watch.scan(
-                    {**self._scopes, **self._roots(), **optimizers}, origin_of, **how
-                )
+                roots = {**self._scopes, **self._roots(), **optimizers}
+                functions = {name for name, root in roots.items() if type(root) is Locals}
+                self._new_functions = functions - watch.root_names()
+                found = watch.scan(roots, origin_of, **how)
             except Exception as error:
                 self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
                 watch.search.forget()
@@ -237,7 +280,15 @@ class Variables:
         for path, byte_log in logs.items():
             if byte_log is not None and entries[path][:2] == ("items", "training"):
                 watch.continue_log(path, byte_log)
-        self._is_training, self._last_epoch = True, self._epoch()
+        self.is_training, self._last_epoch = True, self._epoch()
+
+
+def _entries_at(mark: Mark) -> dict[Path, Entry]:
+    return entries_in(ByteLog("", mark))
+
+
+def _is_within(path: Path, paths: Container[Path]) -> bool:
+    return any(path[:end] in paths for end in range(1, len(path) + 1))
 
 
 def _copied_whole(found: Found) -> dict[Path, object]:

@@ -28,15 +28,18 @@ class Callers:
     """Access to the variables of the script functions that were on the stack at construction.
 
     It keeps no frame alive.
+
+    Args:
+        may_end: whether a loop that is fetching an item may turn out to have none, so that what follows it counts too.
     """
 
-    def __init__(self) -> None:
-        self._codes = [frame.f_code for frame in _script_frames()]
+    def __init__(self, *, may_end: bool = False) -> None:
+        self._codes, self._may_end = [frame.f_code for frame in script_frames()], may_end
         self._dead_globals: dict[int, frozenset[str]] = {}
 
     def roots(self, inner: Sequence[FrameType] = ()) -> dict[str, object]:
         """Return the globals and locals of the recorded functions and of the ``inner`` frames, by name."""
-        running = zip(_script_frames(), self._codes, strict=False)
+        running = zip(script_frames(), self._codes, strict=False)
         frames = [frame for frame, code in running if frame.f_code is code]
         roots: dict[str, object] = {}
         for frame in dict.fromkeys((*frames, *inner)):
@@ -44,9 +47,13 @@ class Callers:
             roots[module] = frame.f_globals
             if is_function(frame):
                 name = f"{frame.f_code.co_qualname}()"
-                roots[f"{name} {len(roots)}" if name in roots else name] = Locals(frame)
+                roots[f"{name} {len(roots)}" if name in roots else name] = Locals(
+                    frame, may_end=self._may_end
+                )
             elif module == "__main__" or frame in inner:
-                self._dead_globals[id(frame.f_globals)] = dead_names(frame.f_code, frame.f_lasti)
+                self._dead_globals[id(frame.f_globals)] = dead_names(
+                    frame.f_code, frame.f_lasti, self._may_end
+                )
         return roots
 
     def is_dead(self, owner: object, name: str) -> bool:
@@ -54,7 +61,7 @@ class Callers:
         return name in self._dead_globals.get(id(owner), ())
 
 
-def _script_frames() -> list[FrameType]:
+def script_frames() -> list[FrameType]:
     """Return the running frames of the user's code, from the top of the script inwards."""
     frames: list[FrameType] = []
     frame: FrameType | None = sys._getframe()
@@ -68,13 +75,12 @@ def _script_frames() -> list[FrameType]:
 class Locals(Scope):
     """The local variables that a running function may still read. Assignments write through to its frame."""
 
-    def __init__(self, frame: FrameType) -> None:
-        dead, names = dead_names(frame.f_code, frame.f_lasti), frame.f_locals
-        super().__init__({name: value for name, value in names.items() if name not in dead})
+    def __init__(self, frame: FrameType, *, may_end: bool = False) -> None:
+        dead = dead_names(frame.f_code, frame.f_lasti, may_end)
+        super().__init__(
+            {name: value for name, value in _locals_of(frame).items() if name not in dead}
+        )
         self._frame = frame
-        # The dict is a copy that would keep tensors alive, so clear it unless the script got it from ``locals()``.
-        if sys.version_info < (3, 13) and sys.getrefcount(names) <= _OWN_REFERENCES:
-            names.clear()
 
     def __setitem__(self, name: str, value: Any) -> None:
         super().__setitem__(name, value)
@@ -83,23 +89,40 @@ class Locals(Scope):
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
 
 
+def values_in(frame: FrameType, names: Sequence[str]) -> list[object]:
+    """Return the values of some variables of a running frame, with None for those that have none."""
+    known = _locals_of(frame) if is_function(frame) else frame.f_locals
+    return [known.get(name, frame.f_globals.get(name)) for name in names]
+
+
+def _locals_of(frame: FrameType) -> dict[str, Any]:
+    names = frame.f_locals
+    copied = dict(names)
+    # The dict is a copy that would keep tensors alive, so clear it unless the script got it from ``locals()``.
+    if sys.version_info < (3, 13) and sys.getrefcount(names) <= _OWN_REFERENCES:
+        names.clear()
+    return copied
+
+
 def is_function(frame: FrameType) -> bool:
     return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
 
 
 @functools.cache
-def dead_names(code: CodeType, offset: int) -> frozenset[str]:
+def dead_names(code: CodeType, offset: int, may_end: bool = False) -> frozenset[str]:
     """Return the variables that no path after the instruction at ``offset`` reads before assigning them.
 
-    Typical examples are ``batch`` and ``outputs``, which are large and of no use to the next step.
+    Typical examples are ``batch`` and ``outputs``, which are large and of no use to the next step. With ``may_end``,
+    the instruction's own jump counts as a path too.
     """
     instructions = list(dis.get_instructions(code))
     following = _successors(code, instructions)
     uses = {instruction.offset: list(_uses(instruction)) for instruction in instructions}
     start = next(instruction.offset for instruction in instructions if instruction.offset > offset)
+    starts = {start, *(following.get(offset, ()) if may_end else ())}
 
     def is_read(name: str) -> bool:
-        waiting, seen = [start], {start}
+        waiting, seen = list(starts), set(starts)
         while waiting:
             at = waiting.pop()
             reads = next((reads for used, reads in uses[at] if used == name), None)

@@ -67,6 +67,8 @@ class Watch:
     """A scanner that maintains the table of all variables reachable from a set of roots."""
 
     def __init__(self, ignores: Callable[[object, str], bool]) -> None:
+        self.is_replayed: Callable[[object], bool] = lambda value: False
+        """Whether a value that cannot be copied is an iterator that a replacement process pulls forward."""
         self.table, self.apart = Table(), policy.Apart(())
         self.logs: dict[Path, ByteLog] = {}
         """The values that are too large for the table."""
@@ -242,6 +244,9 @@ class Watch:
             log.need = "if there is room" if is_initial else "unless shared"
             self._initial_bytes += log.size_bytes * is_initial
             self.logs[path] = log
+        if entry.obstacle and entry.form != "shell" and self.is_replayed(variable.value):
+            self.table.remove(path)
+            return
         if entry.obstacle and _is_in_stream(path, found) and not variable.in_library:
             if entry.form != "shell":
                 self.table.remove(path)

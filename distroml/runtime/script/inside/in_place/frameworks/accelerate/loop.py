@@ -80,7 +80,7 @@ class Loop:
         elif (
             _frames_up_to(self._frame) != [self._frame]
             or not is_at_for(self._frame)
-            or counting.iterators_that_wait()
+            or counting.iterators_that_wait(__package__)
         ):
             steps.fall_back(
                 "its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'"
@@ -168,7 +168,7 @@ class Loop:
         site = frames[-1].f_code, frames[-1].f_lasti
         if site not in self._checked:
             self._checked.add(site)
-            if others := counting.iterators_that_wait() - {"enumerate"}:
+            if others := counting.iterators_that_wait(__package__) - {"enumerate"}:
                 return f"its batches pass through {min(others)}, which would count from 0 in a new process"
         return why_not_resumable(loader)
 

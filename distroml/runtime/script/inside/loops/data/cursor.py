@@ -1,0 +1,227 @@
+"""One pass over a marked iterable, whose position a restarted script can reach again."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterable, Iterator, Sized
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from distroml.runtime.script.inside.loops.data import passes, wrappers
+from distroml.runtime.script.inside.loops.data.numbers import Alignment, Numbers, align
+from distroml.runtime.script.inside.loops.data.sources import SavedSource, Source
+from distroml.runtime.script.inside.memory.state.batches import own_reads
+from distroml.runtime.script.inside.shared.loaders import checksums
+from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
+from distroml.runtime.script.inside.shared.loaders.inputs import Generators
+from distroml.runtime.script.inside.shared.loaders.values import Values, without_unused_generators
+
+END: Final = object()
+MAX_DRAWS, MAX_DRAWS_IF_SKIPPED = 256, 8
+"""For how many of the last items the states of the random generators are kept, if fetching has used them."""
+SHORT_WAY_ITEMS, SHORT_WAY_S = 100, 1.0
+"""The limits up to which wrappers that compute something get their real batches again, in case they have a memory."""
+_CALLS: Final = type(iter(int, 1))
+
+
+class Place(NamedTuple):
+    """The position of a cursor, as a snapshot holds it."""
+
+    line: int
+    count: int
+    numbers: Numbers | None
+    leader: int | None
+    """The number with which the first item began, as with ``enumerate``."""
+    checksum: int | None
+    """The checksum of the last item, if it was taken."""
+    draws: dict[int, Values]
+    sources: list[SavedSource]
+    fetching_s: float
+
+
+class Cursor:
+    """An iterator over a marked iterable that records its position.
+
+    Args:
+        line: where the script has made it, by which a restarted script finds its counterpart.
+    """
+
+    def __init__(self, iterable: Iterable[Any], line: int) -> None:
+        self.iterable, self.line = iterable, line
+        self.count, self.has_ended = 0, False
+        self._iterator: Iterator[Any] | None = None
+        self._generators = Generators({})
+        self._sources: dict[int, Source] = {}
+        self._numbers: Numbers | None = None
+        self._leader: int | None = None
+        self._checksum: int | None = None
+        self._draws: dict[int, Values] = {}
+        self._fetching_s = 0.0
+        self._replayed: Iterator[SavedSource] = iter(())
+
+    @property
+    def trackers(self) -> list[Batches]:
+        """The trackers of the loaders that it reads."""
+        return [source.tracker for source in self._sources.values()]
+
+    @property
+    def rereading_s(self) -> float:
+        """An estimate of how long a restart would take to reach this position."""
+        if not self._skips():
+            return max(
+                [self._fetching_s, *(tracker.progress.loading_s for tracker in self.trackers)]
+            )
+        return max(tracker.rereading_s for tracker in self.trackers)
+
+    def parts(self) -> dict[int, object]:
+        """Return the iterators that reaching the position moves, by id."""
+        return wrappers.parts_of(self.iterable, self._iterator)
+
+    def fetch(self, *, is_checked: bool = True) -> Any:
+        """Return the next item, or ``END``. Take its checksum if it ``is_checked``."""
+        began_s = time.monotonic()
+        if self._iterator is None:
+            self._find_generators()
+        before = self._generators.read()
+        item = self._pull()
+        self._fetching_s += time.monotonic() - began_s
+        if item is END:
+            return END
+        if self.count == 1:
+            self._draws[0], self._leader = before, _leader_of(item)
+            self._numbers = self._numbers_from(item)
+        else:
+            if used := without_unused_generators(before, self._generators.read()):
+                self._draws[self.count - 1] = used
+            self._draws.pop(self.count - MAX_DRAWS if self.count > MAX_DRAWS else -1, None)
+            self._numbers = self._numbers and self._numbers.extended(self.count - 1, item)
+        self._checksum = checksums.extend(0, item) if is_checked else None
+        return item
+
+    def place(self) -> Place:
+        skips = self._skips()
+        oldest = self.count - MAX_DRAWS_IF_SKIPPED if skips else 0
+        draws = {at: used for at, used in self._draws.items() if not 0 < at < oldest}
+        is_plain = not self._sources and len(draws) <= 1
+        return Place(
+            self.line,
+            self.count,
+            self._numbers if is_plain else None,
+            self._leader,
+            self._checksum,
+            draws,
+            [source.saved(skips=skips) for source in self._sources.values()],
+            self._fetching_s,
+        )
+
+    def look_ahead(self, place: Place, count: int) -> Alignment | None:
+        """Return how this loop over numbers continues after ``count`` saved ones. It yields the same items afterwards."""
+        assert place.numbers is not None
+        iterator = iter(self.iterable)
+        first = list(itertools.islice(iterator, 1))
+        self._iterator = itertools.chain(first, iterator)
+        return align(place.numbers, count, first[0] if first else None)
+
+    def jump(self, place: Place, count: int, alignment: Alignment) -> None:
+        """Continue after ``count`` saved numbers, as ``look_ahead`` has found."""
+        assert self._iterator is not None
+        rest = itertools.islice(self._iterator, alignment.skipped, None)
+        self._iterator = itertools.chain(alignment.missing, rest)
+        self._take_over(place)
+        self.count = count
+
+    def replay(self, place: Place) -> tuple[Any, bool]:
+        """Pull the iterable forward to ``place``. This changes the states of the random generators.
+
+        Returns:
+            The last item, and whether it differs from what the lost process had.
+
+        Raises:
+            NotRepeatable: the loop does not begin where it began in the lost process.
+        """
+        if self.count and place.line != self.line:  # the script had since begun another pass
+            self._iterator, self._sources, self.count = None, {}, 0
+        if self._iterator is None:
+            self._find_generators()
+        self._replayed, item = iter(place.sources), END
+        for source in self._sources.values():
+            self._begin_replay(source)
+        # A function that ``iter`` calls, as for a ``while`` loop, has its state in the script's variables.
+        while self.count < place.count and type(self.iterable) is not _CALLS:
+            for path, state in place.draws.get(self.count, {}).items():
+                self._generators.assign(path, state)
+            if (item := self._pull()) is END:
+                break
+            if self.count == 1 and place.numbers is None and _leader_of(item) != place.leader:
+                raise NotRepeatable(
+                    f"its loop begins at {_leader_of(item)} instead of {place.leader}"
+                )
+        self._replayed = iter(())
+        for source in self._sources.values():
+            source.end_replay()
+        differs = self.has_ended or (
+            item is not END and place.checksum not in (None, checksums.extend(0, item))
+        )
+        self._take_over(place)
+        return item, differs
+
+    def _take_over(self, place: Place) -> None:
+        self.line, self.count, self._numbers, self._leader, self._checksum = place[:5]
+        self._draws, self._fetching_s = dict(place.draws), place.fetching_s
+
+    def _find_generators(self) -> None:
+        if roots := wrappers.roots_of(self.iterable):
+            self._generators = Generators(roots)
+            with suppress(Exception):  # the script's objects may raise anything
+                self._generators.search()
+
+    def _pull(self) -> Any:
+        outer, passes.reader.read = getattr(passes.reader, "read", None), self._read
+        try:
+            with own_reads():
+                if self._iterator is None:
+                    self._iterator = iter(self.iterable)
+                item = next(self._iterator, END)
+        finally:
+            passes.reader.read = outer
+        if item is END:
+            self.has_ended = True
+            return END
+        self.count += 1
+        for source in self._sources.values():
+            source.note(item, self.count)
+        return item
+
+    def _read(self, current: passes.Pass) -> Any:
+        if (source := self._sources.get(id(current.tracker))) is None:
+            source = self._sources[id(current.tracker)] = Source(current)
+            self._begin_replay(source)
+        return source.read(current)
+
+    def _begin_replay(self, source: Source) -> None:
+        if (saved := next(self._replayed, None)) is not None:
+            source.replay(saved)
+
+    def _skips(self) -> bool:
+        """Return whether a restart would skip the loaders' batches rather than read them again."""
+        sources = self._sources.values()
+        if not sources or not all(source.can_skip() for source in sources):
+            return False
+        is_short = self.count <= SHORT_WAY_ITEMS and self._fetching_s <= SHORT_WAY_S
+        return not is_short or all(source.is_passed_on for source in sources)
+
+    def _numbers_from(self, first: object) -> Numbers | None:
+        if type(first) is not int:
+            return None
+        if type(self.iterable) is range:
+            stride = self.iterable.step
+            return Numbers(first, stride, first + len(self.iterable) * stride)
+        with suppress(TypeError):  # a progress bar has a length only if its iterable does
+            if isinstance(self.iterable, Sized):
+                return Numbers(first, 1, first + len(self.iterable))
+        return Numbers(first, 1, None)
+
+
+def _leader_of(item: object) -> int | None:
+    return item[0] if type(item) is tuple and item and type(item[0]) is int else None

@@ -1,0 +1,180 @@
+"""The loaders from which a marked loop's items come, and whether a restart may skip their batches.
+
+To skip, a restart gives the wrappers one batch over and over, and real ones only for what they still hold. That is right
+for wrappers that take the same number of batches for each item and then let go of them, which is observed here.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import weakref
+from collections import UserDict
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from distroml.runtime.script.inside.loops.data.passes import Pass
+from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
+from distroml.runtime.script.inside.shared.snapshots import pickling
+
+MAX_HELD = 32
+"""The most batches that wrappers may take from a loader for their first item, if a restart is to skip the others."""
+MAX_NESTING = 3
+PROBE_LAG = 4
+"""The number of items, beyond those of prefetching, after which a batch that is still alive counts as retained."""
+
+
+class SavedSource(NamedTuple):
+    """The position in one loader."""
+
+    opening: bytes
+    """The tracker's state when the loop's first pass over the loader began."""
+    earlier: list[int]
+    """The number of batches in each of the loop's finished passes."""
+    held: int
+    now: Any
+    """The tracker's state, or None if the batches are to be read again."""
+
+
+class Source:
+    """One loader's part in the items of one loop."""
+
+    def __init__(self, first: Pass) -> None:
+        self.tracker: Batches = first.tracker
+        self.tracker.ahead = MAX_HELD
+        self._is_continued = first.is_claimed
+        self.is_steady = True
+        self.is_passed_on = True
+        """Whether the items contain the loader's own batches, so that no wrapper computes anything from them."""
+        self._opening, self._pass = first.opening, first
+        self._earlier: list[int] = []
+        self._total = self._items = self._held = self._rate = 0
+        self._probes: list[tuple[int, weakref.ref[Tensor]]] = []
+        self._retained = 0
+        self._batch: Any = None
+        self._saved: SavedSource | None = None
+        self._is_placed = False
+
+    def read(self, current: Pass) -> Any:
+        """Return the next batch of a pass over this source's loader."""
+        if current is not self._pass:
+            self._earlier.append(self._pass.count)
+            self._pass, self._is_placed = current, False
+        if self._saved is not None and not self._is_placed:
+            self._is_placed = True
+            self._place(current, self._saved)
+        current.is_claimed = True
+        self._batch = current.take()
+        return self._batch
+
+    def note(self, item: object, number: int) -> None:
+        """Observe what the wrappers have done to yield the loop's item with this ``number``, counted from 1."""
+        total, batch = sum(self._earlier) + self._pass.count, self._batch
+        taken, self._total, self._batch = total - self._total, total, None
+        self._items += 1
+        if self._items == 1:
+            self._held = taken
+            self.is_steady = number == 1 and taken <= MAX_HELD
+            self.is_passed_on = _contains(item, batch)
+            if self._saved is None:
+                self.tracker.ahead = min(taken, MAX_HELD)
+        elif taken != self._rate and not self.tracker.progress.has_ended:
+            self.is_steady &= self._items == 2 and 0 < taken <= self._held
+            self._rate = taken
+        if self._saved is None and self.is_steady:
+            self._probe(batch)
+
+    def can_skip(self) -> bool:
+        """Return whether the wrappers would be in the same state now, whatever the earlier batches had been."""
+        is_covered = not self._earlier or self._pass.count >= self._held
+        return self.is_steady and is_covered and not (self._probes and self._retained)
+
+    def saved(self, *, skips: bool) -> SavedSource:
+        """Return the position, with or without the means to skip to it.
+
+        Raises:
+            NotRepeatable: an earlier loop has begun the pass.
+        """
+        if self._is_continued:
+            raise NotRepeatable(
+                "a loop goes on with a loader's iterator that an earlier loop has begun"
+            )
+        now = self.tracker.state_dict() if skips else None
+        return SavedSource(self._opening, self._earlier, self._held, now)
+
+    def replay(self, saved: SavedSource) -> None:
+        """Make the following reads lead to the ``saved`` position."""
+        self._saved, self._opening = saved, saved.opening
+        self.tracker.ahead = min(saved.held, MAX_HELD)
+
+    def end_replay(self) -> None:
+        self._saved = None
+
+    def _place(self, current: Pass, saved: SavedSource) -> None:
+        number, done = len(self._earlier), current.count
+        if saved.now is None:
+            if number == 0:
+                rest, _ = self.tracker.continued(pickling.loads(saved.opening))
+                current.continue_with(itertools.islice(rest, done, None), rest)
+        elif number < len(saved.earlier):
+            if (count := saved.earlier[number] - done) > 0:
+                current.continue_with(_fillers(current.take(), count))
+                current.count = done
+        elif number == len(saved.earlier):
+            rest, last = self.tracker.continued(saved.now)
+            missing = max(0, self.tracker.progress.count - done)
+            real = last[max(0, len(last) - missing) :]
+            fillers = _fillers(last[0], missing - len(real)) if last else ()
+            current.continue_with(itertools.chain(fillers, _draining(real), rest), rest)
+
+    def _probe(self, batch: object) -> None:
+        """Follow a few batches, to see whether a wrapper keeps them, as a shuffle buffer or ``itertools.cycle`` does."""
+        lag = self._held + PROBE_LAG
+        if self._probes and self._items >= self._probes[0][0] + lag:
+            # One batch proves nothing, because scripts keep a sample for their plots.
+            self._retained = self._retained + 1 if self._probes.pop(0)[1]() is not None else 0
+            self.is_steady = self._retained < 2
+        is_due = self._items.bit_count() == 1 or (self._retained and not self._probes)
+        if is_due and (tensor := _first_tensor(batch)) is not None:
+            self._probes.append((self._items, weakref.ref(tensor)))
+
+
+def _fillers(batch: Any, count: int) -> Iterator[Any]:
+    """Return ``count`` stand-ins for skipped batches, which wrappers may change without harm to ``batch``."""
+    try:
+        filler = copy.deepcopy(batch) if count > 0 else None
+    except Exception:  # a batch may be anything
+        filler = batch
+    return (_with_new_containers(filler) for _ in range(count))
+
+
+def _with_new_containers(value: Any, depth: int = MAX_NESTING) -> Any:
+    if not depth or not isinstance(value, list | dict | UserDict):
+        return value
+    value = copy.copy(value)
+    for key, part in list(enumerate(value) if isinstance(value, list) else value.items()):
+        value[key] = _with_new_containers(part, depth - 1)
+    return value
+
+
+def _draining(batches: list[Any]) -> Iterator[Any]:
+    while batches:
+        yield batches.pop(0)
+
+
+def _parts(value: Any, depth: int = MAX_NESTING) -> Iterator[object]:
+    yield value
+    if depth and isinstance(value, list | tuple | dict | UserDict):
+        parts = value if isinstance(value, list | tuple) else value.values()
+        for part in itertools.islice(parts, MAX_HELD):
+            yield from _parts(part, depth - 1)
+
+
+def _contains(item: object, batch: object) -> bool:
+    return any(part is batch for part in _parts(item))
+
+
+def _first_tensor(batch: object) -> Tensor | None:
+    return next((part for part in _parts(batch) if type(part) is Tensor), None)

@@ -1,0 +1,112 @@
+"""The state of one marked loop while it runs, and what a snapshot holds of it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from distroml.runtime.script.inside.loops.data.cursor import Cursor, Place
+from distroml.runtime.script.inside.loops.options import Options
+from distroml.runtime.script.inside.loops.sites import Lines, Site
+from distroml.runtime.script.inside.shared.variables.carried import Mark
+from distroml.runtime.training.state.values.variables.search import Path
+
+
+class Top(NamedTuple):
+    """The state with which a round of an outer loop began, apart from weights and other large values."""
+
+    variables: Mark | None
+    generators: dict[str, Any]
+
+
+class SavedLoop(NamedTuple):
+    """A loop that was running when a snapshot was taken."""
+
+    lines: Lines
+    rounds: list[tuple[object, ...]]
+    """The ``values`` of its site."""
+    place: Place
+    top: Top | None
+    start: Mark | None
+    stepped: frozenset[Path]
+
+
+class Position(NamedTuple):
+    """Where in its loops a script was when a snapshot was taken."""
+
+    loops: list[SavedLoop]
+    """The loops, outermost first. The last one was between two items, and the others were at one."""
+    iterators: list[Place]
+    """The other marked iterables that had been started."""
+
+
+class Arrival(NamedTuple):
+    """The first time that a script came to a site, within one round of the marked loop around it."""
+
+    site: Site
+    updates: int
+    """The number of updates that it had made in that round."""
+
+
+@dataclasses.dataclass
+class Habits:
+    """What the script has shown about one site."""
+
+    obstacle: str = ""
+    """Why a restart could not resume there, as "reason; advice"."""
+    trains: bool = False
+    stepped: set[Path] = dataclasses.field(default_factory=set)
+    """The variables that the loop's body changes. Wrappers may read them, such as the meters that they print."""
+    lessons: int = 0
+    """The number of items that were observed for ``stepped``."""
+
+
+@dataclasses.dataclass(eq=False)
+class Loop:
+    """One run of a marked loop."""
+
+    cursor: Cursor
+    options: Options
+    made_after: int
+    """The number of updates before the script made it."""
+    iterator_id: int
+    """The id of the iterator that the script holds."""
+    site: Site | None = None
+    """Where the script last asked for an item."""
+    outer: list[Loop] = dataclasses.field(default_factory=list)
+    obstacle: str = ""
+    """Why a restart could not come to that site again, as "reason; advice"."""
+    round_began_after: int = 0
+    """The number of updates before its present item."""
+    is_resumed: bool = False
+    """Whether the lost process had begun its present item."""
+    top: Top | None = None
+    start: Mark | None = None
+    """The script's variables before its first item."""
+    before_body: Mark | None = None
+    arrivals: dict[Lines, Arrival] = dataclasses.field(default_factory=dict)
+    """The sites inside it that the script has come to in the present round."""
+
+    @property
+    def is_epochs(self) -> bool:
+        return self.options.function == "epochs"
+
+    @property
+    def is_one_way(self) -> bool:
+        """Whether nothing but the arguments with which the script made its iterable decides the items."""
+        return isinstance(self.cursor.iterable, Iterator) and not self.cursor.trackers
+
+
+def why_not_reached(site: Site, first: Arrival, *, is_nested: bool) -> str:
+    """Return why a restart would not come to ``site`` as it is now, as "reason; advice", or else an empty string.
+
+    A restart runs the script from its top, or from the top of a round of a marked loop, and resumes when it first arrives.
+    """
+    for now, then in zip(site.rounds, first.site.rounds, strict=False):
+        if now != then:
+            return f"it is past the first round of its loop at {now.place}; wrap that loop's iterable in distroml.epochs"
+    # Marked loops on the way are cut short. A call of ``next`` may follow the update of its step.
+    if first.updates > 1 and not (is_nested and site.statement):
+        return f"it has begun a second loop of training at {site.place}; put both into one distroml.epochs"
+    return ""

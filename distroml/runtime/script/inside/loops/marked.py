@@ -1,0 +1,68 @@
+"""The iterable that ``distroml.epochs`` and ``distroml.batches`` return. It imports torch only within a job."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any, Generic, TypeVar
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.loops.options import Options
+
+T = TypeVar("T")
+
+
+class Marked(Generic[T]):
+    """A marked iterable, with the items, the length and the attributes of the one that it wraps.
+
+    It can be iterated as often as that one. ``next`` works on it too, as on one iterator over it.
+    """
+
+    def __init__(self, iterable: Iterable[T], options: Options) -> None:
+        options.check()
+        if not isinstance(iterable, Iterable) and not hasattr(type(iterable), "__getitem__"):
+            raise DistroMLError(
+                f"distroml.{options.function} needs what the loop iterates, such as a loader or a range, and was given "
+                f"a value of the type {type(iterable).__name__}."
+            )
+        self._iterable, self._options = iterable, options
+        self._own = self._items(sys._getframe(2).f_lineno) if log.is_rank() else None
+
+    def __iter__(self) -> Iterator[T]:
+        if not log.is_rank():
+            return iter(self._iterable)
+        if isinstance(self._iterable, Iterator):
+            return iter(self._iterable if self._own is None else self._own)
+        return self._items(sys._getframe(1).f_lineno)
+
+    def __next__(self) -> T:
+        if self._own is None:
+            self._own = iter(self._iterable)
+        return next(self._own)
+
+    def __len__(self) -> int:
+        return len(self._iterable)  # type: ignore[arg-type]
+
+    def __bool__(self) -> bool:
+        return bool(self._iterable)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._iterable[index]  # type: ignore[index]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "_iterable":
+            raise AttributeError(name)
+        return getattr(self._iterable, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unmarked, (self._iterable,)
+
+    def _items(self, line: int) -> Iterator[T]:
+        from distroml.runtime.script.inside.loops import nest
+
+        return nest.Items(self._iterable, self._options, line)
+
+
+def _unmarked(iterable: T) -> T:
+    return iterable

@@ -1,0 +1,381 @@
+"""Follows a script through its marked loops, and offers a snapshot wherever a restart could resume.
+
+That is between two items of a loop whose body has just updated the weights, and between two epochs.
+"""
+
+from __future__ import annotations
+
+import atexit
+import itertools
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Iterable, Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.loops import sites, starting
+from distroml.runtime.script.inside.loops.data import passes
+from distroml.runtime.script.inside.loops.data.cursor import END, Cursor
+from distroml.runtime.script.inside.loops.loop import (
+    Arrival,
+    Habits,
+    Loop,
+    Position,
+    SavedLoop,
+    Top,
+    why_not_reached,
+)
+from distroml.runtime.script.inside.loops.options import Options
+from distroml.runtime.script.inside.loops.resuming import Way
+from distroml.runtime.script.inside.loops.sites import Lines, Site
+from distroml.runtime.script.inside.loops.updates import Updates
+from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
+from distroml.runtime.script.inside.memory.training import Training, begin, report
+from distroml.runtime.script.inside.shared.counting import iterators_that_wait
+from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
+from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+
+MAX_LESSONS = 8
+"""The most items of a loop for which the variables are compared before and after its body."""
+MAX_IDLE_ITEMS = 256
+"""The number of items without any update after which the script is told that it is not protected."""
+
+_loops: weakref.WeakValueDictionary[int, Loop] = weakref.WeakValueDictionary()
+"""The marked loops that the script still holds, in the order in which it made them."""
+_numbers = itertools.count()
+_nests: list[Nest | None] = []
+"""This process's nest, once it has begun a loop. It is None if no snapshots can be taken."""
+
+
+class Items:
+    """An iterator over a marked iterable, which the script has made at ``line``.
+
+    It is no generator, because a script may catch a loader's error and go on reading.
+    """
+
+    def __init__(self, iterable: Iterable[Any], options: Options, line: int) -> None:
+        updates = _nests[0].updates.count if _nests and _nests[0] else 0
+        self._loop = Loop(Cursor(iterable, line), options, updates, id(self))
+        _loops[next(_numbers)] = self._loop
+
+    def __iter__(self) -> Items:
+        self._leave()  # another ``for`` statement goes on where one has been left
+        return self
+
+    def __next__(self) -> Any:
+        if not _nests:
+            _nests.append(None)
+            _nests[0] = _begin(self._loop.options)
+        item = _nests[0].advance(self._loop) if _nests[0] else self._loop.cursor.fetch()
+        if item is END:
+            self._leave()
+            raise StopIteration
+        return item
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing():
+            self._leave()
+
+    def _leave(self) -> None:
+        if _nests and _nests[0]:
+            _nests[0].leave(self._loop)
+
+
+def _begin(options: Options) -> Nest | None:
+    if options.is_passive:
+        log.await_release()
+    else:
+        starting.announce(options)
+    training = begin(options.every)
+    return None if training is None else Nest(training)
+
+
+class Nest:
+    """The marked loops of one rank. All ranks must train in the same loops, and update their weights in the same rounds."""
+
+    _objects: ScriptObjects
+
+    def __init__(self, training: Training) -> None:
+        self._training, self.updates = training, Updates()
+        self._owner = os.getpid(), threading.get_ident()
+        self._open: list[Loop] = []
+        """The loops that a ``for`` statement has begun and not left."""
+        self._habits: dict[Lines, Habits] = {}
+        self._arrivals: dict[Lines, Arrival] = {}
+        self._step = self._counted = 0
+        """The number of completed steps, and the number of updates when the last one was counted."""
+        self._is_protecting = self._has_trained = self._names_objects_inside = False
+        self._is_asked = False
+        training.recover()
+        self._way = Way(training, training.position()) if training.label else None
+
+    def advance(self, loop: Loop) -> Any:
+        """Return the next item of ``loop``, or ``END``, after taking or loading a snapshot if this is the place."""
+        if self._is_asked or (os.getpid(), threading.get_ident()) != self._owner:
+            return loop.cursor.fetch()  # for the item of another loop, or in the background
+        self._is_asked = True
+        try:
+            return self._advance(loop)
+        finally:
+            self._is_asked = False
+
+    def leave(self, loop: Loop) -> None:
+        """Note that the script has left ``loop``, at its end or before."""
+        if loop not in self._open or os.getpid() != self._owner[0]:
+            return
+        self._open.remove(loop)
+        is_last = not loop.outer and loop.site is not None and not loop.site.may_repeat
+        if self._way is not None and loop in self._way.entered:
+            # After a ``break``, an exception would be ignored.
+            self._way, reason = None, self._abandon("it has left its loop before that step")
+            atexit.register(_fail, reason)
+        elif is_last and self._is_protecting and self._way is None:
+            self._training.end()
+
+    def _advance(self, loop: Loop) -> Any:
+        if not (sites.is_asking(loop.site) if loop in self._open else self._arrive(loop)):
+            return loop.cursor.fetch(is_checked=self._training.is_nearly_due)
+        assert loop.site is not None
+        habits = self._habits[loop.site.lines]
+        if self._way is not None:
+            if (item := self._on_the_way(self._way, loop, loop.site, habits)) is not None:
+                return item[0]
+        elif loop.cursor.count:
+            self._between_items(loop, habits)
+        return self._fetch(loop, habits)
+
+    def _arrive(self, loop: Loop) -> bool:
+        """Note from where the script asks for an item. Return False if it only reads data within a step."""
+        site = sites.locate({other.site.statement for other in self._open if other.site})
+        outer = [
+            other for other in self._open if other.site and other.site.statement in site.within
+        ]
+        if site.statement is None and outer and not outer[-1].is_epochs:
+            return False
+        loop.site, loop.outer = site, outer
+        if site.statement is not None:
+            self._open.append(loop)
+        if site.lines not in self._habits or not loop.cursor.count:
+            self._find_objects(loop)
+        if site.lines not in self._habits:
+            self._habits[site.lines] = self._first_habits(loop, site)
+        arrivals = outer[-1].arrivals if outer else self._arrivals
+        updates = self.updates.count - (outer[-1].round_began_after if outer else 0)
+        first = arrivals.setdefault(site.lines, Arrival(site, updates))
+        loop.obstacle = why_not_reached(site, first, is_nested=bool(outer))
+        return True
+
+    def _first_habits(self, loop: Loop, site: Site) -> Habits:
+        habits = Habits()
+        if waiting := iterators_that_wait("", loop.iterator_id):
+            habits.obstacle = (
+                f"its loop at {site.place} passes through {min(waiting)}, which would begin again; "
+                f"put {min(waiting)} inside of distroml.batches"
+            )
+
+        def reached(_: object) -> None:
+            habits.obstacle = (
+                f"it takes a batch at {site.place} between a forward and a backward pass; "
+                "also wrap the loop itself, as in 'for _ in distroml.batches(itertools.count())'"
+            )
+
+        if site.statement is None:
+            for tensor in self._objects.computed_tensors():
+                tensor.register_hook(reached)
+        return habits
+
+    def _find_objects(self, loop: Loop) -> None:
+        """Find what the snapshots contain. Until the script trains, each loop may know more than the ones before."""
+        options, training = loop.options, self._training
+        if options.every is not None:
+            training.set_interval(options.every)
+        is_early = not self._has_trained and not self.updates.count
+        if is_early and not loop.outer:
+            self._objects, is_new = self._new_objects(options), True
+        else:
+            is_new = self._objects.add(options.objects) and is_early
+            self._names_objects_inside |= is_new
+        if options.is_passive or (self._is_protecting and not is_new):
+            return
+        if not self._is_protecting:
+            self._is_protecting = True
+            starting.announce(options)
+            passes.watch()
+        objects = self._objects
+        training.protect(objects.modules, objects.optimizers, objects)
+        self.updates.expect(has_optimizer=bool(objects.optimizers))
+        if self._way is None:
+            self._start_afresh()
+
+    def _new_objects(self, options: Options) -> ScriptObjects:
+        starting.count_as_script()
+        # A variable that holds a marked iterable hides it from the search.
+        iterables = {
+            f"iterable of line {loop.cursor.line}": SimpleNamespace(of=loop.cursor.iterable)
+            for loop in _loops.values()
+            if not isinstance(loop.cursor.iterable, Iterator | range)
+        }
+        return ScriptObjects({**options.objects, **iterables}, self)
+
+    def _start_afresh(self) -> None:
+        self._counted = self.updates.count
+        self._step = self._training.resume(log.steps_of(self._objects.optimizers.values()))
+
+    # --- while it trains ---
+
+    def _between_items(self, loop: Loop, habits: Habits) -> None:
+        has_updated = self.updates.count > loop.round_began_after or loop.is_resumed
+        if loop.before_body is not None:
+            habits.stepped |= self._objects.variables.changed_since(loop.before_body)
+            loop.before_body = None
+        if not has_updated or not self._is_protecting:
+            if (
+                loop.cursor.count == MAX_IDLE_ITEMS
+                and not self.updates.count
+                and not loop.is_epochs
+            ):
+                report("it has made no optimizer step; use distroml.steps, which counts by itself")
+            return
+        habits.trains = True
+        is_step, self._counted = self.updates.count > self._counted, self.updates.count
+        self._step += is_step
+        loops = [*loop.outer, loop]
+        if not self._has_trained:
+            self._has_trained, self._step = True, self._training.agree(self._step, max)
+            self._describe(loops)
+        if obstacle := next(filter(None, map(self._obstacle_of, loops)), ""):
+            self._training.miss(self._step, obstacle)
+        elif loop.is_epochs and self._names_objects_inside:
+            self._training.count(self._step)  # a restart would not know them yet
+        elif is_step:
+            self._training.after(self._step, partial(self._position, loops))
+        else:
+            self._training.between_steps(partial(self._position, loops))
+
+    def _fetch(self, loop: Loop, habits: Habits) -> Any:
+        variables, cursor = self._objects.variables, loop.cursor
+        is_followed = self._is_protecting and self._way is None
+        if is_followed and loop.start is None and not loop.is_epochs:
+            loop.start = variables.mark()
+        item = cursor.fetch(is_checked=loop.is_epochs or self._training.is_nearly_due)
+        if item is END:
+            return END
+        loop.round_began_after, loop.arrivals, loop.is_resumed = self.updates.count, {}, False
+        if loop.is_epochs:
+            mark = variables.mark() if is_followed and cursor.count > 1 else None
+            loop.top = Top(mark, Randomness({}).state_dict())
+        elif is_followed and not habits.trains and habits.lessons < MAX_LESSONS:
+            habits.lessons += 1
+            loop.before_body = variables.mark()
+        return item
+
+    def _obstacle_of(self, loop: Loop) -> str:
+        assert loop.site is not None
+        began_after = loop.outer[-1].round_began_after if loop.outer else 0
+        if (
+            loop.is_one_way
+            and loop.made_after > began_after
+            and not (loop.outer and loop.site.statement)
+        ):
+            return (
+                f"it makes a new iterator for its loop at {loop.site.place} in a loop that is not marked; "
+                "write that loop as 'for _ in distroml.epochs(...)'"
+            )
+        return loop.obstacle or self._habits[loop.site.lines].obstacle
+
+    def _position(self, loops: list[Loop]) -> Position:
+        saved = []
+        for loop in loops:
+            assert loop.site is not None
+            site, stepped = loop.site, frozenset(self._habits[loop.site.lines].stepped)
+            place = loop.cursor.place()
+            saved.append(SavedLoop(site.lines, site.values, place, loop.top, loop.start, stepped))
+        others = [other.cursor for other in self._others(loops) if other.cursor.count]
+        self._training.rereading_s = sum(
+            cursor.rereading_s for cursor in (*(loop.cursor for loop in loops), *others)
+        )
+        return Position(saved, [cursor.place() for cursor in others])
+
+    def _others(self, loops: list[Loop]) -> list[Loop]:
+        return [loop for loop in _loops.values() if loop not in loops and not loop.cursor.has_ended]
+
+    def _describe(self, loops: list[Loop]) -> None:
+        self._training.say(f"snapshots protect {self._objects.summary()}")
+        site = loops[-1].site
+        if site and site.statement and not any(loop.is_epochs for loop in loops):
+            for unmarked in [round_ for round_ in site.rounds if round_.is_users][-1:]:
+                self._training.say(
+                    f"only the first round of the loop at {unmarked.place} is protected; wrap its iterable in distroml.epochs"
+                )
+
+    # --- for ``ScriptObjects`` ---
+
+    def trackers(self) -> list[Batches]:
+        """Return the trackers of the loaders that marked loops are reading."""
+        loops = (loop for loop in _loops.values() if not loop.cursor.has_ended)
+        return [tracker for loop in loops for tracker in loop.cursor.trackers]
+
+    def mover_of(self, iterator: object) -> object | None:
+        """Return the marked loop that a restart would pull ``iterator`` forward with, if any."""
+        loops = (loop for loop in _loops.values() if not loop.cursor.has_ended)
+        return next((loop for loop in loops if id(iterator) in loop.cursor.parts()), None)
+
+    # --- in a restarted script ---
+
+    def _on_the_way(self, way: Way, loop: Loop, site: Site, habits: Habits) -> tuple[Any] | None:
+        """Steer a restarted script. Return the item that it gets instead of the loop's next one, if any."""
+        if loop in way.entered:
+            self._raise("its epoch has ended without the loop of that step")
+        if not way.leads_to(loop):
+            if (
+                way.entered
+            ):  # an earlier loop of the epoch, after which the script expects some results
+                return (END,) if loop.cursor.count and site.statement else None
+            if self.updates.count > 1:
+                self._drop("is from another loop")
+            return None
+        if loop.options.is_passive and not self._is_protecting:
+            loop.options = loop.options._replace(is_passive=False)
+            self._find_objects(loop)
+        if reason := way.align(loop, site):
+            if way.entered:
+                self._raise(f"it {reason}")
+            self._drop(reason)
+            return None
+        habits.trains, habits.stepped = True, set(way.goal.stepped)
+        if not way.is_at_last:
+            try:
+                item = way.enter(loop, self._objects)
+            except NotRepeatable as error:
+                self._raise(str(error))
+            loop.round_began_after, loop.is_resumed = self.updates.count, True
+            return (item,)
+        self._step = way.arrive(loop, self._others([*way.entered, loop]), self._objects)
+        self._way, self._counted, self._has_trained = None, self.updates.count, True
+        return None
+
+    def _drop(self, reason: str) -> None:
+        self._way = None
+        self._training.drop(reason)
+        if self._is_protecting:
+            self._start_afresh()
+
+    def _abandon(self, reason: str) -> str:
+        """Give up a snapshot for which epochs have been skipped already, and return the message with which to fail."""
+        self._training.give_up("")
+        return f"DistroML cannot resume from its snapshot: {reason}. The next start uses the script's own save."
+
+    def _raise(self, reason: str) -> NoReturn:
+        self._way = None
+        raise DistroMLError(self._abandon(reason))
+
+
+def _fail(message: str) -> NoReturn:
+    say(f"distroml: {message}")
+    os._exit(1)

@@ -1,0 +1,138 @@
+"""Brings a restarted script through its marked loops to the place of its snapshot."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from distroml.runtime.script.inside.loops.data.cursor import END, Place
+from distroml.runtime.script.inside.loops.loop import Loop, Position, SavedLoop
+from distroml.runtime.script.inside.loops.sites import Site
+from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
+from distroml.runtime.script.inside.memory.training import Training
+from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
+from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+
+
+class Way:
+    """A restarted script's way to ``position``. It enters the outer loops at their saved items, and then loads the snapshot."""
+
+    def __init__(self, training: Training, position: Position) -> None:
+        self._training, self.position = training, position
+        self.entered: list[Loop] = []
+        """The outer loops that are at their saved items."""
+        self._has_jumped = False
+
+    @property
+    def goal(self) -> SavedLoop:
+        """The next loop to find."""
+        return self.position.loops[len(self.entered)]
+
+    @property
+    def is_at_last(self) -> bool:
+        return len(self.entered) == len(self.position.loops) - 1
+
+    def leads_to(self, loop: Loop) -> bool:
+        """Return whether the script's present request is for the next loop to find."""
+        return (
+            loop.outer == self.entered
+            and loop.site is not None
+            and loop.site.lines == self.goal.lines
+        )
+
+    def align(self, loop: Loop, site: Site) -> str:
+        """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
+        place, reason, alignment = self.goal.place, "", None
+        count = place.count - (not self.is_at_last)
+        if site.values != self.goal.rounds:
+            reason = "is from another round of a loop that distroml.epochs does not wrap"
+        elif place.numbers is not None and not loop.cursor.count:
+            if (alignment := loop.cursor.look_ahead(place, count)) is None:
+                reason = f"is not among the items of the loop at {site.place}"
+            elif alignment.missing and self._training.notes.is_outdated:
+                reason = "is older than the script's own save"
+        reason = self._training.agree(reason, max)
+        self._has_jumped = alignment is not None and not reason
+        if alignment is not None and not reason:
+            loop.cursor.jump(place, count, alignment)
+        return reason
+
+    def enter(self, loop: Loop, objects: ScriptObjects) -> Any:
+        """Return the saved item of an outer loop, with the state in which the script began that round.
+
+        Raises:
+            NotRepeatable: the loop has other items than in the lost process.
+        """
+        saved = self.goal
+        if self._has_jumped:
+            item, differs = loop.cursor.fetch(), False
+        else:
+            with _muted():
+                item, differs = loop.cursor.replay(saved.place)
+        if differs or (item is END and saved.place.checksum is None):
+            raise NotRepeatable("its outer loop has other items than before")
+        if saved.top is not None:
+            if saved.top.variables is not None:
+                objects.variables.go_back_to(saved.top.variables)
+            Randomness({}).take_over(saved.top.generators)
+        loop.top, loop.start = saved.top, saved.start
+        self.entered.append(loop)
+        return item
+
+    def arrive(self, loop: Loop, others: Sequence[Loop], objects: ScriptObjects) -> int:
+        """Pull the innermost loop and the ``others`` forward, load the snapshot, and return its step."""
+        saved = self.goal
+        loop.start = saved.start
+        pairs = _counterparts(self.position.iterators, others)
+        if not self._has_jumped:
+            pairs.insert(0, (loop, saved.place))
+
+        def pull_forward(variables: dict[str, Any]) -> None:
+            if pairs and saved.start is not None:
+                objects.variables.go_back_to(saved.start, variables, but=saved.stepped)
+            with _muted():
+                for pulled, place in pairs:
+                    if pulled.cursor.replay(place)[1]:
+                        self._training.differs("the last batch before the snapshot")
+
+        with objects.loading(pull_forward):
+            return self._training.resume(0, self.position)
+
+
+def _counterparts(places: Sequence[Place], loops: Sequence[Loop]) -> list[tuple[Loop, Place]]:
+    """Pair the saved iterators with this process's: those from the same line first, and the others in order."""
+    free, pairs, unpaired = list(loops), [], []
+    for place in places:
+        if same := [loop for loop in free if loop.cursor.line == place.line]:
+            free.remove(same[0])
+            pairs.append((same[0], place))
+        else:
+            unpaired.append(place)
+    return pairs + list(zip(free, unpaired, strict=False))
+
+
+class _Mutable:
+    """A stream that can be silenced. A wrapper may keep it after the block in which it stood for stdout."""
+
+    def __init__(self, stream: Any) -> None:
+        self.stream, self.is_muted = stream, True
+
+    def write(self, text: str) -> Any:
+        return len(text) if self.is_muted else self.stream.write(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+@contextmanager
+def _muted() -> Iterator[None]:
+    """Drop what wrappers print about items that the lost process has printed already."""
+    sys.stdout = stream = _Mutable(sys.stdout)
+    try:
+        yield
+    finally:
+        stream.is_muted = False
+        if sys.stdout is stream:
+            sys.stdout = stream.stream

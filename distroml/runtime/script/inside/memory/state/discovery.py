@@ -1,0 +1,75 @@
+"""Finds the models, optimizers and loaders that can be reached from a script's variables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+
+from distroml.runtime.training.state.values.variables import members
+from distroml.runtime.training.state.values.variables.kinds import info_of
+from distroml.runtime.training.state.values.variables.search import (
+    Limits,
+    Variable,
+    spelled,
+    variables,
+)
+
+_WANTED = nn.Module, Optimizer, DataLoader
+_MAX_VARIABLES = 20_000
+
+
+def find(passed: Mapping[str, Any], scopes: Mapping[str, object]) -> dict[str, Any]:
+    """Return the objects by a name that is the same in every process.
+
+    Args:
+        passed: the objects that the script has named. They come first.
+        scopes: the globals and locals of its running functions.
+    """
+    found: dict[str, Any] = {}
+    known: set[int] = set()
+    for name, value in _candidates(passed, scopes):
+        if id(value) not in known and issubclass(type(value), _WANTED) and not _is_template(value):
+            known.add(id(value))
+            while name in found:  # two functions may use one name for different objects
+                name += "'"
+            found[name] = value
+    return found
+
+
+def _candidates(
+    passed: Mapping[str, Any], scopes: Mapping[str, object]
+) -> Iterator[tuple[str, Any]]:
+    yield from passed.items()
+    for scope in scopes.values():
+        yield from ((str(name), value) for name, value in members.members_of(scope).items())
+    with suppress(Exception):  # the scan of the variables reports what cannot be read
+        limits = Limits(_MAX_VARIABLES, _MAX_VARIABLES, enters=_may_hold_some)
+        for variable in variables({**scopes, "#passed": dict(passed)}, limits):
+            if not issubclass(type(variable.value), nn.Module) or _has_tensors(variable.value):
+                yield spelled(variable.path[1:]), variable.value
+
+
+def _may_hold_some(variable: Variable) -> bool:
+    """Return whether to look into a value. A framework's objects are left alone, except for wrappers of loaders."""
+    kind = type(variable.value)
+    if issubclass(kind, (*_WANTED, Dataset)):
+        return False
+    info = info_of(kind)
+    return info.kind != "library" or "__iter__" in info.defines
+
+
+def _has_tensors(module: nn.Module) -> bool:
+    return next(module.parameters(), None) is not None or next(module.buffers(), None) is not None
+
+
+def _is_template(value: object) -> bool:
+    """Return whether a model is wholly on the meta device, and so has no values."""
+    devices = (
+        {part.device.type for part in value.parameters()} if isinstance(value, nn.Module) else ()
+    )
+    return devices == {"meta"}

@@ -1,0 +1,323 @@
+"""Training programs with the shapes of loop that public programs have. The first argument names one.
+
+``KILLS`` lists where each start is killed, as ``step:7`` or ``evaluation:1``. ``NOTES`` is a file to which every process
+appends the updates that it makes and the samples that it loads.
+"""
+
+import itertools
+import os
+import random
+import signal
+import sys
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from tqdm import tqdm
+
+import distroml
+
+EPOCHS, BATCHES, SIZE = 3, int(os.environ.get("BATCHES", "6")), 2
+
+
+def note(text):
+    descriptor = os.open(os.environ["NOTES"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    start = os.environ["TORCHELASTIC_RESTART_COUNT"]
+    os.write(descriptor, f"{os.environ['RANK']} {start} {text}\n".encode())
+    os.close(descriptor)
+
+
+def may_die(place, number):
+    start, kills = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), os.environ["KILLS"].split()
+    if kills[start : start + 1] == [f"{place}:{number}"] and dist.get_rank() == start % 2:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Samples(Dataset):
+    def __init__(self, count):
+        self.values, self.noise = torch.linspace(-1, 1, count * 4).view(count, 4), 0.1
+
+    def __len__(self):
+        return len(self.values)
+
+    def __getitem__(self, index):
+        note("load")
+        noise = torch.randn(4) * self.noise + random.random() + np.random.rand()
+        return self.values[index] + noise.float(), self.values[index].sum()
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        for _ in range(BATCHES * SIZE):
+            inputs = torch.randn(4)
+            yield inputs, inputs.sum()
+
+
+class Meters:
+    """Prints from within a generator, and divides by zero if the loop's body has not run."""
+
+    def __init__(self):
+        self.total = self.count = 0
+
+    def log_every(self, iterable):
+        for index, item in enumerate(iterable):
+            yield item
+            print(f"batch {index} of {len(iterable)}: {self.total / self.count}")
+
+
+class Prefetcher:
+    """Holds one batch ahead, and changes each in place with random numbers."""
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        held = None
+        for inputs, targets in self.loader:
+            prepared = inputs.mul_(2).add_(torch.rand(1)), targets
+            if held is not None:
+                yield held
+            held = prepared
+        yield held
+
+
+class Trainer:
+    def __init__(self, **options):
+        self.model = nn.parallel.DistributedDataParallel(
+            nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1))
+        )
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 1, 0.8)
+        samples = Samples(BATCHES * SIZE * dist.get_world_size())
+        self.sampler = DistributedSampler(samples)
+        self.loader = DataLoader(samples, SIZE, sampler=self.sampler, **options)
+        self.validation = DataLoader(Samples(4), SIZE, shuffle=True, **options)
+        self.step, self.results = 0, []
+
+    def loss(self, batch):
+        return (self.model(batch[0])[:, 0] - batch[1]).square().mean()
+
+    def update(self):
+        may_die("step", self.step)
+        dist.barrier()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        note(f"update {self.step}")
+        self.step += 1
+
+    def train(self, batch):
+        (loss := self.loss(batch)).backward()
+        self.update()
+        return loss
+
+    def evaluate(self, epoch, wrap=iter):
+        self.model.eval()
+        with torch.no_grad():
+            for batch in wrap(self.validation):
+                self.results.append(self.loss(batch).item())
+                may_die("evaluation", epoch)
+        self.model.train()
+        dist.barrier()
+
+
+def train_one_epoch(trainer, loader):
+    meters = Meters()
+    for index, batch in distroml.batches(enumerate(meters.log_every(loader))):
+        loss = trainer.loss(batch)
+        loss.backward()
+        if index % 2:
+            trainer.update()
+        meters.total, meters.count = meters.total + loss.item(), meters.count + 1
+    trainer.results += [meters.total, loss.item(), index]
+
+
+def across_functions(**options):
+    """The shape of torchvision, MAE and DINO, with accumulation."""
+    trainer = Trainer(**options)
+    for epoch in distroml.epochs(range(EPOCHS)):
+        trainer.sampler.set_epoch(epoch)
+        train_one_epoch(trainer, trainer.loader)
+        trainer.scheduler.step()
+        trainer.evaluate(epoch)
+    return trainer
+
+
+def persistent_workers():
+    return across_functions(num_workers=1, persistent_workers=True)
+
+
+def prefetcher():
+    """The shape of timm. It also changes its dataset between epochs."""
+    trainer = Trainer()
+    loader = Prefetcher(trainer.loader)
+    for epoch in distroml.epochs(EPOCHS):
+        trainer.sampler.set_epoch(epoch)
+        trainer.loader.dataset.noise *= 2
+        for _, batch in distroml.batches(enumerate(loader)):
+            trainer.train(batch)
+        trainer.evaluate(epoch)
+    return trainer
+
+
+def resumes_by_itself():
+    """Its own save lacks the optimizer, and is newer than the snapshot when an evaluation is killed."""
+    trainer, start = Trainer(num_workers=1), 0
+    if os.path.exists("last.pt"):
+        start, weights = torch.load("last.pt")
+        trainer.model.load_state_dict(weights)
+    for epoch in distroml.epochs(tqdm(range(start, EPOCHS))):
+        trainer.sampler.set_epoch(epoch)
+        for _, batch in distroml.batches(enumerate(trainer.loader), model=trainer.model):
+            trainer.train(batch)
+        if dist.get_rank() == 0:
+            torch.save((epoch + 1, trainer.model.state_dict()), "draft.pt")
+            os.replace("draft.pt", "last.pt")
+        dist.barrier()
+        trainer.evaluate(epoch)
+    return trainer
+
+
+def evaluates_first():
+    """All of its loops are marked, and its data is a stream."""
+    trainer = Trainer()
+    loader = distroml.batches(DataLoader(Stream(), SIZE))
+    trainer.evaluate(-1, distroml.batches)
+    for epoch in distroml.epochs(range(EPOCHS)):
+        trainer.evaluate(epoch, distroml.batches)
+        for batch in loader:
+            trainer.train(batch)
+    return trainer
+
+
+def flat():
+    """The shape of llm.c."""
+    trainer = Trainer()
+    for step in distroml.batches(range(EPOCHS * BATCHES)):
+        if step % BATCHES == 0:
+            trainer.evaluate(step // BATCHES)
+        trainer.train((torch.randn(SIZE, 4), torch.ones(SIZE)))
+    return trainer
+
+
+def endless(trainer):
+    for epoch in itertools.count():
+        trainer.sampler.set_epoch(epoch)
+        yield from trainer.loader
+
+
+def generator():
+    """The shape of litgpt: one loop over an iterator that passes through its loader many times."""
+    trainer = Trainer()
+    batches = endless(trainer)
+    for batch in distroml.batches(batches):
+        if trainer.step == EPOCHS * BATCHES:
+            break
+        trainer.train(batch)
+    return trainer
+
+
+def cycle():
+    trainer = Trainer()
+    for _, batch in distroml.batches(zip(range(EPOCHS * BATCHES), itertools.cycle(trainer.loader))):
+        trainer.train(batch)
+    return trainer
+
+
+def shuffled(samples, rng):
+    while True:
+        order = rng.permutation(len(samples.values))
+        for start in range(0, len(order), SIZE):
+            inputs = samples.values[order[start : start + SIZE]]
+            yield inputs + rng.random(), inputs.sum(1)
+
+
+def while_loop():
+    """The shape of nanochat: it holds a batch ahead, and takes the next one in the middle of a step."""
+    trainer, rng = Trainer(), np.random.default_rng(dist.get_rank())
+    batches = distroml.batches(shuffled(trainer.loader.dataset, rng))
+    batch = next(batches)
+    while trainer.step < EPOCHS * BATCHES:
+        for _ in range(2):
+            (trainer.loss(batch) * rng.random()).backward()
+            batch = next(batches)
+        trainer.update()
+    return trainer
+
+
+def reads_in_its_steps():
+    trainer = Trainer()
+    batches = distroml.batches(trainer.loader)
+    for _ in distroml.batches(range(EPOCHS * BATCHES)):
+        if (batch := next(batches, None)) is None:
+            trainer.sampler.set_epoch(trainer.step)
+            batches = distroml.batches(trainer.loader)
+            batch = next(batches)
+        trainer.train(batch)
+    return trainer
+
+
+def while_over_epochs():
+    trainer, epoch = Trainer(), 0
+    while epoch < EPOCHS:
+        trainer.sampler.set_epoch(epoch)
+        for _, batch in distroml.batches(enumerate(trainer.loader)):
+            trainer.train(batch)
+        trainer.evaluate(epoch)
+        epoch += 1
+    return trainer
+
+
+def unmarked_epochs():
+    trainer = Trainer()
+    for epoch in range(EPOCHS):
+        trainer.sampler.set_epoch(epoch)
+        for batch in distroml.batches(trainer.loader):
+            trainer.train(batch)
+    return trainer
+
+
+def counted_outside():
+    trainer = Trainer()
+    for _ in distroml.epochs(range(EPOCHS)):
+        for index, batch in enumerate(distroml.batches(trainer.loader)):
+            trainer.train((batch[0] * index, batch[1]))
+    return trainer
+
+
+def one_iterator_for_all_epochs():
+    trainer = Trainer()
+    batches = endless(trainer)
+    for _ in distroml.epochs(range(EPOCHS)):
+        for batch in distroml.batches(itertools.islice(batches, BATCHES - 1)):
+            trainer.train(batch)
+    return trainer
+
+
+def fetches_before_backward():
+    """The shape of nanoGPT."""
+    trainer = Trainer()
+    batches = distroml.batches(endless(trainer))
+    batch = next(batches)
+    while trainer.step < EPOCHS * BATCHES:
+        loss = trainer.loss(batch)
+        batch = next(batches)
+        loss.backward()
+        trainer.update()
+    return trainer
+
+
+def main():
+    dist.init_process_group("gloo")
+    torch.manual_seed(dist.get_rank())
+    random.seed(dist.get_rank())
+    np.random.seed(dist.get_rank())
+    trainer = globals()[sys.argv[1]]()
+    weights = [tensor.tolist() for tensor in trainer.model.state_dict().values()]
+    note(f"result {trainer.step} {weights} {trainer.results} {torch.rand(1).item()}")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
