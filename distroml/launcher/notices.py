@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from distroml.common.text.losses import add_kind
 from distroml.model.reports import GROWS
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ class Notices:
 
     def __init__(self) -> None:
         self._said: set[object] = set()
+        self._warnings: set[str] = set()
         self._has_seen_job = False
         self._condition, self._condition_since_s = "", 0.0
         self._position, self._moved_s, self._longest_pause_s = (0, 0), 0.0, 0.0
@@ -63,6 +65,10 @@ class Notices:
                 if now_s - since_s >= SETTLED_S
             ]
         )
+
+    def is_new_warning(self, text: str) -> bool:
+        """Return whether no rank of this host has given such a warning yet, in any generation and with any figures."""
+        return add_kind(self._warnings, text)
 
     def _unsaid(self, notices: Sequence[tuple[object, str]]) -> list[str]:
         lines = [text for key, text in notices if key not in self._said]

@@ -44,19 +44,20 @@ class Run:
         self._line, self._host, self._cluster, self._node = line, host, cluster, node
         greeting = greeting_for(line, host, cluster, sys.executable)
         self._logs = Logs(line, host, cluster.run_id)
+        self._notices, self._suspension = Notices(), Suspension()
         self._ranks = RankServer(
             host.directory,
             greeting,
             self._logs,
             are_wrapped=line.no_python,
             on_end=node.keeper.mend,
+            on_warning=self._warn,
         )
         # Start the node last: if another host has already submitted the job, its workers connect at once.
         self._settings = options.node_settings(line, host.ranks)
         port = line.extra.get("dashboard_port", 0)
         node.start(self._settings | cluster.settings, cluster.token, port)
         self._client = Client(node.url, token=cluster.token, timeout_s=CALL_TIMEOUT_S)
-        self._notices, self._suspension = Notices(), Suspension()
         cluster.attach(self)
 
     def complete(self) -> int:
@@ -151,6 +152,10 @@ class Run:
         for text in self._notices.about(job, incidents, time.monotonic()):
             say(text)
         return job
+
+    def _warn(self, text: str) -> None:
+        if self._notices.is_new_warning(text):
+            say(text)
 
     def _shut_down(self, number: signal.Signals) -> None:
         given_s = self._line.shutdown_timeout

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+MAX_KINDS = 16
+"""The most messages of different kinds that are remembered for one job."""
 NOT_IN_PLACE = "this script does not recover in place, and restarts after a failure"
 NO_SNAPSHOTS = "this script takes no snapshots in memory"
 
@@ -14,3 +18,15 @@ def cost_text(loses: str, save_step: int | None, *, may_change_result: bool = Fa
     save = "the last save" if save_step is None else f"the save of step {save_step}"
     cost = f"the steps since {save}" if loses == "steps_since_save" else loses.replace("_", " ")
     return f"{cost}, and may change the result" if may_change_result else cost
+
+
+def kind_of(line: str) -> str:
+    """Return the line without its numbers and ranks, for comparing messages."""
+    return re.sub(r"\d[\d,.]*", "#", re.sub(r" \(on rank \d+\)", "", line))
+
+
+def add_kind(kinds: set[str], line: str) -> bool:
+    """Add the line, without its numbers, to ``kinds``; return False if it is known or the set is full."""
+    if is_new := len(kinds) < MAX_KINDS and kind_of(line) not in kinds:
+        kinds.add(kind_of(line))
+    return is_new

@@ -22,6 +22,7 @@ from distroml.runtime.script.worker.processes.launcher_link import (
     Request,
     Started,
     Starting,
+    Warns,
     decode,
     encode,
 )
@@ -37,6 +38,7 @@ class RankServer:
     Args:
         are_wrapped: whether a rank may be a shell, which a signal kills while its child script is still saving.
         on_end: is called when a script has ended, before its worker continues.
+        on_warning: is called with a worker's warning about its script, for one worker at a time.
     """
 
     def __init__(
@@ -47,10 +49,11 @@ class RankServer:
         *,
         are_wrapped: bool,
         on_end: Callable[[], None] = lambda: None,
+        on_warning: Callable[[str], None] = say,
     ) -> None:
-        self._on_end = on_end
+        self._on_end, self._on_warning = on_end, on_warning
         self._greeting, self._logs, self._are_wrapped = greeting, logs, are_wrapped
-        self._lock = threading.Lock()
+        self._lock, self._warning_lock = threading.Lock(), threading.Lock()
         self._pids: set[int] = set()
         self._signal: signal.Signals | None = None
         self.has_news = threading.Event()
@@ -112,6 +115,10 @@ class RankServer:
                         worker.sendall(encode(self._logs.open(start)))
                     case Started(pid):
                         self._add(pid)
+                        worker.sendall(encode(None))
+                    case Warns(text):
+                        with self._warning_lock:
+                            self._on_warning(text)
                         worker.sendall(encode(None))
                     case Ending(pid):
                         self._on_end()

@@ -89,6 +89,15 @@ def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
     return None
 
 
+def rereading(seconds: int) -> Risk:
+    """Describe the time that a restart from memory would need to bring its loaders to their positions."""
+    return Risk(
+        f"a restart would read its data again for about {seconds} s, to reach the position of its snapshot",
+        "to resume at once, use a DataLoader over a map-style dataset whose workers keep no state, or TorchData's "
+        "StatefulDataLoader for a stream",
+    )
+
+
 def state_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
     """Return the first warning by a rank about adapter variables that a failure could lose, or None."""
     return next((worker.state_risk for worker in ranks if worker.state_risk), None)
@@ -152,6 +161,9 @@ def _of_script(
     )
     if in_memory and spec.max_restarts and not risk:
         protection = _from_memory(max(script.copy_every_n_steps for script in scripts), restart)
+        if rereading_s := max(script.rereading_s for script in scripts):
+            delay = rereading(rereading_s)
+            protection = _adding(protection, delay.reason, delay.advice)
         return _with_node_loss(protection, restart, spec, generation)
     if risk := risk or _why_it_restarts(spec, generation, scripts):
         return _because(risk, restart)

@@ -60,3 +60,5 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether the script has state that only some ranks hold."""
     copy_every_n_steps: int = 1
     """The number of steps between the states from which survivors or a restart can resume."""
+    rereading_s: int = 0
+    """How long a restart from memory would read data again before its first step, or 0 if that is negligible."""

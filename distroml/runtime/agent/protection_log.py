@@ -6,19 +6,16 @@ they are not mistaken for a script's activity or its final output.
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from distroml.common.text.losses import NO_SNAPSHOTS, NOT_IN_PLACE, cost_text
+from distroml.common.text.losses import NO_SNAPSHOTS, NOT_IN_PLACE, add_kind, cost_text, kind_of
 from distroml.model import Job
 from distroml.model.layout.protection import Loss, first_risk, has_begun, protection_of, state_risk
 from distroml.model.layout.script_facts import Recovery
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 
-MAX_KINDS = 16
-"""The number of distinct messages per job that bypass the rate limit, ignoring numbers and ranks."""
 MAX_REPEATS, REPEAT_WINDOW_S = 3, 600.0
 """The rate limit for repeated log lines: at most this many per window.
 
@@ -52,7 +49,7 @@ class Announcer:
         if protection is None or not (risk or _is_settled(job, ranks) or (is_over and has_ended)):
             return []
         lines = []
-        if risk and _add_kind(self._risks, risk.reason):
+        if risk and add_kind(self._risks, risk.reason):
             lack = NOT_IN_PLACE if job.spec.in_place else NO_SNAPSHOTS
             lines.append(f"distroml: {lack}: {risk.reason}; {risk.advice}")
         at_risk = state_risk(ranks)
@@ -69,9 +66,9 @@ class Announcer:
         return lines
 
     def _is_due(self, line: str, loses: Loss, now_s: float) -> bool:
-        if _kind_of(line) == _kind_of(self._last):
+        if kind_of(line) == kind_of(self._last):
             return loses is Loss.STEPS_SINCE_SAVE and _take_turn(self._saves_s, now_s)
-        return _add_kind(self._kinds, line) or _take_turn(self._changes_s, now_s)
+        return add_kind(self._kinds, line) or _take_turn(self._changes_s, now_s)
 
 
 class ProtectionLog:
@@ -150,18 +147,6 @@ def _is_settled(job: Job, ranks: Sequence[WorkerFact]) -> bool:
     known = [fact.script.recovery for fact in ranks if fact.script is not None]
     protected = known.count(Recovery.SURVIVORS) + known.count(Recovery.MEMORY)
     return Recovery.RESTART in known or protected == len(job.training_generation.members)
-
-
-def _kind_of(line: str) -> str:
-    """Return the line without its numbers and ranks, for comparing messages."""
-    return re.sub(r"\d[\d,.]*", "#", re.sub(r" \(on rank \d+\)", "", line))
-
-
-def _add_kind(kinds: set[str], line: str) -> bool:
-    """Add the line, without its numbers, to ``kinds``; return False if it is known or the set is full."""
-    if is_new := len(kinds) < MAX_KINDS and _kind_of(line) not in kinds:
-        kinds.add(_kind_of(line))
-    return is_new
 
 
 def _take_turn(times_s: deque[float], now_s: float) -> bool:

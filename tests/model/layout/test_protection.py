@@ -128,6 +128,12 @@ def test_scripts_with_snapshots_in_memory(where, interval, expected):
     check(protection_of(*script_job(where, *[fact] * len(where))), *expected)
 
 
+def test_the_longest_rereading_of_any_rank_is_named():
+    facts = [ScriptFact(recovery=Recovery.MEMORY, rereading_s=seconds) for seconds in (0, 90)]
+    check(protection_of(*script_job("ab", *facts)), NONE, None, "again for about 90 s")
+    assert "again" not in protection_of(*script_job("ab", facts[0], facts[0])).reason
+
+
 def test_nothing_is_said_without_ranks_or_of_scripts_on_older_nodes():
     assert protection_of(Scene("a").submitted().job(), []) is None
     assert protection_of(recovering(Scene("a").running("a")).job(), []) is None

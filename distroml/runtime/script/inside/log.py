@@ -163,10 +163,10 @@ def await_saves() -> None:
         rank.await_saves()
 
 
-def snapshot_taken(every: int) -> None:
-    """Report that a memory snapshot is available, and that the next follows in ``every`` steps."""
+def snapshot_taken(every: int, rereading_s: float) -> None:
+    """Report a memory snapshot, the steps until the next, and how long a restart would read data to reach it."""
     if (rank := _rank()) is not None:
-        rank.snapshot_taken(every)
+        rank.snapshot_taken(every, rereading_s)
 
 
 def is_at_risk(but_for: str) -> bool:

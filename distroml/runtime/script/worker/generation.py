@@ -422,6 +422,9 @@ class Membership:
         script = None
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
+            if (launcher := self._manager.launcher) is not None:
+                for text in self._outlook.take_warnings(program):
+                    launcher.warn(text)
         self.status.report_running(
             observer,
             loop,

@@ -304,8 +304,8 @@ class Rank:
         if not self._boundaries.saves.paths:  # a save in the background would stall the training
             self._boundaries.await_agreement()
 
-    def snapshot_taken(self, every: int) -> None:
-        self._line.tell("InMemory", every)
+    def snapshot_taken(self, every: int, rereading_s: float) -> None:
+        self._line.tell("InMemory", every, round(rereading_s))
 
     def log(self, values: dict[str, float], step: int | None) -> None:
         self._wait("logs metrics")

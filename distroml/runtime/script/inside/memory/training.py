@@ -363,7 +363,9 @@ class Training:
                 self._every, self._is_measured = every, True
         if is_taken:
             self.snapshot_count += 1
-            log.snapshot_taken(self._every if self._is_strict else max(2, self._every))
+            log.snapshot_taken(
+                self._every if self._is_strict else max(2, self._every), self.rereading_s
+            )
         self._last_step, self._last_s, self._waited_s = self._step, time.monotonic(), 0.0
         self._due_step = self._step + max(self._every, self._retry_steps)
 

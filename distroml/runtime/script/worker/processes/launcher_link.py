@@ -80,7 +80,13 @@ class Ending(Struct, frozen=True, tag=True):
     pid: int
 
 
-Request = Starting | Started | Ending
+class Warns(Struct, frozen=True, tag=True):
+    """A warning about a script for the terminal. The launcher prints each kind once, whichever ranks repeat it."""
+
+    text: str
+
+
+Request = Starting | Started | Ending | Warns
 
 
 def encode(message: object) -> bytes:
@@ -127,6 +133,9 @@ class LauncherLink:
 
     def started(self, pid: int) -> None:
         self._ask(Started(pid), type(None))
+
+    def warn(self, text: str) -> None:
+        self._ask(Warns(text), type(None))
 
     def await_shutdown(self, pid: int) -> bool:
         """If the launcher has signalled this script, wait until it has ended and return True."""

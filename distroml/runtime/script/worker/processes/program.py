@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import subprocess
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.common.host import open_files
+from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
 from distroml.runtime.script.inside.injected import line
@@ -111,10 +113,13 @@ class Program:
         self.first_top: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
         self.risk: Risk | None = None
+        self.new_risks: deque[Risk] = deque(maxlen=MAX_KINDS)
+        """The risks that nobody has taken out yet, including those that were withdrawn since."""
         self.needs_resume_argument = False
         self.elastic_loop: ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
+        self.rereading_s = 0
         self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -208,12 +213,16 @@ class Program:
                 self.has_caught_up, self.first_top = True, message.step
             elif isinstance(message, AtRisk):
                 self.risk = Risk(message.reason, message.advice) if message.reason else None
+                self.new_risks += filter(None, [self.risk])
             elif isinstance(message, Trains):
                 self.needs_resume_argument = message.needs_resume_argument
             elif isinstance(message, ElasticLoop):
                 self.elastic_loop = message
             elif isinstance(message, InMemory):
-                self.snapshot_interval = message.every_n_steps
+                self.snapshot_interval, self.rereading_s = (
+                    message.every_n_steps,
+                    message.rereading_s,
+                )
             elif isinstance(message, Elastic):
                 self.is_elastic = True
             elif isinstance(message, Waits):

@@ -140,6 +140,8 @@ class InMemory(_News, frozen=True):
     """The script takes a memory snapshot every ``every_n_steps`` steps; 0 means that it has none yet."""
 
     every_n_steps: _Step
+    rereading_s: _Step = 0
+    """How long a restart would read data again to reach this snapshot."""
 
 
 class Counted(_News, frozen=True):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+from distroml.common.text.losses import NO_SNAPSHOTS
+from distroml.model.layout.protection import rereading
 from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.progress.resuming import resumption_shown
@@ -13,6 +15,8 @@ from distroml.runtime.workspace.workdir.interface import WorkingDirectory
 
 UNSEEN_STEPS_S = 60.0
 """The time without a visible step after which a script is provisionally assumed to recover by restart."""
+LONG_REREADING_S = 10
+"""The time for reading data again from which it is reported."""
 
 
 class RecoveryEvidence:
@@ -30,6 +34,7 @@ class RecoveryEvidence:
         """The newest stored checkpoint at the start of the generation."""
         self._looked_at: object = None
         self._began_s = 0.0
+        self._has_warned_of_rereading = False
 
     def begin(self, progress: ScriptProgress, *, is_restart: bool, has_survivors: bool) -> None:
         """Start a generation whose working directory is ready."""
@@ -65,6 +70,7 @@ class RecoveryEvidence:
                 save=save,
                 resumption=resumption,
                 copy_every_n_steps=interval or 1,
+                rereading_s=_long_rereading_s(program),
             )
         return ScriptFact(
             recovery=self._recovery(program, progress, survival, has_ended=has_ended),
@@ -74,6 +80,17 @@ class RecoveryEvidence:
             has_pieces=elastic is not None and elastic.has_pieces,
             copy_every_n_steps=elastic.copy_every_n_steps if elastic else 1,
         )
+
+    def take_warnings(self, program: Program) -> list[str]:
+        """Return what the terminal should learn about a script that restarts from memory, since the last call."""
+        if program.snapshot_interval is None:
+            return []
+        risks = [program.new_risks.popleft() for _ in range(len(program.new_risks))]
+        warnings = [(f"{NO_SNAPSHOTS}: {risk.reason}", risk.advice) for risk in risks]
+        if not self._has_warned_of_rereading and (seconds := _long_rereading_s(program)):
+            self._has_warned_of_rereading, delay = True, rereading(seconds)
+            warnings.append((delay.reason, delay.advice))
+        return ["; ".join(filter(None, warning)) for warning in warnings]
 
     def _recovery(
         self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
@@ -98,3 +115,7 @@ class RecoveryEvidence:
                 known.setdefault(self._save.modified_ns, self._save.step)
             self._looked_at, self._save = looked_at, times.newest(stored, known)
         return self._save
+
+
+def _long_rereading_s(program: Program) -> int:
+    return program.rereading_s if program.rereading_s >= LONG_REREADING_S else 0
