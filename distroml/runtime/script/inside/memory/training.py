@@ -1,4 +1,4 @@
-"""One rank's part in a training that restarts from memory: which snapshot it resumes from, and when it takes the next."""
+"""One rank's part in a training that restarts from memory: which snapshot it resumes from, and how it takes the next."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.inside.memory import keepers, notes, plans
+from distroml.runtime.script.inside.memory import keepers, notes
 from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
 from distroml.runtime.script.inside.memory.snapshots import Snapshots, TooLittleMemory
 from distroml.runtime.script.inside.memory.state.tensors import State, position_in
@@ -24,7 +25,6 @@ from distroml.runtime.script.inside.shared import timeouts
 from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
-EVERY_VARIABLE: Final = "DISTROML_SNAPSHOT_EVERY"
 MAX_ATTEMPTS: Final = 2
 """The number of starts that may load a memory snapshot and be killed before their first step.
 
@@ -46,7 +46,7 @@ def begin(every: int | None, obstacle: str = "") -> Training | None:
         obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
 
     Raises:
-        DistroMLError: ``EVERY_VARIABLE`` is invalid.
+        DistroMLError: the interval in the environment is invalid.
     """
     directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
     seat, files = keepers.ask(directory, int(os.environ["RANK"]))
@@ -60,7 +60,7 @@ def begin(every: int | None, obstacle: str = "") -> Training | None:
         report(reason)
         return None
     assert seat is not None
-    training = _begun[-1] = Training(directory, seat, every or _interval_in_environment())
+    training = _begun[-1] = Training(directory, seat, every or interval_in_environment())
     return training
 
 
@@ -87,16 +87,6 @@ def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
     return "" if is_first else "it has begun a second loop of training; use one loop for all steps"
 
 
-def _interval_in_environment() -> int | None:
-    if not (value := os.environ.get(EVERY_VARIABLE, "").strip()):
-        return None
-    if not value.isdecimal() or int(value) < 1:
-        raise DistroMLError(
-            f"{EVERY_VARIABLE} is {value!r}; set it to a number of steps from 1 on, or leave it out."
-        )
-    return int(value)
-
-
 class Training:
     """One rank's controller for taking memory snapshots and resuming from them.
 
@@ -108,21 +98,14 @@ class Training:
     def __init__(self, directory: Path, seat: Seat, every: int | None) -> None:
         self.seat, self._directory = seat, directory
         self._snapshots = Snapshots(directory, seat)
-        self._every, self._is_set = every or 1, every is not None
+        self._pace = Pace(every)
         self.label: Label | None = None
         """The snapshot to resume from, between ``recover`` and ``resume``."""
         self.notes = notes.Notes(seat.generation)
         self.snapshot_count = 0
-        self._step = self._last_step = self._due_step = 0
-        self._last_s = time.monotonic()
-        self._waited_s = 0.0
-        """How long the script has waited for the background thread since the last snapshot."""
-        self._is_measured = self._has_given_up = False
-        self._retry_steps = 0
-        """The steps until the next attempt while memory is short, and else 0."""
+        self._step = 0
+        self._has_given_up = False
         self._hooks: list[Any] = []
-        self._blocking_s = 0.0
-        """How long the last snapshot has held up the script."""
         self.rereading_s = 0.0
         """How long a restart would read data again to reach the last snapshot, as the loop estimates it."""
         self._peers = self.connect("script")
@@ -136,7 +119,7 @@ class Training:
     @property
     def is_nearly_due(self) -> bool:
         """Whether a snapshot may follow the present step."""
-        return self._step + 1 >= self._due_step
+        return self._step + 1 >= self._pace.due_step
 
     def agree(self, value: T, reduce: Callable[[list[T]], T]) -> T:
         """Return what ``reduce`` makes of the values of all ranks."""
@@ -144,7 +127,7 @@ class Training:
 
     def set_interval(self, every: int) -> None:
         """Take a snapshot after each ``every`` steps, instead of choosing the interval."""
-        self._every, self._is_set = every, True
+        self._pace.set(every)
 
     def connect(self, name: str) -> Peers:
         """Return another group of all ranks, for use within ``unless_late``."""
@@ -221,7 +204,8 @@ class Training:
     def resume(self, step: int, position: object = None) -> int:
         """Load the selected snapshot and return its step, or return ``step`` if there is none."""
         label, self.label = self.label, None
-        self._step = self._last_step = step if label is None else label.step
+        self._step = step if label is None else label.step
+        self._pace.start_at(self._step)
         if label is not None:
             self._restore()
             self.say(f"the state of step {label.step} comes from memory")
@@ -234,7 +218,7 @@ class Training:
         self._hooks = [
             optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
         ]
-        self._due_step, self._last_s = self._step + 1, time.monotonic()
+        self._pace.start_at(self._step)
         self._snapshots.network.is_dispensable = True
         return self._step
 
@@ -244,9 +228,9 @@ class Training:
         ``position`` may be a function, which is called only for a snapshot.
         """
         self.count(completed)
-        if not self._has_given_up and (is_due or completed >= self._due_step):
+        if not self._has_given_up and (is_due or completed >= self._pace.due_step):
             with self.unless_late():
-                if is_due or self._is_strict or self._is_idle():
+                if is_due or self._pace.is_strict or self._is_idle():
                     self._snapshot(position)
 
     def between_steps(self, position: object) -> None:
@@ -255,11 +239,9 @@ class Training:
         if self._has_given_up:
             return
         with self.unless_late():
-            since_s = time.monotonic() - self._last_s
-            is_worth = (
-                since_s * plans.COST_SHARE >= self._blocking_s and not self._snapshots.is_busy
-            )
-            if self._every == 1 if self._is_strict else self._peers.agree(is_worth, all):
+            pace = self._pace
+            is_worth = pace.can_afford_one and not self._snapshots.is_busy
+            if pace.every == 1 if pace.is_strict else self._peers.agree(is_worth, all):
                 self._snapshot(position)
 
     def miss(self, completed: int, why: str) -> None:
@@ -315,25 +297,20 @@ class Training:
         while self._hooks:
             self._hooks.pop().remove()
 
-    @property
-    def _is_strict(self) -> bool:
-        """Whether the interval is a promise, for which the script waits if the previous snapshot is still under way."""
-        return self._is_set or (self._is_measured and self._every == 1)
-
     def _is_idle(self) -> bool:
         """Return whether all ranks have sent the last snapshot. If not, put off the next."""
         if not self._peers.agree(self._snapshots.is_busy, any):
             return True
-        self._due_step = self._step + max(1, (self._step - self._last_step) // 4)
+        self._pace.put_off(self._step)
         return False
 
     def _before_update(self, *_: object) -> None:
         """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
         self._snapshots.copies.before_update()
-        if self._every == 1 and self._is_strict:
+        if self._pace.every == 1 and self._pace.is_strict:
             began_s = time.monotonic()
             self._await_mirror()
-            self._waited_s += time.monotonic() - began_s
+            self._pace.charged_s += time.monotonic() - began_s
 
     def _await_mirror(self) -> None:
         with self.unless_late():
@@ -341,33 +318,21 @@ class Training:
 
     def _snapshot(self, position: object) -> None:
         log.await_saves()  # a restart from this snapshot would not write them again
-        snapshots, ended_s = self._snapshots, time.monotonic()
+        snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
         sending_s, began_s = snapshots.sending_s, time.monotonic()
         is_taken = self._take(position)
-        self._blocking_s = time.monotonic() - began_s
+        pace.blocking_s = time.monotonic() - began_s
         self._note_outdated(is_outdated=not is_taken)
-        is_measurable = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
-        steps = self._step - self._last_step
-        if steps > 0 and (self._retry_steps or (is_measurable and not self._is_set)):
-            step_s = (ended_s - self._last_s - self._waited_s) / steps
-            blocking_s = max(
-                time.monotonic() - began_s + self._waited_s, snapshots.copies.stalled_s
-            )
-            every = self._peers.agree(
-                plans.interval(blocking_s, sending_s, step_s, self._every), max
-            )
-            if self._retry_steps:  # soon at first, and then within the share of the time
-                self._retry_steps = min(self._retry_steps, every)
-            else:
-                self._every, self._is_measured = every, True
+        is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
+        stalled_s = snapshots.copies.stalled_s
+        if every := pace.proposal(self._step, ended_s, stalled_s, sending_s, is_warm=is_warm):
+            pace.adopt(self._peers.agree(every, max))
         if is_taken:
             self.snapshot_count += 1
-            log.snapshot_taken(
-                self._every if self._is_strict else max(2, self._every), self.rereading_s
-            )
-        self._last_step, self._last_s, self._waited_s = self._step, time.monotonic(), 0.0
-        self._due_step = self._step + max(self._every, self._retry_steps)
+            promised = pace.every if pace.is_strict else max(2, pace.every)
+            log.snapshot_taken(promised, self.rereading_s)
+        pace.count_from(self._step)
 
     def _take(self, position: object) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
@@ -381,11 +346,11 @@ class Training:
             # An incomplete snapshot would change the result. The previous one is still valid.
             is_taken = self._snapshots.take(None if log.is_at_risk(_SOURCE) else draft)
         except TooLittleMemory as error:
-            if not self._retry_steps:  # once, although the figures change
+            if not self._pace.retry_steps:  # once, although the figures change
                 report(f"{error}; free memory, or spread the job over more nodes")
-            self._retry_steps = 2 * self._retry_steps or 1
+            self._pace.retry_steps = 2 * self._pace.retry_steps or 1
             return False
-        self._retry_steps = 0
+        self._pace.retry_steps = 0
         report(problem)
         return is_taken
 
