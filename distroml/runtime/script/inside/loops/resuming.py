@@ -71,12 +71,14 @@ class Way:
         else:
             with _muted():
                 item, differs = loop.cursor.replay(saved.place)
-        if differs or (item is END and saved.place.checksum is None):
-            raise NotRepeatable("its outer loop has other items than before")
         if saved.top is not None:
             if saved.top.variables is not None:
                 objects.variables.go_back_to(saved.top.variables)
             Randomness({}).take_over(saved.top.generators)
+        if loop.cursor.is_condition(saved.place):
+            item = next(iter(loop.cursor.iterable), END)
+        if differs or item is END:
+            raise NotRepeatable("its outer loop has other items than before")
         loop.top, loop.start = saved.top, saved.start
         self.entered.append(loop)
         return item

@@ -74,6 +74,10 @@ class Cursor:
             )
         return max(tracker.rereading_s for tracker in self.trackers)
 
+    def is_condition(self, place: Place) -> bool:
+        """Return whether it only calls a function of the script's variables, as the iterable for a ``while`` loop does."""
+        return type(self.iterable) is _CALLS and not place.sources
+
     def parts(self) -> dict[int, object]:
         """Return the iterators that reaching the position moves, by id."""
         return wrappers.parts_of(self.iterable, self._iterator)
@@ -90,7 +94,7 @@ class Cursor:
             return END
         if self.count == 1:
             self._draws[0], self._leader = before, _leader_of(item)
-            self._numbers = self._numbers_from(item)
+            self._numbers = self._numbers or self._numbers_from(item)
         else:
             if used := without_unused_generators(before, self._generators.read()):
                 self._draws[self.count - 1] = used
@@ -147,8 +151,7 @@ class Cursor:
         self._replayed, item = iter(place.sources), END
         for source in self._sources.values():
             self._begin_replay(source)
-        # A function that ``iter`` calls, as for a ``while`` loop, has its state in the script's variables.
-        while self.count < place.count and type(self.iterable) is not _CALLS:
+        while self.count < place.count and not self.is_condition(place):
             for path, state in place.draws.get(self.count, {}).items():
                 self._generators.assign(path, state)
             if (item := self._pull()) is END:
@@ -212,7 +215,7 @@ class Cursor:
         return not is_short or all(source.is_passed_on for source in sources)
 
     def _numbers_from(self, first: object) -> Numbers | None:
-        if type(first) is not int:
+        if type(first) is not int or type(self.iterable) is _CALLS:
             return None
         if type(self.iterable) is range:
             stride = self.iterable.step

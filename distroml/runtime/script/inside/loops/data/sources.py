@@ -13,6 +13,7 @@ from collections import UserDict
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor
 
 from distroml.runtime.script.inside.loops.data.passes import Pass
@@ -24,6 +25,8 @@ MAX_HELD = 32
 MAX_NESTING = 3
 PROBE_LAG = 4
 """The number of items, beyond those of prefetching, after which a batch that is still alive counts as retained."""
+MAX_UNPROBED = 100
+"""The number of items that are read again if the batches have no arrays, whose lifetime could be followed."""
 
 
 class SavedSource(NamedTuple):
@@ -51,8 +54,10 @@ class Source:
         self._opening, self._pass = first.opening, first
         self._earlier: list[int] = []
         self._total = self._items = self._held = self._rate = 0
-        self._probes: list[tuple[int, weakref.ref[Tensor]]] = []
+        self._probes: list[tuple[int, weakref.ref[Any]]] = []
         self._retained = 0
+        self._is_released = False
+        """Whether the wrappers have let go of the last batch that was followed."""
         self._batch: Any = None
         self._saved: SavedSource | None = None
         self._is_placed = False
@@ -83,13 +88,13 @@ class Source:
         elif taken != self._rate and not self.tracker.progress.has_ended:
             self.is_steady &= self._items == 2 and 0 < taken <= self._held
             self._rate = taken
-        if self._saved is None and self.is_steady:
+        if self.is_steady and (self._saved is None or self._saved.now is None):
             self._probe(batch)
 
     def can_skip(self) -> bool:
         """Return whether the wrappers would be in the same state now, whatever the earlier batches had been."""
         is_covered = not self._earlier or self._pass.count >= self._held
-        return self.is_steady and is_covered and not (self._probes and self._retained)
+        return self.is_steady and is_covered and self._is_released
 
     def saved(self, *, skips: bool) -> SavedSource:
         """Return the position, with or without the means to skip to it.
@@ -107,7 +112,7 @@ class Source:
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
         self._saved, self._opening = saved, saved.opening
-        self.tracker.ahead = min(saved.held, MAX_HELD)
+        self.tracker.ahead, self._is_released = min(saved.held, MAX_HELD), saved.now is not None
 
     def end_replay(self) -> None:
         self._saved = None
@@ -135,10 +140,12 @@ class Source:
         if self._probes and self._items >= self._probes[0][0] + lag:
             # One batch proves nothing, because scripts keep a sample for their plots.
             self._retained = self._retained + 1 if self._probes.pop(0)[1]() is not None else 0
-            self.is_steady = self._retained < 2
-        is_due = self._items.bit_count() == 1 or (self._retained and not self._probes)
-        if is_due and (tensor := _first_tensor(batch)) is not None:
-            self._probes.append((self._items, weakref.ref(tensor)))
+            self.is_steady, self._is_released = self._retained < 2, not self._retained
+        if self._items.bit_count() == 1 or (self._retained and not self._probes):
+            if (array := _first_array(batch)) is not None:
+                self._probes.append((self._items, weakref.ref(array)))
+            elif self._items > MAX_UNPROBED and not self._probes:
+                self._is_released = True
 
 
 def _fillers(batch: Any, count: int) -> Iterator[Any]:
@@ -176,5 +183,5 @@ def _contains(item: object, batch: object) -> bool:
     return any(part is batch for part in _parts(item))
 
 
-def _first_tensor(batch: object) -> Tensor | None:
-    return next((part for part in _parts(batch) if type(part) is Tensor), None)
+def _first_array(batch: object) -> object:
+    return next((part for part in _parts(batch) if isinstance(part, Tensor | np.ndarray)), None)

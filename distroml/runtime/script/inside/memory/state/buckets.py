@@ -11,6 +11,8 @@ from functools import partial
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.runtime.training import torch_compat
+
 
 class Buckets:
     """The gradient order of one DDP wrapper, as a stateful object. Create it before the first step."""
@@ -36,9 +38,13 @@ class Buckets:
         """Replay the saved gradient order, and clear the gradients. All ranks must call this together."""
         order, self._wrapper.require_forward_param_sync = state
         if order:
+            reducer = self._wrapper.reducer
+            if (
+                self._order
+            ):  # the script has made a backward pass on its way, whose order DDP would count twice
+                torch_compat.rebuild_buckets(reducer)
             self._stop_watching()
             self._order = dict.fromkeys(order)
-            reducer = self._wrapper.reducer
             with torch.enable_grad():
                 # Autograd begins with what was computed last.
                 terms = [self._parameters[index].sum() * 0 for index in reversed(order)]
