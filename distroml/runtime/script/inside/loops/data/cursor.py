@@ -152,8 +152,7 @@ class Cursor:
         for source in self._sources.values():
             self._begin_replay(source)
         while self.count < place.count and not self.is_condition(place):
-            for path, state in place.draws.get(self.count, {}).items():
-                self._generators.assign(path, state)
+            self._generators.assign_all(place.draws.get(self.count, {}))
             if (item := self._pull()) is END:
                 break
             if self.count == 1 and place.numbers is None and _leader_of(item) != place.leader:
@@ -198,7 +197,7 @@ class Cursor:
 
     def _read(self, current: passes.Pass) -> Any:
         if (source := self._sources.get(id(current.tracker))) is None:
-            source = self._sources[id(current.tracker)] = Source(current)
+            source = self._sources[id(current.tracker)] = Source(current, self._generators)
             self._begin_replay(source)
         return source.read(current)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import itertools
 import weakref
-from collections import UserDict
+from collections import UserDict, deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -18,6 +18,8 @@ from torch import Tensor
 
 from distroml.runtime.script.inside.loops.data.passes import Pass
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
+from distroml.runtime.script.inside.shared.loaders.inputs import Generators
+from distroml.runtime.script.inside.shared.loaders.values import Values
 from distroml.runtime.script.inside.shared.snapshots import pickling
 
 MAX_HELD = 32
@@ -37,6 +39,8 @@ class SavedSource(NamedTuple):
     earlier: list[int]
     """The number of batches in each of the loop's finished passes."""
     held: int
+    draws: list[Values]
+    """The states of the random generators after each of the last batches, which the wrappers go on from."""
     now: Any
     """The tracker's state, or None if the batches are to be read again."""
 
@@ -44,7 +48,8 @@ class SavedSource(NamedTuple):
 class Source:
     """One loader's part in the items of one loop."""
 
-    def __init__(self, first: Pass) -> None:
+    def __init__(self, first: Pass, generators: Generators) -> None:
+        self._generators, self._draws = generators, deque[Values](maxlen=MAX_HELD)
         self.tracker: Batches = first.tracker
         self.tracker.ahead = MAX_HELD
         self._is_continued = first.is_claimed
@@ -72,6 +77,8 @@ class Source:
             self._place(current, self._saved)
         current.is_claimed = True
         self._batch = current.take()
+        if self._saved is None and not self._is_direct:
+            self._draws.append(self._generators.read())
         return self._batch
 
     def note(self, item: object, number: int) -> None:
@@ -107,15 +114,22 @@ class Source:
                 "a loop goes on with a loader's iterator that an earlier loop has begun"
             )
         now = self.tracker.state_dict() if skips else None
-        return SavedSource(self._opening, self._earlier, self._held, now)
+        draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
+        return SavedSource(self._opening, self._earlier, self._held, draws, now)
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
         self._saved, self._opening = saved, saved.opening
+        self._draws.extend(saved.draws)
         self.tracker.ahead, self._is_released = min(saved.held, MAX_HELD), saved.now is not None
 
     def end_replay(self) -> None:
         self._saved = None
+
+    @property
+    def _is_direct(self) -> bool:
+        """Whether each item is the batch that was just loaded, so that nothing depends on what the wrappers draw."""
+        return self.is_passed_on and self._held == 1
 
     def _place(self, current: Pass, saved: SavedSource) -> None:
         number, done = len(self._earlier), current.count
@@ -132,7 +146,16 @@ class Source:
             missing = max(0, self.tracker.progress.count - done)
             real = last[max(0, len(last) - missing) :]
             fillers = _fillers(last[0], missing - len(real)) if last else ()
-            current.continue_with(itertools.chain(fillers, _draining(real), rest), rest)
+            current.continue_with(
+                itertools.chain(fillers, self._serve(real, saved.draws), rest), rest
+            )
+
+    def _serve(self, batches: list[Any], draws: list[Values]) -> Iterator[Any]:
+        """Yield batches that are loaded already, and leave the random generators as loading each of them did."""
+        while batches:
+            if len(batches) <= len(draws):
+                self._generators.assign_all(draws[-len(batches)])
+            yield batches.pop(0)
 
     def _probe(self, batch: object) -> None:
         """Follow a few batches, to see whether a wrapper keeps them, as a shuffle buffer or ``itertools.cycle`` does."""
@@ -164,11 +187,6 @@ def _with_new_containers(value: Any, depth: int = MAX_NESTING) -> Any:
     for key, part in list(enumerate(value) if isinstance(value, list) else value.items()):
         value[key] = _with_new_containers(part, depth - 1)
     return value
-
-
-def _draining(batches: list[Any]) -> Iterator[Any]:
-    while batches:
-        yield batches.pop(0)
 
 
 def _parts(value: Any, depth: int = MAX_NESTING) -> Iterator[object]:

@@ -39,10 +39,8 @@ class Buckets:
         order, self._wrapper.require_forward_param_sync = state
         if order:
             reducer = self._wrapper.reducer
-            if (
-                self._order
-            ):  # the script has made a backward pass on its way, whose order DDP would count twice
-                torch_compat.rebuild_buckets(reducer)
+            # The script may have made a backward pass on its way, whose order DDP would add to the replayed one.
+            torch_compat.rebuild_buckets(reducer)
             self._stop_watching()
             self._order = dict.fromkeys(order)
             with torch.enable_grad():

@@ -90,6 +90,11 @@ class Generators:
             states[_DEVICE] = GeneratorState(accelerator.get_rng_state().numpy())
         return states
 
+    def assign_all(self, states: Values) -> None:
+        """Set the generators that exist in this process to what ``read`` has returned."""
+        for path, state in states.items():
+            self.assign(path, state)
+
     def assign(self, path: Path, state: bytes) -> bool:
         """Set the state of the generator at ``path``, and return whether it exists in this process."""
         if path == _DEVICE and (accelerator := accelerator_in_use()):
