@@ -1,1 +1,1 @@
-"""Benchmark of ``distroml.steps`` on a pretrained model under FSDP2, compared with torchrun and ``async_save``."""
+"""Benchmarks of a script's own loop that resumes from memory, compared with torchrun."""

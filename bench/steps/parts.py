@@ -1,9 +1,10 @@
-"""Runs ``fsdp_script`` on two ranks under torchrun and DistroML, and compares the recorded timestamps."""
+"""Runs ``fsdp_script`` and ``epochs_script`` on two ranks under torchrun and DistroML, and compares the recorded timestamps."""
 
 from __future__ import annotations
 
 import os
 import signal
+import tempfile
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from bench import torchrun
 from bench.launchers import restarted_by_torchrun, stamps_in, submitted
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
@@ -24,7 +26,10 @@ SCRIPT = Path(__file__).with_name("fsdp_script.py")
 RANKS = 2
 WARM_UP_STEPS = 4
 """The untimed initial steps. The job chooses its memory snapshot interval at the third snapshot."""
-SHARE_AIM = Aim("ours", "<=", 0.03)
+SHARE_AIM, STEP_AIM = Aim("ours", "<=", 0.03), Aim("ratio", ">=", 0.971)
+OURS, TORCHRUN = "distroml.launcher", "torch.distributed.run"
+BATCHES = 100
+"""The length of an epoch of ``epochs_script``."""
 
 
 class Scale(Struct, frozen=True, kw_only=True):
@@ -35,9 +40,14 @@ class Scale(Struct, frozen=True, kw_only=True):
     """The baseline's save interval, and the number of timed steps. The kill comes halfway between two saves."""
     steps: int
     """The number of steps over which the overhead at the automatic interval is measured."""
+    epochs: int
+    """The number of timed epochs of ``epochs_script``."""
 
 
-FULL, QUICK = Scale(rounds=3, save_every=10, steps=40), Scale(rounds=1, save_every=4, steps=10)
+FULL, QUICK = (
+    Scale(rounds=3, save_every=10, steps=40, epochs=4),
+    Scale(rounds=1, save_every=4, steps=10, epochs=2),
+)
 
 
 class Measured(NamedTuple):
@@ -46,6 +56,13 @@ class Measured(NamedTuple):
     step_s: float
     memory_gib: float
     lost_s: float
+
+
+class Pace(NamedTuple):
+    """The mean time of a step, and the share of it that passes between the end of one step and the start of the next."""
+
+    step_s: float
+    share: float
 
 
 class Launch(Run):
@@ -73,17 +90,17 @@ class Launch(Run):
             raise Broken("the script began again at its first step")
         return Measured(step_s, memory_gib, stamps[-1].at_s - killed_s - step_s)
 
-    async def share_between_steps(self, steps: int) -> float:
+    async def share_between_steps(self, steps: int, first: int = WARM_UP_STEPS) -> float:
         """Return the fraction of time spent between the end of one step and the start of the next."""
-        last = WARM_UP_STEPS + steps
+        last = first + steps
         ends = {
             stamp.step: stamp.at_s for stamp in await self.until(lambda stamp: stamp.step >= last)
         }
         begins = {
             stamp.step: stamp.at_s for stamp in stamps_in(self._begins) if stamp.rank == VICTIM_RANK
         }
-        between_s = sum(begins[step + 1] - ends[step] for step in range(WARM_UP_STEPS, last))
-        return between_s / (ends[last] - ends[WARM_UP_STEPS])
+        between_s = sum(begins[step + 1] - ends[step] for step in range(first, last))
+        return between_s / (ends[last] - ends[first])
 
 
 async def every_step(bench: Bench[Scale]) -> list[Row]:
@@ -121,6 +138,39 @@ async def interval(bench: Bench[Scale]) -> list[Row]:
     return [alone(what, shares, unit="1", aim=SHARE_AIM)]
 
 
+async def epochs(bench: Bench[Scale]) -> list[Row]:
+    """Compare an undisturbed step of loops over epochs and batches, at the default interval, with torchrun's."""
+    runs: dict[str, list[Pace]] = {OURS: [], TORCHRUN: []}
+    for number in range(bench.scale.rounds):
+        for launcher in (OURS, TORCHRUN) if number % 2 else (TORCHRUN, OURS):
+            place = bench.directory / f"epochs-{launcher}-{number}"
+            runs[launcher].append(await _pace(launcher, place, bench.scale.epochs))
+        bench.say(f"ours: {runs[OURS][-1]}; torchrun: {runs[TORCHRUN][-1]}")
+    (own_s, own_shares), (peer_s, peer_shares) = (
+        zip(*paces, strict=True) for paces in runs.values()
+    )
+    added = [own - peer for own, peer in zip(own_shares, peer_shares, strict=True)]
+    what = "a calm step of loops over epochs and batches"
+    return [
+        compare(what, "s", "lower", ours=own_s, peer_name="torchrun", peer=peer_s, aim=STEP_AIM),
+        alone("the share of time that they add between steps", added, unit="1", aim=SHARE_AIM),
+    ]
+
+
+async def _pace(launcher: str, place: Path, epochs: int) -> Pace:
+    """Time whole epochs of ``epochs_script``, after the first."""
+    launch, first, last = Launch(place), BATCHES, (1 + epochs) * BATCHES
+    options = ("--standalone", "--nproc-per-node", str(RANKS))
+    script = (f"{__package__}.epochs_script", *launch.arguments, f"--batches={BATCHES}")
+    with tempfile.TemporaryDirectory() as temporary:  # it is killed before it can clean up
+        async with torchrun.launched(options, script, place, {"TMPDIR": temporary}, launcher):
+            share = await launch.share_between_steps(last - first, first)
+    ends = {
+        stamp.step: stamp.at_s for stamp in stamps_in(launch.stamps) if stamp.rank == VICTIM_RANK
+    }
+    return Pace((ends[last] - ends[first]) / (last - first), share)
+
+
 @asynccontextmanager
 async def _by_torchrun(place: Path, save_every: int) -> AsyncIterator[Launch]:
     launch = Launch(place)
@@ -140,7 +190,7 @@ async def _by_us(cluster: LocalCluster, place: Path, *, every: str) -> AsyncIter
 
 
 OPTIONS = frozenset({"rounds"})
-PARTS: dict[str, Part[Scale]] = {"every-step": every_step, "interval": interval}
+PARTS: dict[str, Part[Scale]] = {"every-step": every_step, "interval": interval, "epochs": epochs}
 
 
 async def run(

@@ -27,11 +27,12 @@ class Mode(StrEnum):
     RESUMES = "resumes"
     NEVER_RESUMES = "never-resumes"
     STEPS = "steps"
+    EPOCHS = "epochs"
     IN_PLACE = "in-place"
 
     @property
     def uses_torch(self) -> bool:
-        return self in (Mode.STEPS, Mode.IN_PLACE)
+        return self in (Mode.STEPS, Mode.EPOCHS, Mode.IN_PLACE)
 
 
 class Kind(StrEnum):
@@ -158,6 +159,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
             line += " --on-restart=--resume" * resumes + " --in-place" * in_place
         line += f" -m chaos.launcher.scripts.{'with_torch' if self.mode.uses_torch else 'sockets'}"
         line += f" --steps {self.steps} --timeout {self.collective_timeout_s}"
+        line += " --epochs" * (self.mode is Mode.EPOCHS)
         line += " --accelerate" * in_place + " --resume" * (resumes and launcher == TORCHRUN)
         return line.split()
 
@@ -182,7 +184,13 @@ def draw(seed: int) -> Schedule:
 
 
 def _draw_line(rng: random.Random, seed: int) -> Schedule:
-    modes = {Mode.RESUMES: 70, Mode.NEVER_RESUMES: 18, Mode.STEPS: 8, Mode.IN_PLACE: 4}
+    modes = {
+        Mode.RESUMES: 70,
+        Mode.NEVER_RESUMES: 18,
+        Mode.STEPS: 3,
+        Mode.EPOCHS: 5,
+        Mode.IN_PLACE: 4,
+    }
     mode = _weighted(rng, modes)
     sizes = {1: 1, 2: 5, 3: 3} if mode.uses_torch else {1: 1, 2: 7, 3: 7, 4: 3, 5: 2}
     hosts = _weighted(rng, sizes)

@@ -33,6 +33,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--timeout", type=float, required=True, help="of a collective, in seconds")
     parser.add_argument("--resume", action="store_true")
+    parser.add_argument("--epochs", action="store_true")
     parser.add_argument("--accelerate", action="store_true")
     return parser.parse_args()
 

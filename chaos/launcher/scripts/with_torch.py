@@ -1,9 +1,9 @@
-"""The mock model under DistributedDataParallel, in a loop over ``distroml.steps`` or in one of Accelerate."""
+"""The mock model under DistributedDataParallel, in a loop over steps, over epochs and batches, or of Accelerate."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -41,6 +41,31 @@ def with_steps(options: argparse.Namespace) -> torch.nn.Linear:
     return layer
 
 
+def with_epochs(options: argparse.Namespace) -> torch.nn.Linear:
+    """Train in two loops in two functions, with a generator around the loader, as most public programs do."""
+    dist.init_process_group("gloo", timeout=timedelta(seconds=options.timeout))
+    done, weight = rank.load(options.resume)
+    layer, optimizer = _build(weight)
+    network = torch.nn.parallel.DistributedDataParallel(layer)
+    samples: Any = torch.arange(rank.SAVE_EVERY)
+    loader = torch.utils.data.DataLoader(samples)
+    numbers = range(done // rank.SAVE_EVERY, options.steps // rank.SAVE_EVERY)
+    for epoch in distroml.epochs(numbers, every=1):
+        _train_one_epoch(epoch, loader, network, optimizer)
+    return layer
+
+
+def _train_one_epoch(epoch: int, loader: Iterable[Any], network: Any, optimizer: Any) -> None:
+    for index, batch in distroml.batches(enumerate(_passed_on(loader))):
+        # A wrong count or a wrong batch gives a wrong step, and with it a wrong weight.
+        step = epoch * rank.SAVE_EVERY + 2 * index - int(batch) + 1
+        _step(step, network, optimizer, torch.Tensor.backward)
+
+
+def _passed_on(loader: Iterable[Any]) -> Iterator[Any]:
+    yield from loader
+
+
 def with_accelerate(options: argparse.Namespace) -> torch.nn.Linear:
     from accelerate import Accelerator, InitProcessGroupKwargs
 
@@ -61,7 +86,8 @@ def with_accelerate(options: argparse.Namespace) -> torch.nn.Linear:
 
 def main() -> None:
     options = rank.options()
-    layer = with_accelerate(options) if options.accelerate else with_steps(options)
+    own_loop = with_epochs if options.epochs else with_steps
+    layer = with_accelerate(options) if options.accelerate else own_loop(options)
     dist.barrier()
     rank.witness("finished", options.steps, weight=int(layer.weight.item()))
     dist.destroy_process_group()

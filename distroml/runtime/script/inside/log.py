@@ -126,12 +126,6 @@ def is_rank() -> bool:
     return _rank() is not None
 
 
-def await_release() -> None:
-    """Block a standby process until it takes over."""
-    if (rank := _rank()) is not None:
-        rank.await_release()
-
-
 def steps_of(optimizers: Iterable[object]) -> int:
     """Return the steps that optimizers have counted, including those of a checkpoint, or 0 if they count none."""
     rank = _rank()

@@ -281,11 +281,8 @@ class Rank:
 
     def begins_loop(self) -> None:
         """Report the start of a training loop that recovers from memory snapshots. A standby process blocks here."""
-        self.await_release()
-        self._line.tell("InMemory", 0)
-
-    def await_release(self) -> None:
         self._wait("begins its steps")
+        self._line.tell("InMemory", 0)
 
     def steps_of(self, optimizer: Any) -> int | None:
         return _steps_of(optimizer)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import linecache
+import re
 import sys
 from collections.abc import Iterable
 from typing import Any, SupportsIndex, TypeVar, overload
@@ -11,8 +13,10 @@ from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place.frameworks.accelerate import epochs as accelerate
 from distroml.runtime.script.inside.loops.marked import Marked
 from distroml.runtime.script.inside.loops.options import Options
+from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
 
 T = TypeVar("T")
+_USES_BATCHES = re.compile(r"\bdistroml\.batches\(|\bfrom distroml import [\w\s,(]*\bbatches\b")
 
 
 @overload
@@ -25,8 +29,8 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
     Write ``for epoch in distroml.epochs(range(start, end))``, and wrap the loop inside it in ``distroml.batches``.
     Outside of a job it only yields the items. The keywords are those of ``distroml.batches``.
 
-    Numbers in place of the iterable stand for ``range(stop)`` or ``range(start, stop)``. With ``--in-place``, this
-    form lets an Accelerate loop recover in place, without ``distroml.batches``.
+    Numbers in place of the iterable stand for ``range(stop)`` or ``range(start, stop)``. In a script without
+    ``distroml.batches`` that is a plain range, which lets an Accelerate loop recover with ``--in-place``.
 
     Raises:
         DistroMLError: an argument is invalid.
@@ -34,13 +38,22 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
     # A tensor or an array is a number only if it has no dimension.
     if hasattr(type(first), "__index__") and not getattr(first, "ndim", 0):
         numbers = range(first) if stop is None else range(first, stop)
-        if every is not None or objects:
+        if every is not None or objects or (log.is_rank() and _marks_batches()):
             return Marked(numbers, Options("epochs", every, objects))
-        if accelerate.follow is not None:
-            return accelerate.follow(numbers, sys._getframe(1))
-        return Marked(numbers, Options("epochs", is_passive=True)) if log.is_rank() else numbers
+        follow = accelerate.follow
+        return numbers if follow is None else follow(numbers, sys._getframe(1))
     if stop is not None:
         raise DistroMLError(
             "distroml.epochs takes one iterable. Name a model or an optimizer as a keyword, such as model=model."
         )
     return Marked(first, Options("epochs", every, objects))
+
+
+def _marks_batches() -> bool:
+    """Return whether the source of the script's loaded modules calls ``distroml.batches``.
+
+    A restart must know that before the first epoch. If a call is missed, ``batches`` says that the epochs are not marked.
+    """
+    modules = (module for name, module in list(sys.modules.items()) if is_user_code(name))
+    files = (str(globals_of(module).get("__file__")) for module in modules)
+    return any(_USES_BATCHES.search("".join(linecache.getlines(file))) for file in files)

@@ -16,6 +16,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
+from torch.utils.data import get_worker_info
+
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
@@ -60,7 +62,7 @@ class Items:
     """
 
     def __init__(self, iterable: Iterable[Any], options: Options, line: int) -> None:
-        updates = _nests[0].updates.count if _nests and _nests[0] else 0
+        updates = nest.updates.count if (nest := _nest()) else 0
         self._loop = Loop(Cursor(iterable, line), options, updates, id(self))
         _loops[next(_numbers)] = self._loop
 
@@ -69,10 +71,10 @@ class Items:
         return self
 
     def __next__(self) -> Any:
-        if not _nests:
+        if not _nests and get_worker_info() is None:
             _nests.append(None)
             _nests[0] = _begin(self._loop.options)
-        item = _nests[0].advance(self._loop) if _nests[0] else self._loop.cursor.fetch()
+        item = nest.advance(self._loop) if (nest := _nest()) else self._loop.cursor.fetch()
         if item is END:
             self._leave()
             raise StopIteration
@@ -83,15 +85,16 @@ class Items:
             self._leave()
 
     def _leave(self) -> None:
-        if _nests and _nests[0]:
-            _nests[0].leave(self._loop)
+        if nest := _nest():
+            nest.leave(self._loop)
+
+
+def _nest() -> Nest | None:
+    return _nests[0] if _nests else None
 
 
 def _begin(options: Options) -> Nest | None:
-    if options.is_passive:
-        log.await_release()
-    else:
-        starting.announce(options)
+    starting.announce(options)
     training = begin(options.every)
     return None if training is None else Nest(training)
 
@@ -110,8 +113,9 @@ class Nest:
         self._arrivals: dict[Lines, Arrival] = {}
         self._step = self._counted = 0
         """The number of completed steps, and the number of updates when the last one was counted."""
-        self._is_protecting = self._has_trained = self._names_objects_inside = False
+        self._has_trained = self._names_objects_inside = False
         self._is_asked = False
+        passes.watch()
         training.recover()
         self._way = Way(training, training.position()) if training.label else None
 
@@ -132,10 +136,9 @@ class Nest:
         self._open.remove(loop)
         is_last = not loop.outer and loop.site is not None and not loop.site.may_repeat
         if self._way is not None and loop in self._way.entered:
-            # After a ``break``, an exception would be ignored.
-            self._way, reason = None, self._abandon("it has left its loop before that step")
-            atexit.register(_fail, reason)
-        elif is_last and self._is_protecting and self._way is None:
+            # A ``break`` cannot be told from an error here, and an exception would be ignored. The snapshot stays.
+            atexit.register(_fail_unless_failed)
+        elif is_last and self._way is None:
             self._training.end()
 
     def _advance(self, loop: Loop) -> Any:
@@ -201,12 +204,8 @@ class Nest:
         else:
             is_new = self._objects.add(options.objects) and is_early
             self._names_objects_inside |= is_new
-        if options.is_passive or (self._is_protecting and not is_new):
+        if not is_new:
             return
-        if not self._is_protecting:
-            self._is_protecting = True
-            starting.announce(options)
-            passes.watch()
         objects = self._objects
         training.protect(objects.modules, objects.optimizers, objects)
         self.updates.expect(has_optimizer=bool(objects.optimizers))
@@ -234,7 +233,7 @@ class Nest:
         if loop.before_body is not None:
             habits.stepped |= self._objects.variables.changed_since(loop.before_body)
             loop.before_body = None
-        if not has_updated or not self._is_protecting:
+        if not has_updated:
             if (
                 loop.cursor.count == MAX_IDLE_ITEMS
                 and not self.updates.count
@@ -260,7 +259,7 @@ class Nest:
 
     def _fetch(self, loop: Loop, habits: Habits) -> Any:
         variables, cursor = self._objects.variables, loop.cursor
-        is_followed = self._is_protecting and self._way is None
+        is_followed = self._way is None
         if is_followed and loop.start is None and not loop.is_epochs:
             loop.start = variables.mark()
         item = cursor.fetch(is_checked=loop.is_epochs or self._training.is_nearly_due)
@@ -340,9 +339,6 @@ class Nest:
             if self.updates.count > 1:
                 self._drop("is from another loop")
             return None
-        if loop.options.is_passive and not self._is_protecting:
-            loop.options = loop.options._replace(is_passive=False)
-            self._find_objects(loop)
         if reason := way.align(loop, site):
             if way.entered:
                 self._raise(f"it {reason}")
@@ -363,19 +359,21 @@ class Nest:
     def _drop(self, reason: str) -> None:
         self._way = None
         self._training.drop(reason)
-        if self._is_protecting:
-            self._start_afresh()
-
-    def _abandon(self, reason: str) -> str:
-        """Give up a snapshot for which epochs have been skipped already, and return the message with which to fail."""
-        self._training.give_up("")
-        return f"DistroML cannot resume from its snapshot: {reason}. The next start uses the script's own save."
+        self._start_afresh()
 
     def _raise(self, reason: str) -> NoReturn:
+        """Give up a snapshot for which epochs have been skipped already."""
         self._way = None
-        raise DistroMLError(self._abandon(reason))
+        self._training.give_up("")
+        raise DistroMLError(
+            f"DistroML cannot resume from its snapshot: {reason}. The next start uses the script's own save."
+        )
 
 
-def _fail(message: str) -> NoReturn:
-    say(f"distroml: {message}")
-    os._exit(1)
+def _fail_unless_failed() -> None:
+    """Keep a script that has skipped epochs without loading its snapshot from exiting with success."""
+    if not hasattr(sys, "last_value"):
+        say(
+            "distroml: the script has left its loop before the step of its snapshot, so this start has failed"
+        )
+        os._exit(1)

@@ -15,8 +15,6 @@ class Options(NamedTuple):
     function: Literal["epochs", "batches", "steps"]
     every: int | None = None
     objects: Mapping[str, Any] = MappingProxyType({})
-    is_passive: bool = False
-    """Whether it takes no snapshot until a loop inside it does. ``distroml.epochs(n)`` alone has never taken any."""
 
     def check(self) -> None:
         """Raise ``DistroMLError`` if an argument is invalid."""

@@ -138,6 +138,8 @@ def across_functions(**options):
     trainer = Trainer(**options)
     for epoch in distroml.epochs(range(EPOCHS)):
         trainer.sampler.set_epoch(epoch)
+        may_die("top", epoch)
+        dist.barrier()
         train_one_epoch(trainer, trainer.loader)
         trainer.scheduler.step()
         trainer.evaluate(epoch)

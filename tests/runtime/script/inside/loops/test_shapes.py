@@ -7,7 +7,7 @@ from tests.runtime.script.inside.loops.runs import compare
 pytestmark = pytest.mark.timeout(300)
 
 PROTECTED = {
-    "across_functions": "step:4 evaluation:1 step:6",
+    "across_functions": "step:4 top:1 evaluation:1",
     "persistent_workers": "step:4 evaluation:1 step:6",
     "prefetcher": "step:8 step:11 evaluation:2",
     "resumes_by_itself": "evaluation:0 step:9 evaluation:2",
