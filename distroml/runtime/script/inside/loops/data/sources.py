@@ -64,6 +64,7 @@ class Source:
         self._is_released = False
         """Whether the wrappers have let go of the last batch that was followed."""
         self._batch: Any = None
+        self._array: object = None
         self._saved: SavedSource | None = None
         self._is_placed = False
 
@@ -77,6 +78,7 @@ class Source:
             self._place(current, self._saved)
         current.is_claimed = True
         self._batch = current.take()
+        self._array = _first_array(self._batch)  # now, since a wrapper may take it out
         if self._saved is None and not self._is_direct:
             self._draws.append(self._generators.read())
         return self._batch
@@ -85,6 +87,7 @@ class Source:
         """Observe what the wrappers have done to yield the loop's item with this ``number``, counted from 1."""
         total, batch = sum(self._earlier) + self._pass.count, self._batch
         taken, self._total, self._batch = total - self._total, total, None
+        array, self._array = self._array, None
         self._items += 1
         if self._items == 1:
             self._held = taken
@@ -96,7 +99,7 @@ class Source:
             self.is_steady &= self._items == 2 and 0 < taken <= self._held
             self._rate = taken
         if self.is_steady and (self._saved is None or self._saved.now is None):
-            self._probe(batch)
+            self._probe(array)
 
     def can_skip(self) -> bool:
         """Return whether the wrappers would be in the same state now, whatever the earlier batches had been."""
@@ -157,7 +160,7 @@ class Source:
                 self._generators.assign_all(draws[-len(batches)])
             yield batches.pop(0)
 
-    def _probe(self, batch: object) -> None:
+    def _probe(self, array: object) -> None:
         """Follow a few batches, to see whether a wrapper keeps them, as a shuffle buffer or ``itertools.cycle`` does."""
         lag = self._held + PROBE_LAG
         if self._probes and self._items >= self._probes[0][0] + lag:
@@ -165,7 +168,7 @@ class Source:
             self._retained = self._retained + 1 if self._probes.pop(0)[1]() is not None else 0
             self.is_steady, self._is_released = self._retained < 2, not self._retained
         if self._items.bit_count() == 1 or (self._retained and not self._probes):
-            if (array := _first_array(batch)) is not None:
+            if array is not None:
                 self._probes.append((self._items, weakref.ref(array)))
             elif self._items > MAX_UNPROBED and not self._probes:
                 self._is_released = True
