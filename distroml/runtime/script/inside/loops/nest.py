@@ -6,6 +6,7 @@ That is between two items of a loop whose body has just updated the weights, and
 from __future__ import annotations
 
 import atexit
+import gc
 import itertools
 import os
 import sys
@@ -16,6 +17,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
+from torch.distributed.algorithms.join import Join
 from torch.utils.data import get_worker_info
 
 from distroml.errors import DistroMLError
@@ -115,6 +117,8 @@ class Nest:
         """The number of completed steps, and the number of updates when the last one was counted."""
         self._has_trained = self._names_objects_inside = False
         self._is_asked = False
+        self._obstacle = ""
+        """Why no loop can take snapshots, as "reason; advice"."""
         passes.watch()
         training.recover()
         self._way = Way(training, training.position()) if training.label else None
@@ -181,6 +185,9 @@ class Nest:
                 f"its loop at {site.place} passes through {min(waiting)}, which would begin again; "
                 f"put {min(waiting)} inside of distroml.batches"
             )
+        if any(isinstance(holder, Join) for holder in gc.get_referrers(Join)):
+            # A rank that has joined would never come to the next snapshot.
+            self._obstacle = "its ranks may make different numbers of steps, under Join; give them equally many batches"
 
         def reached(_: object) -> None:
             habits.obstacle = (
@@ -286,7 +293,7 @@ class Nest:
                 f"it makes a new iterator for its loop at {loop.site.place} in a loop that is not marked; "
                 "write that loop as 'for _ in distroml.epochs(...)'"
             )
-        return loop.obstacle or self._habits[loop.site.lines].obstacle
+        return self._obstacle or loop.obstacle or self._habits[loop.site.lines].obstacle
 
     def _position(self, loops: list[Loop]) -> Position:
         saved = []

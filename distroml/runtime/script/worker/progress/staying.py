@@ -46,7 +46,7 @@ def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended:
         return ""
     if not progress.is_python:
         return "its command starts no Python that loads sitecustomize, as one with -I, -E or -S does not; start Python without these options"
-    return "it does not train with Trainer, Lightning or Accelerate on several ranks; for a loop of your own, use distroml.steps"
+    return "it does not train with Trainer, Lightning or Accelerate on several ranks; for a loop of your own, use distroml.epochs and distroml.batches"
 
 
 def why_not_joining(progress: ScriptProgress, error: str) -> str:

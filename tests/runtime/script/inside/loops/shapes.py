@@ -310,6 +310,30 @@ def fetches_before_backward():
     return trainer
 
 
+def uneven():
+    trainer = Trainer()
+    for _ in distroml.epochs(range(EPOCHS)):
+        with trainer.model.join():
+            for batch in distroml.batches(itertools.islice(trainer.loader, 5 - dist.get_rank())):
+                trainer.loss(batch).backward()
+                may_die("step", trainer.step)
+                trainer.optimizer.step()
+                trainer.step += 1
+    return trainer
+
+
+def three_levels():
+    """Its phases are marked too, and its outermost loop was a ``while`` loop."""
+    trainer = Trainer()
+    for _ in distroml.epochs(iter(lambda: trainer.step < EPOCHS * BATCHES, False)):
+        for phase in distroml.epochs(["warm", "cold"]):
+            trainer.sampler.set_epoch(trainer.step)
+            for batch in distroml.batches(itertools.islice(trainer.loader, len(phase) - 1)):
+                trainer.train(batch)
+        trainer.evaluate(trainer.step // BATCHES)
+    return trainer
+
+
 def main():
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())

@@ -18,12 +18,14 @@ PROTECTED = {
     "while_loop": "step:3 step:14",
     "reads_in_its_steps": "step:3 step:14",
     "while_over_epochs": "step:8 evaluation:1",
+    "three_levels": "step:10 evaluation:2 step:12",
 }
 UNPROTECTED = {
     "unmarked_epochs": "only the first round of the loop at shapes.py:",
     "counted_outside": "put enumerate inside of distroml.batches",
     "one_iterator_for_all_epochs": "batches' has changed during training",
     "fetches_before_backward": "between a forward and a backward pass",
+    "uneven": "under Join",
 }
 
 
