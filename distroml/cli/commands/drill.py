@@ -43,9 +43,13 @@ def drill(
     no_code: Switch = False,
     time_limit: str = "15m",
     logs: Path | None = None,
+    apply: Switch = False,
     ctx: Ctx,
 ) -> int:
     """Run a few steps of a program with and without a kill, and compare. Needs no cluster.
+
+    For a script whose own loop is not protected, it also prints the patch that adds distroml.epochs and
+    distroml.batches, and proves it on a copy.
 
     Args:
         script: the command that each worker runs, as one argument; the same as writing it after --.
@@ -63,7 +67,8 @@ def drill(
         code: directory of which each run gets a copy; default: the current one.
         no_code: run in an empty directory.
         time_limit: timeout for each run.
-        logs: directory in which to keep the logs of the runs and nodes.
+        logs: directory in which to keep the logs of the runs and nodes, and the patch.
+        apply: write the patch into your files, if it was proved and they have not changed.
     """
     if script is None:
         raise InvalidRequest("Specify what to drill: 'distroml drill -- python train.py'.")
@@ -89,6 +94,7 @@ def drill(
         "time_limit_s": parse_duration(time_limit, "--time-limit"),
         "request_timeout_s": ctx.timeout_s,
         "logs": logs and _log_directory(logs),
+        "apply": apply,
         "json": ctx.json,
     }
     folder = scratch.make()

@@ -44,6 +44,16 @@ class Package:
         tree = trees.tree_of([*self.tree.entries, *added])
         return replace(self, tree=tree, generated={**self.generated, **files})
 
+    def replacing(self, files: Mapping[str, bytes]) -> Package:
+        """Return a copy of this package in which some of its files have other contents, given by path."""
+        entries = [
+            entry
+            if (data := files.get(entry.path)) is None
+            else msgspec.structs.replace(entry, blob=trees.name_of(data), size_bytes=len(data))
+            for entry in self.tree.entries
+        ]
+        return replace(self, tree=trees.tree_of(entries), generated={**self.generated, **files})
+
     def has(self, path: str) -> bool:
         """Return whether the package contains a file, link or directory at ``path``."""
         return any(is_within(entry.path, path) for entry in self.tree.entries)

@@ -13,15 +13,20 @@ import sys
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from distroml.cli import scratch, terminal
 from distroml.cli.context import print_json
 from distroml.cli.main import EXIT_DEFECT, EXIT_INTERRUPTED
+from distroml.client.code.package import Package
 from distroml.client.code.selection import Reason
 from distroml.client.submission import Submission, prepare
 from distroml.errors import DistroMLError
 from distroml.local_cluster import LocalCluster
 from distroml.local_cluster.drill import text, verdicts
+from distroml.local_cluster.drill.patch import files, proof
+from distroml.local_cluster.drill.patch.proposal import Proposal, propose
+from distroml.local_cluster.drill.patch.sources import NoPatch
 from distroml.local_cluster.drill.plan import Plan, Request, plan
 from distroml.local_cluster.drill.records import Kill
 from distroml.local_cluster.drill.runs import ARRIVAL_S, Runner
@@ -29,7 +34,7 @@ from distroml.runtime.accelerators.discovery import GpuDiscovery
 from distroml.spec.gpus import VISIBLE_GPUS
 
 
-async def _drill(request: Request, folder: Path) -> verdicts.Report:
+async def _drill(request: Request, folder: Path) -> tuple[verdicts.Report, bytes]:
     _cancel_when_input_closes()
     discovery = GpuDiscovery(os.environ)
     await discovery.refresh()
@@ -44,25 +49,46 @@ async def _drill(request: Request, folder: Path) -> verdicts.Report:
         node.start(cluster.environ)
     await cluster.wait_ready()
     async with cluster.client(timeout_s=request.request_timeout_s) as client:
-        report = await _compare(Runner(request, submission, cluster, client))
+        report, diff = await _compare(Runner(request, submission, cluster, client))
     if report.verdict is verdicts.Verdict.PROGRAM_FAILED:
         report.notes.extend(_hints(submission))
-    return report
+    return report, diff
 
 
-async def _compare(runner: Runner) -> verdicts.Report:
-    request = runner.request
+async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
+    """Run the drill, and return its report and the diff of its patch."""
+    request, package = runner.request, runner.submission.package or Package()
     terminal.note(f"Running {request.steps} steps calm")
-    calm = await runner.run("calm")
+    calm = await runner.run("calm", observes=True)
+    found: Proposal | NoPatch
+    try:  # at once, since the user may go on editing
+        found = propose(*files.observed(runner.stacks, package))
+    except NoPatch as error:
+        found = error
     if (step := verdicts.kill_step(calm, request.kill_step)) is None:
-        return verdicts.judge(calm)
+        return verdicts.judge(calm), b""
     kill = Kill(rank=request.kill_rank, step=step, node=request.lose_node)
     terminal.note(f"Running {calm.steps} steps again, and killing {text.victim(kill)}")
-    killed = await runner.run("killed", kill)
-    if not verdicts.needs_second_calm_run(calm, killed):
-        return verdicts.judge(calm, killed)
-    terminal.note("The weights differ; running calm again to see whether they always do")
-    return verdicts.judge(calm, killed, await runner.run("calm_again"))
+    killed, again = await runner.run("killed", kill), None
+    if verdicts.needs_second_calm_run(calm, killed):
+        terminal.note("The weights differ; running calm again to see whether they always do")
+        again = await runner.run("calm_again")
+    report = verdicts.judge(calm, killed, again)
+    if not proof.is_unprotected(calm, report):
+        return report, b""
+    if isinstance(found, NoPatch):
+        return replace(report, patch=verdicts.Patch(reason=str(found))), b""
+    if reason := proof.why_not_tried(found, report):
+        patch = proof.unproved(found, package.root, reason)
+    else:
+        places = " and ".join(mark.place for mark in found.marks)
+        terminal.note(f"Running a copy with a patch at {places}, and killing {text.victim(kill)}")
+        copy = runner.patched({file: change.new for file, change in found.changes.items()})
+        patch = proof.judge(found, package.root, calm, await copy.run("patched", kill))
+    if patch.proved and request.apply:
+        patch.reason = files.apply(package.root, found.changes)
+        patch.applied = not patch.reason
+    return replace(report, patch=patch), proof.diff_of(found, package.root)
 
 
 def _cluster(planned: Plan, folder: Path) -> LocalCluster:
@@ -109,17 +135,29 @@ def _cancel_when_input_closes() -> None:
 
 def _run(request: Request, folder: Path) -> int:
     try:
-        report = asyncio.run(_drill(request, folder))
+        report, diff = asyncio.run(_drill(request, folder))
     finally:
         if request.logs:
             for file in (*folder.glob("*.log"), *folder.glob("*/*.log"), *folder.glob("*.jsonl")):
                 shutil.copy(file, Path(request.logs, "-".join(file.relative_to(folder).parts)))
+    if request.logs and diff:
+        Path(request.logs, "drill.patch").write_bytes(diff)
     if request.json:
         print_json(report)
     else:
+        _print_diff(diff)
         for line in text.lines_of(report):
             terminal.say(line)
     return verdicts.EXIT_CODES[report.verdict]
+
+
+def _print_diff(diff: bytes) -> None:
+    """Print a diff. A pipe or a file gets its exact bytes, without which ``patch`` would refuse it."""
+    if diff and sys.stdout.isatty():
+        for line in (b"", *diff.splitlines()):
+            terminal.say(line.decode(errors="replace"))
+    else:
+        sys.stdout.buffer.write(diff)
 
 
 def main(folder: Path) -> int:

@@ -29,6 +29,7 @@ class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     standby: bool = False
     gpus: bool | None = None
     seed: int | None = None
+    apply: bool = False
     logs: str | None = None
     json: bool = False
 

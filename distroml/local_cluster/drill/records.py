@@ -1,4 +1,4 @@
-"""A drill's observations: the records that ranks write (``runtime.script.inside.injected.drill``), grouped into runs."""
+"""A drill's observations: the records that ranks write (``runtime.script.inside.injected.drill.recorder``), grouped into runs."""
 
 from __future__ import annotations
 

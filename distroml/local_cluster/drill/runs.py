@@ -7,6 +7,7 @@ import contextlib
 import os
 import signal
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -50,15 +51,30 @@ class Runner:
     submission: Submission
     cluster: LocalCluster
     client: AsyncClient
+    is_patched: bool = False
 
-    async def run(self, name: str, kill: Kill | None = None) -> Run:
+    @property
+    def stacks(self) -> Path:
+        """The file with the stacks of the run that observes them."""
+        return self.cluster.directory / "stacks.jsonl"
+
+    def patched(self, files: Mapping[str, bytes]) -> Runner:
+        """Return a runner for the code with these contents, which takes a snapshot after every step."""
+        assert self.submission.package is not None
+        document = self.submission.document | {"in_place": False}
+        document["env"] = document.get("env", {}) | {"DISTROML_SNAPSHOT_EVERY": "1"}
+        submission = Submission(document, self.submission.package.replacing(files))
+        return replace(self, submission=submission, is_patched=True)
+
+    async def run(self, name: str, kill: Kill | None = None, *, observes: bool = False) -> Run:
         """Run the program once in a fresh copy of its folder, injecting ``kill`` if given.
 
-        ``name`` is the stem of the run's record and log files.
+        ``name`` is the stem of the run's record and log files. A run that ``observes`` writes ``stacks``.
         """
         file = self.cluster.directory / f"{name}.jsonl"
         file.touch()
-        job_id = (await self._submission(file, kill).send(self.client))["job_id"]
+        self.stacks.touch()
+        job_id = (await self._submission(file, kill, observes=observes).send(self.client))["job_id"]
         run = Run(kill=kill)
         await self._follow(job_id, file, run)
         with contextlib.suppress(Conflict):  # it has ended by itself
@@ -73,9 +89,11 @@ class Runner:
         file.with_suffix(".log").write_text("\n".join([*run.log, ""]), encoding="utf-8")
         return run
 
-    def _submission(self, records: Path, kill: Kill | None) -> Submission:
+    def _submission(self, records: Path, kill: Kill | None, *, observes: bool) -> Submission:
         orders = {
             "records": str(records),
+            "stacks": str(self.stacks) if observes else None,
+            "is_patched": self.is_patched,
             "steps": self.request.steps,
             "seed": self.request.seed,
             "kill_step": kill and kill.step,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from distroml.common.text.losses import cost_text
 from distroml.local_cluster.drill.records import Kill
-from distroml.local_cluster.drill.verdicts import Recovery, Report
+from distroml.local_cluster.drill.verdicts import Patch, Recovery, Report
 
 
 def lines_of(report: Report) -> list[str]:
@@ -34,18 +34,46 @@ def lines_of(report: Report) -> list[str]:
         None: "not compared",
     }
     rows += [("Weights", weights[report.same_weights]), *(("Note", note) for note in report.notes)]
+    patch = _rows(report.patch) if report.patch else []
     return [
         *(["", "The program's last lines:"] if report.last_lines else []),
         *(f"  {line}" for line in report.last_lines),
         "",
-        *(f"{name:12}{value}" for name, value in rows if value),
-        "",
+        *_table(rows),
+        *_table(patch),
         f"{report.verdict.replace('_', ' ').upper()}: {report.explanation}",
     ]
 
 
 def victim(kill: Kill) -> str:
     return f"{'the node of ' if kill.node else ''}rank {kill.rank} in step {kill.step}"
+
+
+def _table(rows: list[tuple[str, str]]) -> list[str]:
+    return [*(f"{name:12}{value}" for name, value in rows if value), ""] if rows else []
+
+
+def _rows(patch: Patch) -> list[tuple[str, str]]:
+    if not patch.diff:
+        return [("No patch", patch.reason)]
+    rows = [("Patch", f"{', '.join(patch.lines)}, in {patch.directory}")]
+    if not patch.proved or patch.recovery is None:
+        rows += [("Not proved", patch.reason), ("", "The drill does not recommend this patch.")]
+    else:
+        lost = "one step" if patch.recovery.steps_lost else "no step"
+        rows.append(
+            (
+                "Proved",
+                f"after the same kill, a patched copy repeated {lost} and had the weights of the calm run, bit for bit",
+            )
+        )
+        if patch.applied:
+            rows.append(("Applied", "your files now have the patch"))
+        elif patch.reason:
+            rows.append(("Not applied", patch.reason))
+        else:
+            rows.append(("To apply", "drill with --apply, or give the diff above to 'patch -p1'"))
+    return [*rows, *(("Note", note) for note in patch.notes)]
 
 
 def _how(recovery: Recovery) -> str:

@@ -57,6 +57,24 @@ class Recovery(Struct, frozen=True, kw_only=True):
     """The reason the job did not recover in place."""
 
 
+class Patch(Struct, kw_only=True):
+    """The lines that would protect a script's own loop, and what became of them."""
+
+    diff: str = ""
+    """A unified diff, or an empty string if no patch was found."""
+    directory: str = ""
+    """The folder in which the diff applies."""
+    lines: list[str] = []
+    """The place and the function of each change, as in ``train.py:12 distroml.epochs``."""
+    proved: bool = False
+    applied: bool = False
+    reason: str = ""
+    """Why the patch was not found, not proved, or not applied although that was asked for."""
+    recovery: Recovery | None = None
+    """How the patched program resumed."""
+    notes: list[str] = []
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The result of a drill, as ``--json`` prints it."""
 
@@ -71,6 +89,8 @@ class Report(Struct, frozen=True, kw_only=True):
     digests: dict[str, list[str]]
     notes: list[str]
     last_lines: list[str]
+    patch: Patch | None = None
+    """The patch for a script that neither recovers in place nor resumes from memory."""
 
 
 def kill_step(calm: Run, wanted: int | None) -> int | None:
@@ -87,7 +107,7 @@ def needs_second_calm_run(calm: Run, killed: Run) -> bool:
 
     That is the case if the final weights differ although the steps before the kill matched.
     """
-    return _same_weights(calm, killed) is False and not _explain_early_divergence(calm, killed)
+    return _same_weights(calm, killed) is False and not explain_early_divergence(calm, killed)
 
 
 def judge(calm: Run, killed: Run | None = None, again: Run | None = None) -> Report:
@@ -162,8 +182,8 @@ def _verdict(
 
 def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tuple[Verdict, str]:
     """Return the verdict and explanation for a drill whose final weights differ."""
-    if apart := _explain_early_divergence(calm, killed) or (
-        _explain_early_divergence(calm, again) if again else None
+    if apart := explain_early_divergence(calm, killed) or (
+        explain_early_divergence(calm, again) if again else None
     ):
         return apart
     if again is None or not again.digests:
@@ -187,7 +207,7 @@ def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tup
     )
 
 
-def _explain_early_divergence(calm: Run, other: Run) -> tuple[Verdict, str] | None:
+def explain_early_divergence(calm: Run, other: Run) -> tuple[Verdict, str] | None:
     """Return a verdict and explanation if two runs already differ before any kill, or else ``None``."""
     known = {(record.rank, record.step): record for record in calm.undisturbed}
     for record in sorted(other.undisturbed, key=lambda record: record.step):

@@ -26,7 +26,7 @@ def load_alone(*parts: str) -> ModuleType:
 
 
 _rule = load_alone("control", "worker_side", "libraries.py")
-_is_standard = _rule.is_standard
+is_standard = _rule.is_standard
 _classifying: list[int] = []
 """The threads that are in ``is_library``."""
 
@@ -78,11 +78,11 @@ def is_within(*modules: str) -> bool:
     for path in files():
         if path.startswith(wanted):
             return True
-        if not _is_standard(path):
+        if not is_standard(path):
             return False
     return False
 
 
 def is_user() -> bool:
     """Return whether the nearest caller outside the standard library is the user's own code."""
-    return not is_library(next((path for path in files() if not _is_standard(path)), _STANDARD))
+    return not is_library(next((path for path in files() if not is_standard(path)), _STANDARD))

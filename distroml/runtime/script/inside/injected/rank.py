@@ -81,9 +81,9 @@ def install() -> None:
 
         streams.copy_to_log(directory)
     if orders := os.environ.get(DRILL):
-        from . import drill
+        from .drill import recorder
 
-        drill.install(
+        recorder.install(
             orders, imports, gate, lambda: current.own_count() if current.own_count else None
         )
     sys.meta_path.insert(0, imports)

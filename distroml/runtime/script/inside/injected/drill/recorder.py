@@ -1,4 +1,4 @@
-"""The in-rank part of ``distroml drill``, which records steps and pauses where the drill kills the run.
+"""Records a drilled script's steps, and pauses where the drill kills the run.
 
 All processes of a run append to one file, from which a later process learns where it resumes. ``distroml.local_cluster.drill.records``
 describes the records.
@@ -18,16 +18,17 @@ import sys
 import time
 import weakref
 
-from .imports import wrap
-from .line import FILE_CLOCK
+from ..imports import wrap
+from ..line import DIRECTORY, FILE_CLOCK, FILES
+from .rounds import Observer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from .gate import Gate
-    from .imports import Imports
+    from ..gate import Gate
+    from ..imports import Imports
 
 SAMPLED_ELEMENTS = 1024
 """The number of elements per tensor that identify a step. Only the last step reads all weights."""
@@ -45,7 +46,8 @@ def install(
         loop_step: returns the number of the current step, if the script's loop reports one.
     """
     settings = json.loads(orders)
-    recorder = Recorder(settings, loop_step)
+    # A patched script must number its steps as the unchanged one does, which has no loop that counts them.
+    recorder = Recorder(settings, (lambda: None) if settings["is_patched"] else loop_step)
     imports.after("torch.optim.optimizer", recorder.watch_optimizers)
     imports.after("torch.autograd", lambda module: wrap(module, "backward", recorder.backward))
     if gate is None:
@@ -79,6 +81,8 @@ class Recorder:
         """The optimizers' own step count after the last update in this process."""
         self._kill_step: int | None = orders["kill_step"]
         self._missing: list[str] = []
+        code = os.path.join(os.environ[DIRECTORY], FILES)
+        self._observer = Observer(orders["stacks"], code) if orders["stacks"] else None
 
     def watch_optimizers(self, module: Any) -> None:
         def add_group(add: Callable[..., Any], optimizer: Any, /, *more: Any, **named: Any) -> Any:
@@ -86,6 +90,8 @@ class Recorder:
                 self._has_hook = True
                 module.register_optimizer_step_pre_hook(_uncompiled(self._before_update))
             self._optimizers.add(optimizer)
+            if self._observer and not _place()[0]:
+                self._observer.made(optimizer)
             return add(optimizer, *more, **named)
 
         if hasattr(module, "register_optimizer_step_pre_hook"):  # from torch 2.0 on
@@ -127,6 +133,8 @@ class Recorder:
         if self._before["optimizer_step"] is None:
             self._before["optimizer_step"] = max(0, self._update_count - 1)
         key = id(next(iter(_parameters([optimizer])), None))
+        if self._observer and not self._rank:
+            self._observer.updated(key)
         last, loop_step = self._last_loop_step, self._loop_step()
         self._active[key], self._last_loop_step = optimizer, loop_step
         if not self._step:

@@ -1,0 +1,240 @@
+"""Pure functions that choose, from the observed stacks, the loop over steps and the loop over epochs."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from distroml.local_cluster.drill.patch.sources import (
+    Function,
+    Mark,
+    NoPatch,
+    Source,
+    names_bound_in,
+)
+from distroml.local_cluster.drill.patch.stacks import Frame, Stack
+from distroml.runtime.script.inside.injected.drill.rounds import dotted
+from distroml.runtime.training.state.values.variables.user_code import FRAMEWORKS
+
+Chain = tuple[tuple[int, str, int], ...]
+"""The loops of a stack, outermost first: the index of each one's frame, its file and its line."""
+
+
+@dataclass(frozen=True, eq=False)
+class Loop:
+    """A loop around the updates, with what its frame held at each of them."""
+
+    node: ast.For | ast.While
+    depth: int
+    """The index of its frame in the stacks."""
+    frames: list[Frame]
+    targets: list[str]
+    """The variables by which its rounds can be told apart. A ``while`` loop has none."""
+    makes_optimizer: bool
+
+    @property
+    def place(self) -> str:
+        return f"{self.frames[0].file}:{self.node.lineno}"
+
+    @property
+    def header(self) -> list[ast.expr]:
+        node = self.node
+        return [node.target, node.iter] if isinstance(node, ast.For) else [node.test]
+
+    def mark(self, function: Function) -> Mark:
+        return Mark(self.frames[0].file, self.node, function)
+
+    def values(self, update: int) -> list[int | str | None]:
+        return [self.frames[update].values.get(name) for name in self.targets]
+
+
+class Nest(NamedTuple):
+    """The loops to mark."""
+
+    epochs: Loop | None
+    steps: Loop
+    stacks: list[Stack]
+    """The stacks at the updates in these loops."""
+    notes: list[str]
+
+
+def choose(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> Nest:
+    """Choose the loops to mark.
+
+    Raises:
+        NoPatch: no loop leads from step to step, a framework has it, or there are three levels.
+    """
+    updates, chain = _usual_updates(stacks)
+    around_making = {
+        link for stack in stacks if stack.optimizer is None for link in _chain_of(stack)
+    }
+    loops = _loops(chain, updates, around_making, sources)
+    turning = {_turning(loops, update) for update in range(1, len(updates))}
+    real = [loop for loop in loops if loop in turning]
+    if not real:
+        raise NoPatch("No 'for' or 'while' statement was seen to lead from one step to the next.")
+    *outer, steps = real
+    if (package := steps.frames[0].package) in FRAMEWORKS and steps.frames[0].is_library:
+        raise NoPatch(f"The loop over steps belongs to {package}, and not to the script.")
+    if len(outer) > 1:
+        raise NoPatch(
+            f"The steps are in {len(real)} nested loops, which takes more than two lines. Wrap the loops at "
+            f"{' and '.join(loop.place for loop in outer)} in distroml.epochs and that at {steps.place} in "
+            "distroml.batches, and drill again."
+        )
+    # A drill is usually over before the first epoch is.
+    others = [loop for loop in loops[: loops.index(steps)] if _may_go_round(loop, steps)]
+    likely = [loop for loop in others if _names_epochs(loop)] or [
+        loop for loop in others if not loop.makes_optimizer and not _is_over_words(loop)
+    ]
+    epochs = next(reversed(outer or likely), None)
+    notes = [
+        f"The loop at {loop.place} was not seen to go round, and is left as it is. If it trains in a later round, "
+        "it needs distroml.epochs too."
+        for loop in others
+        if loop is not epochs and _length(loop) != 1
+    ]
+    return Nest(epochs, steps, updates, notes)
+
+
+def _chain_of(stack: Stack) -> Chain:
+    frames = enumerate(stack.frames)
+    return tuple((depth, frame.file, line) for depth, frame in frames for line in frame.loops)
+
+
+def _usual_updates(stacks: Sequence[Stack]) -> tuple[list[Stack], Chain]:
+    """Return one optimizer's updates at its usual place, and the loops that all optimizers' usual places are in.
+
+    That leaves out a warm-up before the loop, and a loop in which only a critic takes several steps.
+    """
+    updates = [stack for stack in stacks if stack.optimizer is not None]
+    counts = Counter((stack.optimizer, _chain_of(stack)) for stack in reversed(updates))
+    usual: dict[int | None, Chain] = {}
+    for (optimizer, chain), _ in counts.most_common():
+        if chain:
+            usual.setdefault(optimizer, chain)
+    if not usual:
+        return [], ()
+    shared = itertools.takewhile(
+        lambda links: len(set(links)) == 1, zip(*usual.values(), strict=False)
+    )
+    first = next(iter(usual.items()))
+    chosen = [stack for stack in updates if (stack.optimizer, _chain_of(stack)) == first]
+    return chosen, tuple(links[0] for links in shared)
+
+
+def _loops(
+    chain: Chain,
+    updates: list[Stack],
+    around_making: set[tuple[int, str, int]],
+    sources: Mapping[str, Source],
+) -> list[Loop]:
+    loops: list[Loop] = []
+    for depth, file, line in reversed(chain):
+        node = _loop_at(sources[file], file, line)
+        frames = [stack.frames[depth] for stack in updates]
+        inner = loops[0] if loops and loops[0].depth == depth else None
+        overwritten = set(names_bound_in(inner.node)) if inner else set()
+        targets = [name for name in _targets(node) if name not in overwritten]
+        if not any(frames[0].values.get(name) == "optimizer" for name in targets):
+            loops.insert(
+                0, Loop(node, depth, frames, targets, (depth, file, line) in around_making)
+            )
+    return loops
+
+
+def _loop_at(source: Source, file: str, line: int) -> ast.For | ast.While:
+    for node in ast.walk(source.tree):
+        if isinstance(node, ast.For | ast.While) and node.lineno == line:
+            return node
+    raise NoPatch(f"{file} is not what the program ran: it has no loop in line {line}.")
+
+
+def _targets(loop: ast.For | ast.While) -> list[str]:
+    """Return the variables that a loop assigns, or only its index if it has one that its body leaves alone."""
+    match loop:
+        case ast.While():
+            return []
+        case ast.For(
+            target=ast.Tuple(elts=[ast.Name(id=index), *_]),
+            iter=ast.Call(func=ast.Name(id="enumerate")),
+        ) if index not in _bound_in_body(loop):
+            return [index]
+    return _variables_in(loop.target)
+
+
+def _variables_in(node: ast.AST) -> list[str]:
+    if name := dotted(node):
+        return [name]
+    return [name for child in ast.iter_child_nodes(node) for name in _variables_in(child)]
+
+
+def _bound_in_body(loop: ast.For | ast.While) -> set[str]:
+    return set(names_bound_in(ast.Module(loop.body, [])))
+
+
+def _turning(loops: Sequence[Loop], update: int) -> Loop | None:
+    """Return the loop that has gone round just before an update.
+
+    It is the outermost one with another item. If none shows one, it is the innermost one that may hide it.
+    """
+    changed = (loop for loop in loops if loop.values(update) != loop.values(update - 1))
+    hiding = (loop for loop in reversed(loops) if _may_hide_round(loop, update))
+    return next(itertools.chain(changed, hiding), None)
+
+
+def _may_hide_round(loop: Loop, update: int) -> bool:
+    now, before = loop.frames[update].values, loop.frames[update - 1].values
+    if isinstance(loop.node, ast.While):
+        values = [(now.get(name), before.get(name)) for name in _variables_in(loop.node.test)]
+        return not values or not all(type(new) is int and new == old for new, old in values)
+    if _length(loop) == 1:
+        return False
+    if set(loop.targets) <= _bound_in_body(loop.node):
+        return True
+    # A loader may fill the same tensors again.
+    return not any(type(value) is int for value in loop.values(update)) and not _is_over_words(loop)
+
+
+def _may_go_round(loop: Loop, steps: Loop) -> bool:
+    if loop.frames[0].is_library and not steps.frames[0].is_library:
+        return False
+    return _length(loop) != 1 or _names_epochs(loop)
+
+
+def _names_epochs(loop: Loop) -> bool:
+    return any("epoch" in name.lower() for part in loop.header for name in _variables_in(part))
+
+
+def _is_over_words(loop: Loop) -> bool:
+    """Return whether the loop's item is a string, such as the name of a phase, that the source lists."""
+    is_word = any(str(value).startswith(("'", '"')) for value in loop.values(0))
+    return is_word and (_length(loop) is not None or "phase" in "".join(loop.targets))
+
+
+def _length(loop: Loop) -> int | None:
+    """Return the number of a loop's rounds, if its header shows it."""
+    frame = loop.frames[0]
+
+    def number(node: ast.expr) -> object:
+        return node.value if isinstance(node, ast.Constant) else frame.values.get(dotted(node))
+
+    def length(node: ast.expr) -> int | None:
+        match node:
+            case ast.List(elts=items) | ast.Tuple(elts=items):
+                return None if any(isinstance(item, ast.Starred) for item in items) else len(items)
+            case ast.Call(func=ast.Name(id="range"), args=[*arguments]):
+                bounds = [value for value in map(number, arguments) if type(value) is int]
+                is_known = len(bounds) == len(arguments) < 3
+                return bounds[-1] - sum(bounds[:-1]) if is_known else None
+            case ast.Call(func=ast.Name(id="enumerate" | "tqdm"), args=[inner, *_]):
+                return length(inner)
+            case ast.Call(func=ast.Attribute(value=inner, attr="items" | "keys" | "values")):
+                return length(inner)
+        return frame.lengths.get(dotted(node))
+
+    return length(loop.node.iter) if isinstance(loop.node, ast.For) else None

@@ -1,0 +1,1 @@
+"""The in-rank part of ``distroml drill``."""
