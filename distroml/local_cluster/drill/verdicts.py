@@ -175,7 +175,8 @@ def _verdict(
     if recovery.kind == "started_over":
         return Verdict.STARTED_OVER, (
             "The kill cost all steps. If the program saves later, choose --steps and --kill-step past its first save. If it "
-            "resumes only when told to, give --on-restart."
+            "resumes only when told to, give --on-restart. A loop of your own needs no save to resume if you wrap it in "
+            "distroml.epochs and distroml.batches."
         )
     return Verdict.RECOVERED, "The job recovered, and has the weights of the calm run."
 

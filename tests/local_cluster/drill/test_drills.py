@@ -21,6 +21,7 @@ import pytest
 from distroml.common.host.process_tree import descendants_of, state_of
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
+PROGRAM = Path(__file__).with_name("program.py")
 TIMEOUT_S = 600
 LONG_NAME = "a-temporary-directory-that-leaves-no-room-for-sockets"
 
@@ -32,7 +33,7 @@ def folder(tmp_path: Path) -> Path:
     """The user's folder. The drill's temporary files and logs go beside it."""
     for name in ("code", LONG_NAME):
         (tmp_path / name).mkdir()
-    shutil.copy(Path(__file__).with_name("program.py"), tmp_path / "code")
+    shutil.copy(PROGRAM, tmp_path / "code")
     return tmp_path / "code"
 
 
@@ -92,6 +93,8 @@ def test_a_plain_script_loses_the_steps_since_its_save(folder: Path, arguments: 
     )
     assert report["protection"]["loses"] == "steps_since_save"
     assert set(report["digests"]) == {"calm", "killed"}
+    assert (report["patch"]["proved"], report["patch"]["applied"]) == (True, False), report
+    assert (folder / "program.py").read_bytes() == PROGRAM.read_bytes()
     assert "loaded step 3" in (folder.parent / "logs/killed.log").read_text()
 
 
@@ -100,6 +103,55 @@ def test_a_script_with_steps_resumes_from_memory(folder: Path) -> None:
     code, report = drill(folder, "--lose-node -- python program.py steps")
     assert (code, report["same_weights"], report["notes"]) == (0, True, []), report
     assert (report["recovery"]["kind"], report["recovery"]["steps_lost"]) == ("from_memory", 0)
+    assert report["patch"] is None
+
+
+LOOPS = """
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+torch.manual_seed(dist.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.Adam(model.parameters())
+loader = torch.utils.data.DataLoader(torch.randn(8, 4), 2, shuffle=True)
+
+def train(batch):
+    optimizer.zero_grad()
+    model(batch).square().mean().backward()
+    optimizer.step()
+
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "epoch = 0\nwhile epoch < 9:\n for batch in loader: train(batch)\n epoch += 1",
+        (
+            "data = iter(loader)\nwhile True:\n try: batch = next(data)\n except StopIteration:\n"
+            "  data = iter(loader)\n  batch = next(data)\n train(batch)"
+        ),
+    ],
+    ids=["epochs", "iterator"],
+)
+def test_a_proved_patch_is_applied(folder: Path, loop: str) -> None:
+    (folder / "train.py").write_text(LOOPS + loop)
+    code, report = drill(folder, "--apply -- python train.py")
+    assert (code, report["patch"]["proved"], report["patch"]["applied"]) == (6, True, True), report
+    assert (folder / "train.py").read_text().count("distroml.") == 2
+    assert (folder.parent / "logs/drill.patch").read_text() == report["patch"]["diff"]
+
+
+@pytest.mark.slow
+def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
+    source = f"{LOOPS}data = (torch.randn(4) for _ in range(99))\nfor epoch in range(9):\n for _ in loader: train(next(data))"
+    (folder / "train.py").write_text(source)
+    _, report = drill(folder, "--apply -- python train.py")
+    assert (report["patch"]["proved"], report["patch"]["applied"]) == (False, False), report
+    assert "data" in report["patch"]["reason"]
+    assert (folder / "train.py").read_text() == source
 
 
 @pytest.mark.slow
