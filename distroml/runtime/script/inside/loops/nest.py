@@ -147,7 +147,7 @@ class Nest:
 
     def _advance(self, loop: Loop) -> Any:
         if not (sites.is_asking(loop.site) if loop in self._open else self._arrive(loop)):
-            return loop.cursor.fetch(is_checked=self._training.is_nearly_due)
+            return self._shown(loop, loop.cursor.fetch())
         assert loop.site is not None
         habits = self._habits[loop.site.lines]
         if self._way is not None:
@@ -269,9 +269,11 @@ class Nest:
         is_followed = self._way is None
         if is_followed and loop.start is None and not loop.is_epochs:
             loop.start = variables.mark()
-        item = cursor.fetch(is_checked=loop.is_epochs or self._training.is_nearly_due)
+        item = cursor.fetch(is_checked=loop.is_epochs)
         if item is END:
             return END
+        if not loop.is_epochs and (habits.trains or not self._has_trained):
+            self._shown(loop, item)
         loop.round_began_after, loop.arrivals, loop.is_resumed = self.updates.count, {}, False
         if loop.is_epochs:
             mark = variables.mark() if is_followed and cursor.count > 1 else None
@@ -279,6 +281,12 @@ class Nest:
         elif is_followed and not habits.trains and habits.lessons < MAX_LESSONS:
             habits.lessons += 1
             loop.before_body = variables.mark()
+        return item
+
+    def _shown(self, loop: Loop, item: Any) -> Any:
+        """Return a fetched item, after showing it to the verifier."""
+        if item is not END:
+            self._training.verifier.fetched(loop.cursor.name, loop.cursor.count, item)
         return item
 
     def _obstacle_of(self, loop: Loop) -> str:

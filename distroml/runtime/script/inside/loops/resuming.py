@@ -63,21 +63,20 @@ class Way:
         """Return the saved item of an outer loop, with the state in which the script began that round.
 
         Raises:
-            NotRepeatable: the loop has other items than in the lost process.
+            NotRepeatable: the loop does not come to the saved round, as when the script's own save has shortened it.
         """
         saved = self.goal
         if self._has_jumped:
-            item, differs = loop.cursor.fetch(), False
+            item, differs = loop.cursor.fetch(is_checked=loop.is_epochs), False
         else:
-            with _muted():
-                item, differs = loop.cursor.replay(saved.place)
+            item, differs = self._replay(loop, saved.place)
         if saved.top is not None:
             if saved.top.variables is not None:
                 objects.variables.go_back_to(saved.top.variables)
             Randomness({}).take_over(saved.top.generators)
         if loop.cursor.is_condition(saved.place):
             item = next(iter(loop.cursor.iterable), END)
-        if differs or item is END:
+        if item is END or (differs and loop.cursor.length != saved.place.length):
             raise NotRepeatable("its outer loop has other items than before")
         loop.top, loop.start = saved.top, saved.start
         self.entered.append(loop)
@@ -94,13 +93,22 @@ class Way:
         def pull_forward(variables: dict[str, Any]) -> None:
             if pairs and saved.start is not None:
                 objects.variables.go_back_to(saved.start, variables, but=saved.stepped)
-            with _muted():
-                for pulled, place in pairs:
-                    if pulled.cursor.replay(place)[1]:
-                        self._training.differs("the last batch before the snapshot")
+            for pulled, place in pairs:
+                self._replay(pulled, place)
 
-        with objects.loading(pull_forward):
+        with objects.loading(pull_forward), self._training.verifier.tolerating():
             return self._training.resume(0, self.position)
+
+    def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
+        """Call ``Cursor.replay``. Other items than in the lost process are only reported."""
+        cursor, verifier = loop.cursor, self._training.verifier
+        with _muted(), verifier.tolerating():
+            item, differs = cursor.replay(place)
+        if differs:
+            verifier.differs(f"item {place.count} of {cursor.name}{' is missing' * (item is END)}")
+        if item is not END and not loop.is_epochs:
+            verifier.fetched_again(cursor.name, cursor.count, item)
+        return item, differs
 
 
 def _counterparts(places: Sequence[Place], loops: Sequence[Loop]) -> list[tuple[Loop, Place]]:

@@ -95,6 +95,7 @@ def _begin(every: int | None, epochs: Epochs | None, objects: dict[str, Any]) ->
     if training is not None:
         if epochs is not None:
             epochs.track()
+            training.verifier.watch_loaders()
         script_objects = ScriptObjects(objects, epochs)
         training.protect(script_objects.modules, script_objects.optimizers, script_objects)
     return training

@@ -135,6 +135,7 @@ class FromMemory:
                 self._is_active = False
                 return None
             self._peers = training.connect("decisions")
+            training.verifier.watch_loaders()
             training.recover()
             if training.label is not None:
                 self._snapshot_top, position = training.position()

@@ -40,7 +40,7 @@ class Pace:
         self.due_step = self._last_step = 0
         self._last_s = time.monotonic()
         self.charged_s = 0.0
-        """How long the last snapshot has held up the script after it was taken, and the next one before."""
+        """How long the script has since waited for the background thread, or computed digests for verification."""
         self.blocking_s = 0.0
         """How long taking the last snapshot has held up the script."""
         self.retry_steps = 0

@@ -53,6 +53,14 @@ class Label(NamedTuple):
     piece_count: int
 
 
+class Attempt(NamedTuple):
+    """The part of a snapshot's ``Label`` that is known before its pieces are."""
+
+    generation: int
+    serial: int
+    step: int
+
+
 class Piece(NamedTuple):
     """The blobs that one rank stores for the same users. A node has a piece if its arenas together hold the blobs."""
 

@@ -26,7 +26,15 @@ from distroml.runtime.script.inside.memory import keepers, placement, plans
 from distroml.runtime.script.inside.memory.arena import Arena
 from distroml.runtime.script.inside.memory.network.peers import Network, Peers
 from distroml.runtime.script.inside.memory.placement import Transfers
-from distroml.runtime.script.inside.memory.plans import Digest, Holding, Label, Offer, Pairing, Seat
+from distroml.runtime.script.inside.memory.plans import (
+    Attempt,
+    Digest,
+    Holding,
+    Label,
+    Offer,
+    Pairing,
+    Seat,
+)
 from distroml.runtime.script.inside.memory.staging.copies import Copies
 from distroml.runtime.script.inside.memory.staging.digests import ROW_BYTES
 from distroml.runtime.script.inside.memory.staging.streams import has_streams
@@ -94,6 +102,8 @@ class Snapshots:
         self._label: Label | None = None
         """The newest snapshot that is complete."""
         self._serial = 0
+        self.attempted: Attempt | None = None
+        """The snapshot that ``take`` has last begun."""
         self.sending_s = 0.0
         """How long the background thread took for the last snapshot."""
         self.follows_failure = False
@@ -107,6 +117,11 @@ class Snapshots:
         """The slots that this rank has had to copy since the layout's second snapshot. The first copies frozen ones too."""
         self._arena, self._beside = self._open_arenas()
         self.copies = Copies(self._arena)
+
+    @property
+    def complete(self) -> Attempt | None:
+        """The newest snapshot that is complete."""
+        return None if (label := self._label) is None else Attempt(*label[:3])
 
     @property
     def is_busy(self) -> bool:
@@ -186,6 +201,7 @@ class Snapshots:
         if draft is None or is_refused:
             return False
         self._serial += 1
+        self.attempted = Attempt(self._seat.generation, self._serial, draft.step)
         if layout != self._layout:
             self._usual = None
             self.copies.forget()

@@ -21,6 +21,8 @@ from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environ
 from distroml.runtime.script.inside.memory.plans import Label, Seat
 from distroml.runtime.script.inside.memory.snapshots import Snapshots, TooLittleMemory
 from distroml.runtime.script.inside.memory.state.tensors import State, position_in
+from distroml.runtime.script.inside.memory.verification.records import Records
+from distroml.runtime.script.inside.memory.verification.verifier import Verifier
 from distroml.runtime.script.inside.shared import timeouts
 from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -110,16 +112,13 @@ class Training:
         """How long a restart would read data again to reach the last snapshot, as the loop estimates it."""
         self._peers = self.connect("script")
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
+        records = Records(directory, seat, self._snapshots.network)
+        self.verifier = Verifier(records, self._peers, self.say)
 
     @property
     def follows_failure(self) -> bool:
         """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
         return self._snapshots.follows_failure
-
-    @property
-    def is_nearly_due(self) -> bool:
-        """Whether a snapshot may follow the present step."""
-        return self._step + 1 >= self._pace.due_step
 
     def agree(self, value: T, reduce: Callable[[list[T]], T]) -> T:
         """Return what ``reduce`` makes of the values of all ranks."""
@@ -148,6 +147,7 @@ class Training:
             if not timeouts.are_applied():
                 raise
             self._has_given_up = True
+            self.verifier.end()
             self._snapshots.network.links.abort(str(error))
             if timeouts.is_timeout(str(error)):
                 report(
@@ -185,16 +185,13 @@ class Training:
         if self.label is None and had_any:
             self._go_without(reason)
         self.write_notes()
+        self.verifier.recover(self._snapshots.complete)
 
     def drop(self, reason: str) -> None:
         """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop"."""
         assert self.label is not None
         step, self.label = self.label.step, None
         self._go_without(f"the snapshot of step {step} {reason}")
-
-    def differs(self, what: str) -> None:
-        """Report that a resume has produced something else than the lost process."""
-        say(f"distroml: on rank {self.seat.rank}, {what} differs from what the lost process had")
 
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
@@ -209,6 +206,7 @@ class Training:
         if label is not None:
             self._restore()
             self.say(f"the state of step {label.step} comes from memory")
+        self.verifier.begin_steps(is_resumed=label is not None)
         log.count_steps(lambda: self._step)
         log.loop_resumes(self._step)
         if label is not None:
@@ -219,6 +217,7 @@ class Training:
             optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
         ]
         self._pace.start_at(self._step)
+        self.verifier.is_nearly_due = True
         self._snapshots.network.is_dispensable = True
         return self._step
 
@@ -227,11 +226,17 @@ class Training:
 
         ``position`` may be a function, which is called only for a snapshot.
         """
+        stride = max(1, completed - self._step)  # a framework may count several updates as steps
         self.count(completed)
-        if not self._has_given_up and (is_due or completed >= self._pace.due_step):
+        if self._has_given_up:
+            return
+        self.verifier.end_step(completed, self._state)
+        if is_due or completed >= self._pace.due_step:
             with self.unless_late():
                 if is_due or self._pace.is_strict or self._is_idle():
                     self._snapshot(position)
+        self.verifier.weigh(self._state)
+        self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
 
     def between_steps(self, position: object) -> None:
         """Take a snapshot after an evaluation or a save, if that has taken long enough to be worth one."""
@@ -262,6 +267,7 @@ class Training:
     def end(self) -> None:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
         self._remove_hooks()
+        self.verifier.end()
         log.count_steps(None)
         log.loop_ended()
         self._snapshots.copies.join()
@@ -270,6 +276,7 @@ class Training:
     def give_up(self, why: str) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
         self._has_given_up = True
+        self.verifier.end()
         self.notes.attempts = MAX_ATTEMPTS  # other ranks may still hold a whole snapshot
         self.write_notes()
         self._await_mirror()
@@ -322,10 +329,15 @@ class Training:
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
         sending_s, began_s = snapshots.sending_s, time.monotonic()
         is_taken = self._take(position)
+        if is_taken and (taken := snapshots.attempted):
+            self.verifier.snapshot_taken(taken, oldest=snapshots.complete or taken)
         pace.blocking_s = time.monotonic() - began_s
         self._note_outdated(is_outdated=not is_taken)
         is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
-        stalled_s = snapshots.copies.stalled_s
+        self.verifier.confer()
+        host_s, device_s = self.verifier.take_costs()
+        pace.charged_s += host_s
+        stalled_s = snapshots.copies.stalled_s + device_s
         if every := pace.proposal(self._step, ended_s, stalled_s, sending_s, is_warm=is_warm):
             pace.adopt(self._peers.agree(every, max))
         if is_taken:
@@ -339,7 +351,7 @@ class Training:
         draft, problem = None, ""
         try:
             captured = self._state.capture(position() if callable(position) else position)
-            draft = self._snapshots.draft(self._step, captured)
+            draft = self._snapshots.draft(self._step, self.verifier.sharing(captured))
         except Exception as error:  # the script's own state_dict may raise anything
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"
         try:

@@ -25,7 +25,7 @@ class PinnedMemory:
     """A reusable pinned buffer for device-to-host copies. Each ``copy`` overwrites the previous result.
 
     Args:
-        slower: the operations to name in the warning if memory cannot be pinned.
+        slower: the operations to name in the warning if memory cannot be pinned, or an empty string for no warning.
     """
 
     def __init__(self, slower: str) -> None:
@@ -72,10 +72,11 @@ class PinnedMemory:
                 return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
             except RuntimeError as error:
                 self._pins = False
-                say(
-                    f"distroml: {self._slower} are slower, since {size_bytes} bytes of host memory cannot be pinned for the copy "
-                    f"of the state: {error}"
-                )
+                if self._slower:
+                    say(
+                        f"distroml: {self._slower} are slower, since {size_bytes} bytes of host memory cannot be pinned for the "
+                        f"copy of the state: {error}"
+                    )
         return torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
 
 

@@ -34,10 +34,11 @@ class Place(NamedTuple):
     leader: int | None
     """The number with which the first item began, as with ``enumerate``."""
     checksum: int | None
-    """The checksum of the last item, if it was taken."""
+    """The checksum of the last item, if that stands for a round of an outer loop."""
     draws: dict[int, Values]
     sources: list[SavedSource]
     fetching_s: float
+    length: int | None
 
 
 class Cursor:
@@ -61,6 +62,16 @@ class Cursor:
         self._replayed: Iterator[SavedSource] = iter(())
 
     @property
+    def name(self) -> str:
+        """What messages call it, which is the same in a restarted script."""
+        return f"the iterable of line {self.line}"
+
+    @property
+    def length(self) -> int | None:
+        """The length of its iterable, if that is a plain sequence."""
+        return len(self.iterable) if isinstance(self.iterable, list | tuple) else None
+
+    @property
     def trackers(self) -> list[Batches]:
         """The trackers of the loaders that it reads."""
         return [source.tracker for source in self._sources.values()]
@@ -82,7 +93,7 @@ class Cursor:
         """Return the iterators that reaching the position moves, by id."""
         return wrappers.parts_of(self.iterable, self._iterator)
 
-    def fetch(self, *, is_checked: bool = True) -> Any:
+    def fetch(self, *, is_checked: bool = False) -> Any:
         """Return the next item, or ``END``. Take its checksum if it ``is_checked``."""
         began_s = time.monotonic()
         if self._iterator is None:
@@ -117,6 +128,7 @@ class Cursor:
             draws,
             [source.saved(skips=skips) for source in self._sources.values()],
             self._fetching_s,
+            self.length,
         )
 
     def look_ahead(self, place: Place, count: int) -> Alignment | None:
@@ -139,7 +151,7 @@ class Cursor:
         """Pull the iterable forward to ``place``. This changes the states of the random generators.
 
         Returns:
-            The last item, and whether it differs from what the lost process had.
+            The last item, and whether it has ended too early or has another checksum than in the lost process.
 
         Raises:
             NotRepeatable: the loop does not begin where it began in the lost process.

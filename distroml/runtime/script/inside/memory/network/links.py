@@ -26,6 +26,7 @@ MAX_BUFFERS: Final = 1024
 """The most buffers that Linux takes in one call."""
 _HELLO: Final = struct.Struct("!16s16sI")
 """The listener's token, the channel, and the caller's rank."""
+_SIZE: Final = struct.Struct("!I")
 
 
 class Card(NamedTuple):
@@ -40,7 +41,7 @@ class Card(NamedTuple):
 class Links:
     """One rank's connections, one for each channel and peer. The higher rank calls the lower one.
 
-    All calls raise ``CollectiveBroken`` once a connection has failed.
+    All calls except ``post`` and ``posted`` raise ``CollectiveBroken`` once a connection has failed.
 
     Args:
         hosts: the addresses to listen on, in the order of preference. Only the last one has to work.
@@ -73,6 +74,22 @@ class Links:
         """Fill ``buffers`` with the next bytes from ``peer``."""
         with self._breaking(peer):
             _fill(self._connection(channel, peer), buffers)
+
+    def post(self, channel: str, peer: int, messages: Iterable[bytes]) -> None:
+        """Send dispensable messages until the connection fails. That breaks no other, since ``peer`` may have finished."""
+        with contextlib.suppress(OSError, CollectiveBroken):
+            for message in messages:
+                data = _SIZE.pack(len(message)) + message
+                self._connection(channel, peer).sendall(data, socket.MSG_NOSIGNAL)
+
+    def posted(self, channel: str, peer: int) -> Iterator[bytearray]:
+        """Yield the messages that ``peer`` passes to ``post``, until the connection fails."""
+        with contextlib.suppress(OSError, CollectiveBroken):
+            connection = self._connection(channel, peer)
+            while True:
+                _fill(connection, [size := bytearray(_SIZE.size)])
+                _fill(connection, [message := bytearray(*_SIZE.unpack(size))])
+                yield message
 
     def check(self) -> None:
         if self._broken is not None:

@@ -10,12 +10,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.memory.arena import Arena
 from distroml.runtime.script.inside.memory.plans import Digest
 from distroml.runtime.script.inside.memory.staging.digests import Digests
@@ -23,8 +22,10 @@ from distroml.runtime.script.inside.memory.staging.pinning import Pinning
 from distroml.runtime.script.inside.memory.staging.streams import (
     Events,
     SideStreams,
+    before_captures,
     has_streams,
     have_passed,
+    is_capturing,
     queue_behind,
 )
 from distroml.runtime.script.inside.memory.staging.trial import Trial
@@ -53,8 +54,7 @@ class Copies:
         self._is_awaited = True
         self._stalls: list[tuple[Events, Events]] = []
         self._polling = threading.Lock()
-        for graph in _graph_classes():
-            wrap(graph, "capture_begin", self._before_capture)
+        before_captures(self._finish)
 
     @property
     def uses_devices(self) -> bool:
@@ -146,7 +146,7 @@ class Copies:
 
     def before_update(self) -> None:
         """Make the script's streams wait for the late copies, and go on with a trial."""
-        if any(map(_is_capturing, self._streams.by_device)):
+        if any(map(is_capturing, self._streams.by_device)):
             self._late, self._trial = set(), None  # the graph's replays will call no hook
             return
         self.join()
@@ -173,24 +173,3 @@ class Copies:
             for event in self._done.values():
                 event.synchronize()
             self._done, self._is_awaited = {}, True
-
-    def _before_capture(
-        self, capture: Callable[..., None], /, *arguments: Any, **named: Any
-    ) -> None:
-        self._finish()  # a query of an event, by any thread, would invalidate the capture
-        capture(*arguments, **named)
-
-
-def _graph_classes() -> list[type]:
-    """Return ``CUDAGraph`` or its counterpart for another accelerator, and the one for all that newer releases have."""
-    if (device := torch.accelerator.current_accelerator()) is None:
-        return []
-    names = (
-        (torch.get_device_module(device), f"{device.type.upper()}Graph"),
-        (torch.accelerator, "Graph"),
-    )
-    return [getattr(module, name) for module, name in names if hasattr(module, name)]
-
-
-def _is_capturing(device: torch.device) -> bool:
-    return getattr(torch.get_device_module(device), "is_current_stream_capturing", bool)()

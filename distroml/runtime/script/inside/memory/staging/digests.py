@@ -26,10 +26,14 @@ ROW_BYTES: Final = WORD_BYTES * ROW_WORDS
 
 
 class Digests:
-    """The digests of some tensors. Each ``start`` overwrites the previous ones."""
+    """The digests of some tensors. Each ``start`` overwrites the previous ones.
 
-    def __init__(self, streams: SideStreams) -> None:
-        self._streams, self._pinned = streams, PinnedMemory("memory snapshots")
+    Args:
+        is_quiet: whether to leave it to others to warn if memory cannot be pinned.
+    """
+
+    def __init__(self, streams: SideStreams, *, is_quiet: bool = False) -> None:
+        self._streams, self._pinned = streams, PinnedMemory("" if is_quiet else "memory snapshots")
         self._sizes: list[int] = []
         self._summaries: list[memoryview] = []
         self._arrived: Events = {}

@@ -6,11 +6,14 @@ device after each call, which opens a context on GPU 0 in a script that has neve
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor
+
+from distroml.runtime.script.inside.injected.imports import wrap
 
 Events = dict[torch.device, torch.Event]
 
@@ -75,6 +78,33 @@ def queue_behind(events: Events) -> None:
 
 def have_passed(events: Events) -> bool:
     return all(event.query() for event in events.values())
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Return whether the device's current stream is being captured into a graph."""
+    return getattr(torch.get_device_module(device), "is_current_stream_capturing", bool)()
+
+
+def before_captures(finish: Callable[[], None]) -> None:
+    """Call ``finish`` before each capture of a graph, which a query of an event by any thread would invalidate."""
+
+    def begin(capture: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+        finish()
+        capture(*arguments, **named)
+
+    for graph in _graph_classes():
+        wrap(graph, "capture_begin", begin)
+
+
+def _graph_classes() -> list[type]:
+    """Return ``CUDAGraph`` or its counterpart for another accelerator, and the one for all that newer releases have."""
+    if (device := torch.accelerator.current_accelerator()) is None:
+        return []
+    names = (
+        (torch.get_device_module(device), f"{device.type.upper()}Graph"),
+        (torch.accelerator, "Graph"),
+    )
+    return [getattr(module, name) for module, name in names if hasattr(module, name)]
 
 
 def _current_stream(device: torch.device) -> torch.Stream:

@@ -121,6 +121,11 @@ class State:
         ]
 
     @_on_own_device
+    def weights(self) -> dict[str, Tensor]:
+        """Return this rank's part of each parameter by name, as ``capture`` would list them."""
+        return {name: local_of(parameter) for name, parameter in self._read()[0].parameters.items()}
+
+    @_on_own_device
     def capture(self, position: object = None) -> Captured:
         """Return the current state and ``position``, without copying the tensors.
 

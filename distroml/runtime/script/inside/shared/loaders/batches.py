@@ -16,6 +16,7 @@ from typing import Any, Self
 from distroml.common.host.process_tree import stat_of
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.shared.loaders import witness
 from distroml.runtime.script.inside.shared.loaders.inputs import (
     KEPT_ITERATOR,
     Inputs,
@@ -86,6 +87,8 @@ class Batches(ABC):
     def __init__(self, loader: Any, name: str, iterate: Callable[[Any], Iterator[Any]]) -> None:
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.name, self._iterate = name, iterate
+        self.index = 0
+        """Which of several loaders with that name it is."""
         self.ahead = 0
         """The maximum number of batches that the framework has prefetched at a step boundary."""
         self._workers: int = vars(loader).get("num_workers") or 0
@@ -106,6 +109,14 @@ class Batches(ABC):
     def rereading_s(self) -> float:
         """An estimate of how long ``restore`` would load batches to reach the present position."""
         return self.progress.loading_s
+
+    @property
+    def _witness(self) -> witness.Witness | None:
+        return witness.current if self.name == "training" else None
+
+    @property
+    def _source(self) -> str:
+        return f"{self.name} loader {self.index + 1}" if self.index else f"the {self.name} loader"
 
     # --- while the script runs ---------------------------------------------------------------------------------
 
@@ -147,6 +158,8 @@ class Batches(ABC):
         finally:
             progress.loading_s += time.monotonic() - began_s
         progress.count += 1
+        if self._witness is not None:
+            self._witness.fetched(self._source, progress.count, batch)
         self._total += 1
         if self._total.bit_count() == 1:  # loading makes new objects, mostly with its first batches
             self._search(for_generators=True)
@@ -290,20 +303,22 @@ class Batches(ABC):
             )
         self._inputs.restart()
         iterator: Iterator[Any] = iter(())
-        last: deque[Any] = deque(maxlen=self.ahead)
+        last: deque[Any] = deque(maxlen=max(1, self.ahead))
         if progress.first <= progress.number:
             passes[progress.number].setdefault(FACTS, {}).update(self._facts())
             begun = [passes[number] for number in sorted(passes) if number <= progress.number]
             self._check_data_of_workers(begun[0])
             iterator = self._replay(begun, last)
+            if self._witness is not None and last and progress.count:
+                self._witness.fetched_again(self._source, progress.count, last[-1])
         self._inputs.assign(passes[progress.number + 1].get(BEGIN, {}) | saved["inputs"])
         self._inputs.search()
         self._inputs.take_earlier_values()  # the record has them already
         self._replayed, self._workers_s = {}, _longest_cpu_time_s(self._pids)
-        return iterator, list(last)
+        return iterator, list(last) if self.ahead else []
 
     def _check_data_of_workers(self, first: Moments) -> None:
-        """Raise ``NotRepeatable`` if new loader workers would start with different data than the lost ones.
+        """Call ``_differs`` if new loader workers would start with different data than the lost ones.
 
         Workers keep the data that they were started with, so the record must undo any later change.
         """
@@ -311,12 +326,22 @@ class Batches(ABC):
             self._inputs.assign(first[ITER])
             for path, digest in self._inputs.fingerprints().items():
                 if original.get(path, digest) != digest:
-                    raise NotRepeatable(
+                    self._differs(
                         f"'{spelled(path)}' has changed since the workers of its {self.name} loader got their copies of "
                         "it; change it between epochs, and without persistent_workers"
                     )
 
     # --- for subclasses ---
+
+    def _differs(self, what: str) -> None:
+        """Report that a replay has other data than the lost process, as "clause; advice".
+
+        Raises:
+            NotRepeatable: the caller is not ``witness.tolerating`` that.
+        """
+        if witness.tolerate is None:
+            raise NotRepeatable(what)
+        witness.tolerate(what)
 
     def _outlives_pass(self) -> bool:
         """Return whether the loader carries unrecorded state into its next pass, so that a replay needs both passes."""

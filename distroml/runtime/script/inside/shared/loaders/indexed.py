@@ -17,7 +17,6 @@ from distroml.runtime.script.inside.shared.loaders import checksums
 from distroml.runtime.script.inside.shared.loaders.batches import (
     MAX_REPLAY_S,
     Batches,
-    NotRepeatable,
     Risk,
 )
 from distroml.runtime.script.inside.shared.loaders.inputs import of_samplers
@@ -96,6 +95,11 @@ class IndexedBatches(Batches):
     def rereading_s(self) -> float:
         return self.progress.loading_s if self._loading.needs_all_batches else 0.0
 
+    @property
+    def _repeats_last_batch(self) -> bool:
+        """Whether a replay must give the batch that is being fetched again, and not only advance the sampler."""
+        return bool(self.ahead) or (self._witness is not None and self._witness.is_watching)
+
     def tasks(self, indices: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch of a pass, recording or restoring the sampler's RNG states and variables."""
         self.progress.checksum = 0
@@ -117,7 +121,7 @@ class IndexedBatches(Batches):
             if self._workers:
                 self._sent.append(batch)
             elif replay is None:
-                self._before = inputs if self.ahead else {}
+                self._before = inputs if self._repeats_last_batch else {}
             else:
                 self._inputs.assign(self._loading.recent[moment - replay.skip])
             yield Task(batch) if self._workers else batch
@@ -142,7 +146,7 @@ class IndexedBatches(Batches):
             loading.recent.append(generators)
         else:
             batch = next(iterator)
-            after = self._read() if self.ahead else {}
+            after = self._read() if self._repeats_last_batch else {}
             loading.recent.append(without_unused_generators(self._before, after))
         loading.count += 1
         # A replay loads at least one batch, since only that advances the sampler.
@@ -203,7 +207,7 @@ class IndexedBatches(Batches):
                 self._inputs.assign(moments[ITER])
                 self._start_idle_workers()
         if self.progress.checksum != expected:
-            raise self._other_order()
+            self._has_other_order()
         return iterator
 
     def _start_idle_workers(self) -> None:
@@ -225,15 +229,16 @@ class IndexedBatches(Batches):
             next(iterator)
         for _ in range(skip, facts["count"]):
             if (batch := next(iterator, _END)) is _END:
-                raise self._other_order()
+                self._has_other_order()
+                break
             if self._workers:
                 self._sent.popleft()
             last.append(batch.batch if self._workers else batch)
         self._replaying = None
         return iterator
 
-    def _other_order(self) -> NotRepeatable:
-        return NotRepeatable(
+    def _has_other_order(self) -> None:
+        self._differs(
             f"the sampler of its {self.name} loader gives a new process another order of samples; seed the generators that "
             "it makes"
         )

@@ -134,31 +134,42 @@ class StreamBatches(Batches):
             iterator_attributes = {
                 name: attributes[name] for name in KEPT_ITERATOR if name in attributes
             }
-            if (iterator := self._replay_from(self._checkpoint, passes[-1], last)) is not None:
+            iterator, checksum = self._replay_from(self._checkpoint, passes[-1], last)
+            if iterator is not None and checksum == self.progress.checksum:
                 return iterator
-            self._takes_checkpoints, self._checkpoints = False, []
-            attributes.update(iterator_attributes)
             if not self._can_replay_all:
-                raise NotRepeatable(
+                problem = (
                     f"its {self.name} loader gives other batches after load_state_dict, and is too long to be read again; "
                     "put its buffers and random generators into its state_dict"
                 )
+                if iterator is None:
+                    raise NotRepeatable(problem)
+                self._differs(problem)
+                self._go_on_from(checksum)
+                return iterator
+            self._takes_checkpoints, self._checkpoints, iterator = False, [], None
+            attributes.update(iterator_attributes)
         checksum = 0
         for moments in passes:
             self._inputs.assign(moments[ITER])
             started = self._start()
             checksum = self._read_again(started, moments, 0, checksum, last)
         if checksum != self.progress.checksum:
-            raise NotRepeatable(
+            self._differs(
                 f"its {self.name} loader gives a new process other batches than it gave the lost one; seed the generators "
                 "that the stream makes, and leave its files unchanged during the run"
             )
+            self._go_on_from(checksum)
         return started
+
+    def _go_on_from(self, checksum: int) -> None:
+        """Make the batches that this process has read the ones that the next replay is compared with."""
+        self.progress.checksum = max(0, checksum)
 
     def _replay_from(
         self, checkpoint: Checkpoint, moments: Moments, last: deque[Any]
-    ) -> Iterator[Any] | None:
-        """Replay from ``checkpoint`` and return the iterator, or None if the batches differ from the original."""
+    ) -> tuple[Iterator[Any] | None, int]:
+        """Replay from ``checkpoint``, and return the iterator and the checksum, or no iterator if loading fails."""
         self._inputs.assign(moments[ITER])
         # Many datasets retain the loaded state, and would start there again in the next epoch.
         with suppress(Exception), self._inputs.constants_preserved():
@@ -167,9 +178,8 @@ class StreamBatches(Batches):
             )
             iterator = self._start()
             start, checksum = checkpoint.batches, checkpoint.checksum
-            if self._read_again(iterator, moments, start, checksum, last) == self.progress.checksum:
-                return iterator
-        return None
+            return iterator, self._read_again(iterator, moments, start, checksum, last)
+        return None, -1
 
     def _read_again(
         self, iterator: Iterator[Any], moments: Moments, start: int, checksum: int, last: deque[Any]

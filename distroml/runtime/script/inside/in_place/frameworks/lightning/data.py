@@ -76,6 +76,8 @@ class Data:
             # Lightning fetches ahead only to find the end of a stream.
             ahead = fetcher.prefetch_batches if None in map(length_of, loaders) else 0
             self._batches = [track(loader, "training", ahead) for loader in loaders]
+            for index, batches in enumerate(self._batches):
+                batches.index = index
         for batches in self._batches:
             if steps.resume_point() is None:
                 batches.begin()

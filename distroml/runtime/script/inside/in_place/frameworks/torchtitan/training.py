@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -14,6 +14,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     install_hooks,
 )
 from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.shared.loaders import witness
 from distroml.runtime.script.inside.shared.probing import Need
 from distroml.runtime.script.inside.shared.variables.carried import Variables
 
@@ -49,6 +50,8 @@ class _Training:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._top: int | None = None
+        self._taken = 0
+        """The number of batches of the present step."""
 
     def train(self, train: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
         if steps.is_active():
@@ -75,6 +78,16 @@ class _Training:
         self._state = steps.State(trainer.model_parts, [*trainer.optimizers], own=own)
         wrap(trainer.checkpointer, "load", self._load)
         wrap(trainer, "should_continue_training", self._should_continue)
+        wrap(trainer, "batch_generator", self._batches)
+
+    def _batches(
+        self, generate: Callable[..., Iterator[Any]], /, *arguments: Any, **named: Any
+    ) -> Iterator[Any]:
+        for batch in generate(*arguments, **named):
+            self._taken += 1
+            if witness.current is not None:
+                witness.current.fetched("the step", self._taken, batch)
+            yield batch
 
     def _load(self, load: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
         if (point := steps.steer()) is None:
@@ -89,7 +102,7 @@ class _Training:
         return should_continue()
 
     def _pass_top(self, step: int) -> None:
-        self._top = step
+        self._top, self._taken = step, 0
         steps.top_of_step(step, self._state)
 
     def _resume_loader(self, state: dict[str, Any]) -> None:
