@@ -242,6 +242,15 @@ MODULE_HOOKS: Final = (
     _attribute(Part.IN_PLACE, "Module._backward_pre_hooks", nn.Module),
     _attribute(Part.IN_PLACE, "Module._backward_hooks", nn.Module),
 )
+GLOBAL_HOOKS: Final[dict[str, Any]] = {
+    name: _optional(f"torch.{module}:_global_{name}_hooks")
+    for module, names in (
+        ("nn.modules.module", ("forward_pre", "forward", "backward_pre", "backward")),
+        ("optim.optimizer", ("optimizer_pre", "optimizer_post")),
+    )
+    for name in names
+}
+"""The tables of the hooks that apply to all layers or to all optimizers."""
 BATCHES_YIELDED: Final = _attribute(
     Part.IN_PLACE,
     "DataLoaderIter._num_yielded",

@@ -174,6 +174,8 @@ class Nest:
             self._habits[site.lines] = self._first_habits(loop, site)
         arrivals = outer[-1].arrivals if outer else self._arrivals
         updates = self.updates.count - (outer[-1].round_began_after if outer else 0)
+        if outer and outer[-1].is_epochs and not updates and not arrivals.get(site.lines):
+            self._objects.hooks.end_top()
         first = arrivals.setdefault(site.lines, Arrival(site, updates))
         loop.obstacle = why_not_reached(site, first, is_nested=bool(outer))
         return True
@@ -249,6 +251,8 @@ class Nest:
                 report("it has made no optimizer step; use distroml.steps, which counts by itself")
             return
         habits.trains = True
+        if loop.is_epochs:
+            self._objects.hooks.end_epoch()
         is_step, self._counted = self.updates.count > self._counted, self.updates.count
         self._step += is_step
         loops = [*loop.outer, loop]
@@ -278,6 +282,7 @@ class Nest:
         if loop.is_epochs:
             mark = variables.mark() if is_followed and cursor.count > 1 else None
             loop.top = Top(mark, Randomness({}).state_dict())
+            self._objects.hooks.begin_epoch()
         elif is_followed and not habits.trains and habits.lessons < MAX_LESSONS:
             habits.lessons += 1
             loop.before_body = variables.mark()
@@ -366,6 +371,7 @@ class Nest:
             except NotRepeatable as error:
                 self._raise(str(error))
             loop.round_began_after, loop.is_resumed = self.updates.count, True
+            self._objects.hooks.begin_epoch()
             return (item,)
         self._step = way.arrive(loop, self._others([*way.entered, loop]), self._objects)
         self._way, self._counted, self._has_trained = None, self.updates.count, True

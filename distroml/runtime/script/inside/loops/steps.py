@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator
-from typing import Any, SupportsIndex, TypeVar, overload
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple, SupportsIndex, TypeVar, overload
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.loops import starting
+from distroml.runtime.script.inside.loops import sites, starting
+from distroml.runtime.script.inside.loops.data import first
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.memory.state.batches import Epochs
+from distroml.runtime.script.inside.loops.rounds import Entry, signs_of, why_another
+from distroml.runtime.script.inside.loops.sites import Site
+from distroml.runtime.script.inside.memory.state import discovery
+from distroml.runtime.script.inside.memory.state.batches import Epochs, length_of
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
 from distroml.runtime.script.inside.memory.training import Training, begin
 from distroml.runtime.script.inside.shared.counting import iterators_that_wait
 from distroml.runtime.script.inside.shared.loaders.tracking import why_not_trackable
+from distroml.runtime.script.inside.shared.variables.frames import (
+    Callers,
+    is_in_loop,
+    script_frames,
+)
 
 T = TypeVar("T")
 
@@ -40,6 +55,7 @@ def steps(
         every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 3% of the
             time.
         batches: a data loader. Each item is then ``(step, batch)``, and the loader is iterated again after each epoch.
+            The batches begin where an unbroken run would be at ``start``, in the epoch that the script has set, if any.
         objects: models, optimizers, and any other objects with ``state_dict`` and ``load_state_dict``.
 
     Raises:
@@ -51,24 +67,124 @@ def steps(
         raise DistroMLError(
             f"distroml.steps needs a loader as batches=, which can be iterated once in each epoch, not a {type(batches).__name__}."
         )
-    return _run(numbers, every, None if batches is None else Epochs(batches), objects)
+    # Only now is the script outside of the ``for`` statement over these steps.
+    is_nested = any(is_in_loop(frame.f_code, frame.f_lasti) for frame in script_frames())
+    call = _Call(numbers, every, objects, sites.locate(), is_nested)
+    return _run(call, None if batches is None else Epochs(batches))
 
 
-def _run(
-    numbers: range, every: int | None, epochs: Epochs | None, objects: dict[str, Any]
-) -> Iterator[Any]:
-    training = _begin(every, epochs, objects)
+class _Call(NamedTuple):
+    numbers: range
+    every: int | None
+    objects: dict[str, Any]
+    site: Site
+    is_nested: bool
+
+
+def _run(call: _Call, epochs: Epochs | None) -> Iterator[Any]:
+    numbers, about_data = call.numbers, ""
+    if epochs is not None:
+        epochs, about_data = _place_data(call, epochs)
+    training, entry = _begin(call, epochs)
+    next_step = min(numbers.start, numbers.stop)
     try:
-        if training:
-            training.recover(numbers.start, numbers.stop)
-            numbers = range(training.resume(numbers.start), numbers.stop)
+        if training and entry:
+            _select_snapshot(training, entry)
+            if about_data and training.label is None:
+                training.say(about_data)
+            numbers = range(training.resume(numbers.start, entry), numbers.stop)
+            next_step = min(numbers.start, numbers.stop)
         for step in numbers:
+            next_step = step + 1
             yield step if epochs is None else (step, epochs.take())
             if training:
-                training.after(step + 1, is_due=step + 1 == numbers.stop)
+                training.rereading_s = epochs.rereading_s if epochs else 0.0
+                training.after(step + 1, entry, is_due=step + 1 == numbers.stop)
     finally:
         if training:
             training.end()
+        if epochs is not None:
+            _earlier[:] = [_Earlier(epochs, next_step, call.objects)]
+
+
+class _Earlier:
+    """The last loop with ``batches=``, which the next one may continue. It keeps none of the script's objects alive."""
+
+    def __init__(self, epochs: Epochs, next_step: int, objects: dict[str, Any]) -> None:
+        self.next_step, loader = next_step, epochs.loader
+        self.epochs = [epochs]
+        """Its batches, as long as the script has the loader."""
+        self.loader = _weakly(loader, lambda _: self.epochs.clear())
+        self._data = _weakly(getattr(loader, "dataset", None)), length_of(loader)
+        self._trained = [
+            _weakly(v) for v in objects.values() if isinstance(v, nn.Module | Optimizer)
+        ]
+        epochs.pause()
+
+    def had_other_data(self, loader: Any, objects: dict[str, Any]) -> bool:
+        """Return whether it has trained some of these objects, but on other data."""
+        dataset, length = self._data
+        is_same = self.loader() is loader or (
+            dataset() is getattr(loader, "dataset", loader) and length == length_of(loader)
+        )
+        known = {id(part) for reference in self._trained if (part := reference()) is not None}
+        return not is_same and any(id(value) in known for value in objects.values())
+
+
+_earlier: list[_Earlier] = []
+
+
+def _weakly(value: Any, on_end: Callable[[Any], None] | None = None) -> Callable[[], Any]:
+    try:
+        return weakref.ref(value, on_end)
+    except TypeError:  # a list, for example
+        return lambda: value
+
+
+def _place_data(call: _Call, epochs: Epochs) -> tuple[Epochs, str]:
+    """Return the batches from the loop's first step on, and a sentence about where they begin."""
+    numbers, loader = call.numbers, epochs.loader
+    earlier = _earlier.pop() if _earlier else None
+    paused = earlier.epochs.pop() if earlier and earlier.epochs else None
+    if not numbers or not numbers.start:
+        return epochs, ""
+    done = first.count_before(numbers, length_of(loader), _updates(call.objects))
+    if earlier and earlier.next_step <= numbers.start:
+        is_next = earlier.next_step == numbers.start and earlier.loader() is loader
+        if is_next and paused and paused.has_begun:
+            paused.go_on(loader)
+            return paused, ""
+        if earlier.had_other_data(loader, call.objects):
+            done = numbers.start - earlier.next_step
+    scripts_epoch = epochs.numbers.scripts
+    epochs.start, text = first.start_of(
+        loader, numbers, done, scripts_epoch, is_in_loop=call.is_nested
+    )
+    return epochs, text
+
+
+def _updates(objects: dict[str, Any]) -> set[int]:
+    """Return the numbers of steps that the script's optimizers and schedulers have counted."""
+    counts = set()
+    for value in (*objects.values(), *discovery.find(objects, Callers().roots()).values()):
+        with suppress(Exception):  # an optimizer's state may be anything
+            if isinstance(value, Optimizer):
+                counts.add(
+                    max(int(slots["step"]) for slots in value.state.values() if "step" in slots)
+                )
+            elif isinstance(value, LRScheduler):
+                counts.add(value.last_epoch)
+    return counts
+
+
+def _select_snapshot(training: Training, entry: Entry) -> None:
+    training.recover(entry.numbers.start, entry.numbers.stop)
+    if training.label is not None:
+        saved, reason = training.position(), "is from another loop"
+        if isinstance(saved, Entry):
+            reason = why_another(saved, entry, training.label.step)
+        if reason := training.agree(reason, max):
+            training.drop(reason)
 
 
 def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
@@ -87,18 +203,19 @@ def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
     )
 
 
-def _begin(every: int | None, epochs: Epochs | None, objects: dict[str, Any]) -> Training | None:
-    """Set up memory snapshots, or report why that is impossible and return None. All ranks decide the same."""
+def _begin(call: _Call, epochs: Epochs | None) -> tuple[Training, Entry] | tuple[None, None]:
+    """Set up memory snapshots, or report why that is impossible. All ranks decide the same."""
     if not starting.announce(Options("steps")):
-        return None
-    training = begin(every, _why_not_protected(epochs))
-    if training is not None:
-        if epochs is not None:
-            epochs.track()
-            training.verifier.watch_loaders()
-        script_objects = ScriptObjects(objects, epochs)
-        training.protect(script_objects.modules, script_objects.optimizers, script_objects)
-    return training
+        return None, None
+    if (training := begin(call.every, _why_not_protected(epochs))) is None:
+        return None, None
+    if epochs is not None:
+        epochs.track()
+        training.verifier.watch_loaders()
+    objects = ScriptObjects(call.objects, epochs)
+    training.protect(objects.modules, objects.optimizers, objects)
+    signs = signs_of(objects.modules, _updates(call.objects)) if call.is_nested else None
+    return training, Entry(call.numbers, call.site.lines, call.site.values, signs)
 
 
 def _why_not_protected(epochs: Epochs | None) -> str:

@@ -37,6 +37,10 @@ COLD_SNAPSHOTS: Final = 2
 """The number of initial snapshots that are not timed, since page faults make them several times slower."""
 T = TypeVar("T")
 _SOURCE: Final = "snapshots"
+_SECOND_LOOP: Final = (
+    "it has begun a second loop of training; use one loop for all steps, or instead of distroml.steps, wrap the loops "
+    "over epochs and batches in distroml.epochs and distroml.batches"
+)
 _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
 
@@ -86,7 +90,7 @@ def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
         return (
             "its worker keeps no snapshots for this version of torch or DistroML; upgrade the nodes"
         )
-    return "" if is_first else "it has begun a second loop of training; use one loop for all steps"
+    return "" if is_first else _SECOND_LOOP
 
 
 class Training:

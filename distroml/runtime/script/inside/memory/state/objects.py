@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.memory.state import batches, discovery, shards
 from distroml.runtime.script.inside.memory.state.batches import Epochs
+from distroml.runtime.script.inside.memory.state.hooks import Hooks
 from distroml.runtime.script.inside.memory.state.tensors import outermost
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
@@ -55,6 +56,7 @@ class ScriptObjects:
         self._readers = None if isinstance(readers, Epochs) else readers
         self._callers = Callers(may_end=True)
         self._found = discovery.find(self._objects, self._callers.roots())
+        self.hooks = Hooks()
         self._sort()
         self._loaders = PersistentLoaders()
         own = discovery.find({"": self._epochs.loader}, {}).values() if self._epochs else ()
@@ -107,6 +109,7 @@ class ScriptObjects:
             self._pull_forward = None
 
     def state_dict(self) -> dict[str, Any]:
+        self.hooks.report()
         self.variables.scan(is_thorough=True)
         return {
             "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
@@ -139,6 +142,7 @@ class ScriptObjects:
     def _sort(self) -> None:
         self.modules = _of_type(self._found, nn.Module)
         self.optimizers = _of_type(self._found, Optimizer)
+        self.hooks.watch(self.modules, self.optimizers)
         self._engines = shards.engines_among([*self.modules.values()])
         self._stateful = {
             name: value

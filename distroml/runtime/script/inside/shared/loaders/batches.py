@@ -120,6 +120,10 @@ class Batches(ABC):
 
     # --- while the script runs ---------------------------------------------------------------------------------
 
+    def keep_passes(self) -> None:
+        """Have a replay repeat the earlier passes too, because the loader wraps one with persistent workers."""
+        self._is_persistent = True
+
     def begin(self) -> None:
         """Announce that the next ``iter(loader)`` begins an epoch."""
         self._end_pass()

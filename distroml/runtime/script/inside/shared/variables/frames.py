@@ -141,6 +141,19 @@ def dead_names(code: CodeType, offset: int, may_end: bool = False) -> frozenset[
     return frozenset(name for name in assigned - shared if not is_read(name))
 
 
+@functools.cache
+def is_in_loop(code: CodeType, offset: int) -> bool:
+    """Return whether the instruction at ``offset`` may run again. A jump backwards alone does not show that."""
+    following = _successors(code, list(dis.get_instructions(code)))
+    start = max(at for at in following if at <= offset)
+    waiting, seen = [start], set[int]()
+    while waiting:
+        new = following[waiting.pop()] - seen
+        waiting += new
+        seen |= new
+    return start in seen
+
+
 def _successors(code: CodeType, instructions: list[dis.Instruction]) -> dict[int, set[int]]:
     handlers = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
     following: dict[int, set[int]] = {}
