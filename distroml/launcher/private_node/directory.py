@@ -15,6 +15,7 @@ from distroml.common.files import try_lock
 from distroml.common.host.marked_processes import kill_marked
 from distroml.common.host.reserve import FULL
 from distroml.runtime.script.inside.injected.line import LAUNCHER
+from distroml.runtime.script.inside.injected.workdir.undo import segments
 
 PREFIX: Final = "distroml-launcher-"
 MAX_PARENT_BYTES: Final = 40
@@ -126,6 +127,8 @@ def remove(directory: Path) -> None:
             link, directory = directory, directory.readlink()
             link.unlink()
     if directory.name.startswith(PREFIX):
+        for run in directory.glob("node/runs/*"):  # its undo log is in the user's folders
+            segments.Run(str(run)).discard()
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -49,7 +49,13 @@ NOT_OF_TORCH = {
     "runtime/script/inside/in_place/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
-    "runtime/script/inside/shared/logs/buffers.py": {"_buffer", "_queue", "_target"},
+    "runtime/script/inside/shared/logs/buffers.py": {
+        "_buffer",
+        "_queue",
+        "_record_writer",
+        "_target",
+        "_writer",
+    },
     "runtime/script/worker/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
     "runtime/training/communication/communicator.py": {

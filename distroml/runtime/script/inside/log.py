@@ -16,6 +16,7 @@ from distroml.runtime.training.communication.metrics import as_metrics
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.rank import Rank
+    from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 
 LAST_STEP = 2**53
 
@@ -137,6 +138,11 @@ def begins_loop() -> bool:
     if (rank := _rank()) is not None:
         rank.begins_loop()
     return rank is not None
+
+
+def undo_log(generation: int) -> Recorder | None:
+    """Return the recorder of this rank's changes to files, or None outside of a job."""
+    return None if (rank := _rank()) is None else rank.undo_log(generation)
 
 
 def loop_resumes(step: int) -> None:

@@ -41,7 +41,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, FROM_MEMORY
 from distroml.runtime.script.worker.memory.keeper import Keeper
 from distroml.runtime.script.worker.memory.seats import seat_of
 from distroml.runtime.script.worker.processes import torchrun_env
@@ -231,9 +231,8 @@ class Membership:
             own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
         )
         role = manager.launcher.greeting.role if manager.launcher else 0
-        offers = self._exchange(
-            replace(own_offer, holds_state=self._survival.holds_state, role=role)
-        )
+        own_offer = replace(own_offer, role=role, has_arenas=self._context.keeper.has_arenas)
+        offers = self._exchange(replace(own_offer, holds_state=self._survival.holds_state))
         if manager.launcher:
             manager.launcher.learn_roles([offer.role for offer in offers], join.rank)
         if keeps_files:
@@ -257,6 +256,7 @@ class Membership:
             failed_at_start=failed_at_start,
             is_joined=recovers_in_place and self._has_newcomer_here(offers),
             keeps_saves=self._survival.in_place,
+            is_from_memory=not self._has_survivors and any(offer.has_arenas for offer in offers),
         )
         manager.prepare(join, self._while_preparing, restart)
         if self._context.orders.should_stop(join.generation) and not self._has_survivors:
@@ -266,6 +266,8 @@ class Membership:
         )
         if self._has_survivors:
             variables[AMONG_SURVIVORS] = "1"
+        if restart.is_from_memory:
+            variables[FROM_MEMORY] = str(join.generation)
         return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
 
     def _has_newcomer_here(self, offers: list[Offer]) -> bool:
@@ -567,6 +569,7 @@ class Membership:
         manager.folder.finish(
             self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
         )
+        manager.discard_undo_log(self._join.rank)
         return self._outcome(stopped=stopped)
 
     def _wait_until_parked(self) -> bool:

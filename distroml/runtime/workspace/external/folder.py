@@ -7,7 +7,7 @@ import json
 import os
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from distroml.common.files import replacing
@@ -45,6 +45,8 @@ class ExternalFolder(WorkingDirectory):
         self._hosts: tuple[int, frozenset[str]] = 0, frozenset()
         """The last generation that this worker took part in, and its nodes."""
         self._presumes_save = False
+        self.undo_interrupted_save: Callable[[int, set[str], bool], None] = lambda *_: None
+        """A callback before a resume from memory. It gets the generation, the unfinished saves, and ``failed_at_start``."""
         for directory in (self._run.files, self._run.journals, self._run.reads):
             directory.mkdir(parents=True, exist_ok=True)
         settings = {"folder": os.path.realpath(path), "originals": os.path.realpath(originals)}
@@ -79,6 +81,10 @@ class ExternalFolder(WorkingDirectory):
         if join.local_rank == 0:
             if not restart.survivors:  # survivors finish the save when they repeat its step
                 written = journals.read(self._run.journals)
+                if restart.is_from_memory:
+                    found = unfinished_saves(self.path, written)
+                    paths = {os.path.realpath(self.path / path) for path in found}
+                    self.undo_interrupted_save(join.generation, paths, restart.failed_at_start)
                 for path, why in unfinished_saves(self.path, written).items():
                     outcome = self._set_aside(path, join.generation)
                     say(f"distroml: {path} may be half written: {why}. {outcome}")

@@ -47,6 +47,8 @@ class Restart(NamedTuple):
     """Whether a new process on this node will run its script from the top to catch up with survivors."""
     keeps_saves: bool = False
     """Whether the ranks waited after each save until it was committed."""
+    is_from_memory: bool = False
+    """Whether the scripts may resume from a memory snapshot."""
 
 
 class Restorer:

@@ -23,6 +23,7 @@ from .line import (
     ENDPOINT_PORT,
     FILE_CLOCK,
     FILES,
+    FROM_MEMORY,
     GATE,
     IMPORTS,
     IN_PLACE,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from .gate import Gate
     from .in_place.originals import Guard
     from .workdir.checkpoint_calls import CheckpointCalls
+    from .workdir.undo.recorder import Recorder
     from .workdir.unread_saves import UnreadSaves
 
 MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
@@ -114,6 +116,8 @@ class Rank:
         """The pid and thread id that made the latest optimizer step."""
         self._guard: Guard | None = None
         self._unread: UnreadSaves | None = None
+        self._recorder: Recorder | None = None
+        self._imports: Imports | None = None
         self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
@@ -128,6 +132,7 @@ class Rank:
         """A callback that returns the number of completed steps, if the script's loop counts them itself."""
 
     def watch(self, imports: Imports, directory: str) -> None:
+        self._imports = imports
         imports.after("torch", lambda _: None)  # a hooked module is imported with GC disabled
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
         imports.after("torch.optim.optimizer", self._watch_optimizers)
@@ -166,6 +171,8 @@ class Rank:
         undo.
         """
         self._boundaries.begin_journal()
+        if generation := os.environ.get(FROM_MEMORY):  # before the next guard, which empties files
+            self._record_changes(int(generation)).begin_setup()
         if self._resume_option is not None and RESTART in os.environ:
             self._guard_unread_saves(directory, self._resume_option)
         if began_ns := os.environ.get(JOINS):
@@ -186,6 +193,23 @@ class Rank:
                 is_external=bool(external),
             )
             sys.addaudithook(self._guard.on_event)
+
+    def undo_log(self, generation: int) -> Recorder:
+        """Return the recorder of this process's changes to files, for a script that has come to its loop."""
+        os.environ.pop(FROM_MEMORY, None)
+        return self._recorder or self._record_changes(generation)
+
+    def _record_changes(self, generation: int) -> Recorder:
+        from .workdir.undo.recorder import Recorder
+
+        assert self._imports is not None
+        folder, is_external = self._boundaries.working_directory(), bool(self._boundaries.external)
+        self._recorder = Recorder(
+            os.environ[DIRECTORY], folder, generation, is_external=is_external
+        )
+        self._recorder.before_taking = lambda path: self._unread and self._unread.removes(path)
+        self._recorder.install(self._imports)
+        return self._recorder
 
     def _watch_restart(self, imports: Imports) -> None:
         """Hook what the guard of unread saves cannot learn from audit events."""
@@ -376,6 +400,8 @@ class Rank:
     def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
         self._wait(f"calls {save.__name__}")  # the guards begin with the release
+        if self._recorder is not None:
+            self._recorder.writes(path)
         if self._unread is not None:
             self._unread.rewrites(path, is_save=True)
         if self._guard is not None:

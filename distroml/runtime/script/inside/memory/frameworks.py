@@ -17,7 +17,6 @@ from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.training import Training, begin, report
-from distroml.runtime.script.inside.shared.logs.keeper import Logs
 from distroml.runtime.script.inside.shared.variables.changes import Scanning
 
 T = TypeVar("T")
@@ -155,7 +154,7 @@ class FromMemory:
                     f"optimizer {index}": optimizer
                     for index, optimizer in enumerate(state.optimizers)
                 },
-                _Parts(state, Logs.of_this_process(training.seat.rank)),
+                _Parts(state),
             )
         except Exception as error:  # the script's objects may raise anything
             reason = f"its state cannot be copied ({type(error).__name__}: {error})"
@@ -181,25 +180,17 @@ class FromMemory:
 
 
 class _Parts:
-    """A framework's state other than models and optimizers, plus the positions of the script's logs."""
+    """A framework's state other than models and optimizers."""
 
-    def __init__(self, state: steps.State, logs: Logs | None) -> None:
-        self._parts, self._logs = [*state.shared.values(), *state.own.values()], logs
+    def __init__(self, state: steps.State) -> None:
+        self._parts = [*state.shared.values(), *state.own.values()]
 
-    def state_dict(self) -> tuple[list[Any], bytes | None]:
+    def state_dict(self) -> list[Any]:
         for part in self._parts:
             if isinstance(part, Scanning):
                 part.scan(is_thorough=True)
-        states = [part.state_dict() for part in self._parts]
-        if self._logs is None:
-            return states, None
-        self._logs.pass_top()
-        return states, self._logs.state_dict()
+        return [part.state_dict() for part in self._parts]
 
-    def load_state_dict(self, saved: tuple[list[Any], bytes | None]) -> None:
-        states, ends = saved
+    def load_state_dict(self, states: list[Any]) -> None:
         for part, state in zip(self._parts, states, strict=True):
             part.load_state_dict(state)
-        if self._logs is not None and ends is not None:
-            self._logs.load_state_dict(ends)
-            self._logs.rewind_and_warn()

@@ -16,6 +16,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.memory import keepers, notes
+from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
@@ -118,6 +119,8 @@ class Training:
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
         records = Records(directory, seat, self._snapshots.network)
         self.verifier = Verifier(records, self._peers, self.say)
+        recorder = log.undo_log(seat.generation)
+        self._files = recorder and Files(recorder, self.agree)
 
     @property
     def follows_failure(self) -> bool:
@@ -188,6 +191,8 @@ class Training:
                 self.notes.attempts, self.notes.is_outdated = known.attempts + 1, known.is_outdated
         if self.label is None and had_any:
             self._go_without(reason)
+        elif self.label is None and self._files:
+            self._files.go_on()
         self.write_notes()
         self.verifier.recover(self._snapshots.complete)
 
@@ -200,7 +205,7 @@ class Training:
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
         assert self.label is not None
-        return position_in(*self._snapshots.blobs())
+        return position_in(*self._snapshots.blobs())[0]
 
     def resume(self, step: int, position: object = None) -> int:
         """Load the selected snapshot and return its step, or return ``step`` if there is none."""
@@ -209,6 +214,8 @@ class Training:
         self._pace.start_at(self._step)
         if label is not None:
             self._restore()
+            if self._files:
+                self._files.roll_back(position_in(*self._snapshots.blobs())[1], self._step)
             self.say(f"the state of step {label.step} comes from memory")
         self.verifier.begin_steps(is_resumed=label is not None)
         log.count_steps(lambda: self._step)
@@ -258,12 +265,16 @@ class Training:
         self.count(completed)
         report(why)
         self._note_outdated(is_outdated=True)
+        if self._files:
+            self._files.miss()
 
     def count(self, completed: int) -> None:
         """Report a step without taking a snapshot."""
         self._step = completed
         self._snapshots.copies.join()  # the step may have had no update
         log.loop_stepped(completed)
+        if self._files:
+            self._files.stepped(completed)
         if self.notes.attempts:
             self.notes.attempts = 0
             self.write_notes()
@@ -285,6 +296,8 @@ class Training:
         self.write_notes()
         self._await_mirror()
         self._snapshots.clear()
+        if self._files:
+            self._files.stop()
         report(why)
 
     def write_notes(self) -> None:
@@ -298,6 +311,8 @@ class Training:
     def _go_without(self, reason: str) -> None:
         self.say(f"{reason}, so the script goes on from its own state")
         self._snapshots.clear()
+        if self._files:
+            self._files.go_on()
 
     def _note_outdated(self, *, is_outdated: bool) -> None:
         if self.notes.is_outdated != is_outdated:
@@ -335,6 +350,8 @@ class Training:
         is_taken = self._take(position)
         if is_taken and (taken := snapshots.attempted):
             self.verifier.snapshot_taken(taken, oldest=snapshots.complete or taken)
+        if self._files:
+            self._files.after_snapshot(is_taken=is_taken, follows_failure=self.follows_failure)
         pace.blocking_s = time.monotonic() - began_s
         self._note_outdated(is_outdated=not is_taken)
         is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
@@ -352,9 +369,9 @@ class Training:
 
     def _take(self, position: object) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
-        draft, problem = None, ""
+        draft, problem, files = None, "", self._files and self._files.capture()
         try:
-            captured = self._state.capture(position() if callable(position) else position)
+            captured = self._state.capture((position() if callable(position) else position, files))
             draft = self._snapshots.draft(self._step, self.verifier.sharing(captured))
         except Exception as error:  # the script's own state_dict may raise anything
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"

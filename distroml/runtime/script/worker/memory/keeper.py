@@ -39,6 +39,11 @@ class Keeper:
             self._listener.listen(socket.SOMAXCONN)
             threading.Thread(target=self._serve, name="snapshot-keeper", daemon=True).start()
 
+    @property
+    def has_arenas(self) -> bool:
+        """Whether a script on this node has begun a loop with memory snapshots."""
+        return bool(self._files)
+
     def _serve(self) -> None:
         while True:
             with contextlib.suppress(OSError), self._listener.accept()[0] as client:

@@ -54,6 +54,8 @@ class Offer(Struct, frozen=True, array_like=True):
     """Whether the rank's last script had disabled recovery in place."""
     role: int = 0
     """The checksum of the ``--role`` with which ``distroml-run`` was started on the rank's host."""
+    has_arenas: bool = False
+    """Whether the rank's node may hold memory snapshots."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

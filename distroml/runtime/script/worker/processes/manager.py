@@ -17,6 +17,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
+from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart
 from distroml.runtime.script.worker.processes.descendants import descendants, end_all, reap, send
@@ -80,6 +81,9 @@ class ProcessManager:
             )
         lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
         self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
+        self._undo_log = segments.Run(plan.run_dir)
+        if isinstance(self.folder, ExternalFolder):
+            self.folder.undo_interrupted_save = self._undo_interrupted_save
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
@@ -114,6 +118,7 @@ class ProcessManager:
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
         self._originals.put_back()
+        self._undo_log.remove_links()
         self.folder.prepare(join, check, restart)
 
     def start(
@@ -171,6 +176,20 @@ class ProcessManager:
         if self.launcher is not None:
             self.launcher.started(self.program.pid)
         return self.program
+
+    def discard_undo_log(self, rank: int) -> None:
+        """Free the old versions of files that a rank has kept for a resume from memory."""
+        self._undo_log.discard(rank)
+
+    def _undo_interrupted_save(
+        self, generation: int, unfinished: set[str], has_failed: bool
+    ) -> None:
+        folder = os.path.realpath(self.folder.path)
+        for root in {os.path.join(folder, self._undo_log.name), *self._undo_log.roots()}:
+            if segments.is_chosen(root, f"{generation}.prepare"):
+                for path in rollback.undo_interrupted_save(root, unfinished, has_failed=has_failed):
+                    shown = path.removeprefix(folder + os.sep)
+                    say(f"distroml: the interrupted save of {shown} is undone")
 
     def maintain_standby(self, activity: Activity) -> None:
         if self.program is not None and self.launch is not None:

@@ -15,7 +15,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import IN_PLACE, JOINS
+from distroml.runtime.script.inside.injected.line import FROM_MEMORY, IN_PLACE, JOINS
 from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
@@ -52,7 +52,14 @@ def command(words: Sequence[str], python: str) -> list[str]:
 
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     """Return the node's environment without DistroML's own variables, with ``python``'s folder on ``PATH``."""
-    internal = {FILLED_IN, IN_PLACE, JOINS, *LATE, *environ.get(FILLED_IN, "").split(",")}
+    internal = {
+        FILLED_IN,
+        FROM_MEMORY,
+        IN_PLACE,
+        JOINS,
+        *LATE,
+        *environ.get(FILLED_IN, "").split(","),
+    }
     variables = {name: value for name, value in environ.items() if name not in internal}
     folder = os.path.dirname(python)
     variables["PATH"] = os.pathsep.join([folder, variables.get("PATH", os.defpath)])

@@ -21,9 +21,9 @@ from typing import Any
 
 import pytest
 
-from distroml.runtime.script.inside.injected.in_place.open_files import OpenFiles
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
 from distroml.runtime.script.inside.injected.line import JOINS
+from distroml.runtime.script.inside.injected.workdir.open_files import OpenFiles
 from distroml.runtime.script.inside.shared.logs.ends import TAIL_BYTES
 from distroml.runtime.script.inside.shared.logs.keeper import Logs
 

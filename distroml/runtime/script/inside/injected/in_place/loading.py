@@ -42,7 +42,7 @@ def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], 
 
 def _record_open_files(imports: Imports, boundaries: Boundaries, directory: str) -> None:
     """Start recording open files now, because a script may open its log before it imports torch."""
-    from .open_files import OpenFiles
+    from ..workdir.open_files import OpenFiles
 
     claims = os.path.normpath(os.path.join(directory, LOG_CLAIMS))
     opened = OpenFiles(boundaries.working_directory, claims, is_external=bool(boundaries.external))

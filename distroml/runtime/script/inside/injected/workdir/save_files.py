@@ -10,6 +10,10 @@ import stat
 
 from .. import callers
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 MAX_CHECKPOINT_FILES = 10_000
 LARGE_BYTES = 64 * 1024
 """The size from which a file of an unknown format may hold a model, and not only a note about one."""
@@ -19,10 +23,10 @@ _NEVER = re.compile(r"^/(proc|sys)/|/(__pycache__|torchinductor_[^/]*|\.triton)/
 _PARTS_OUTSIDE = 3
 """How many parts of a path outside of the working directory may name it as a save."""
 
-_names = callers.load_alone("workspace", "workdir", "detection", "names.py")
-_formats = callers.load_alone("workspace", "workdir", "detection", "formats.py")
+names = callers.load_alone("workspace", "workdir", "detection", "names.py")
+formats = callers.load_alone("workspace", "workdir", "detection", "formats.py")
 open_for_writing = callers.load_alone("workspace", "external", "open_files.py").open_for_writing
-SET_ASIDE: str = _names.SET_ASIDE
+SET_ASIDE: str = names.SET_ASIDE
 
 
 class SaveFiles:
@@ -39,24 +43,24 @@ class SaveFiles:
         if path.startswith(self._private) or callers.is_in_environment(path) or _NEVER.search(path):
             return False
         name = self._name(path)
-        if _names.is_program(name) or _names.is_log(name):
+        if names.is_program(name) or names.is_log(name):
             return False
-        return bool(_names.may_be_save(name) or _names.checkpoint_of(name))
+        return bool(names.may_be_save(name) or names.checkpoint_of(name))
 
     def is_named_like_one(self, path: str) -> bool:
-        return bool(_names.suggests_state(self._name(path)))
+        return bool(names.suggests_state(self._name(path)))
 
     def checkpoint_of(self, path: str) -> str:
         """Return the directory that holds one checkpoint, of which ``path`` is a part, or else ``path`` itself."""
         name, parent = self._name(path), os.path.dirname(path)
-        if numbered := _names.checkpoint_of(name):
+        if numbered := names.checkpoint_of(name):
             return path[: -len(name)] + str(numbered.path)
         is_distributed = os.path.exists(os.path.join(parent, ".metadata"))
         return parent if is_distributed and parent + os.sep != self._folder else path
 
     def files_in(self, top: str) -> list[str]:
         """Return the files at or below ``top`` that may belong to a save."""
-        paths = (os.path.join(parent, name) for parent, _, names in os.walk(top) for name in names)
+        paths = (os.path.join(parent, name) for parent, _, files in os.walk(top) for name in files)
         found = itertools.islice(paths, MAX_CHECKPOINT_FILES) if os.path.isdir(top) else [top]
         return list(filter(self.may_be_save, found))
 
@@ -83,6 +87,23 @@ def is_binary_state(path: str) -> bool:
 def is_truncated(path: str, status: os.stat_result) -> bool:
     """Return whether an archive or a safetensors file shows that its save was interrupted."""
     with contextlib.suppress(OSError), open(path, "rb", 0) as file:
-        is_whole = _formats.is_complete(path, file.fileno(), status.st_size)
+        is_whole = formats.is_complete(path, file.fileno(), status.st_size)
         return is_whole is False and is_binary_state(path)
     return False
+
+
+def absolute(given: Any, directory: int | None = None) -> str:
+    """Return the absolute path that the script has named, or "" for a descriptor or a buffer."""
+    try:
+        path = os.fsdecode(given)
+        if directory is not None and directory >= 0:
+            path = os.path.join(os.readlink(f"/proc/self/fd/{directory}"), path)
+        return "" if "\0" in path else os.path.join(os.getcwd() if path[:1] != os.sep else "", path)
+    except (TypeError, OSError):
+        return ""
+
+
+def unfollowed(path: str) -> str:
+    """Resolve all links in a path but the last part, as a removal does."""
+    parent, name = os.path.split(path.rstrip(os.sep))
+    return path and os.path.normpath(os.path.join(os.path.realpath(parent), name))

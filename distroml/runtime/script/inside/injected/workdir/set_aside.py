@@ -118,6 +118,15 @@ class SetAside:
                 os.unlink(path)
             self._remove_if_empty()
 
+    def release(self, path: str) -> None:
+        """Let go of the links to ``path``, which is back in its place."""
+        with contextlib.suppress(OSError):
+            status, kept = os.lstat(path), (self._target(start, path) for start in self._starts())
+            if same := [
+                link for link in kept if os.path.lexists(link) and not _is_taken(link, status)
+            ]:
+                self.discard(same)
+
     def _remove_if_empty(self) -> None:
         for start in self._starts():
             if not self._holds_files(start):
@@ -168,7 +177,7 @@ class SetAside:
                 _copy(path, target, os.path.join(self._top, "partial"))
             else:
                 os.rename(path, target)
-                _create_like(path, old)
+                create_like(path, old)
         return [target]
 
     def _record(self, progress: Progress) -> dict[int, tuple[int, Progress]]:
@@ -214,6 +223,13 @@ class SetAside:
                     fcntl.flock(lock, fcntl.LOCK_UN)
 
 
+def release(path: str, folder: str, run: str) -> None:
+    """Let go of a kept save that a resume from memory has put back at ``path``."""
+    with contextlib.suppress(OSError):
+        for place in {*places(path, folder, ""), folder}:
+            SetAside(place, run, 0, 0).release(path)
+
+
 def has_room_to_replace(kept: list[str]) -> bool:
     with contextlib.suppress(OSError):
         return shutil.disk_usage(kept[0]).free >= sum(map(os.path.getsize, kept))
@@ -241,7 +257,7 @@ def detach(path: str, old: os.stat_result, *, is_emptied: bool) -> None:
         return
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
-    _create_like(path, old)
+    create_like(path, old)
 
 
 def scratch_beside(path: str) -> str:
@@ -272,7 +288,7 @@ def _copy(path: str, target: str, partial: str) -> None:
             os.unlink(partial)
 
 
-def _create_like(path: str, old: os.stat_result) -> None:
+def create_like(path: str, old: os.stat_result) -> None:
     with contextlib.suppress(OSError), open(path, "xb") as file:
         os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
         os.fchown(file.fileno(), -1, old.st_gid)

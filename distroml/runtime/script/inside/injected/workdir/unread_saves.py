@@ -19,6 +19,7 @@ import time
 from .. import callers, line
 from ..in_place.originals import removed_by_command
 from . import save_files, set_aside
+from .save_files import absolute, unfollowed
 from .set_aside import SetAside
 
 TYPE_CHECKING = False
@@ -94,20 +95,20 @@ class UnreadSaves:
             self.rewrites(arguments[0], is_emptied=arguments[1] == 0)
         elif event in _REMOVING:
             place, directory = _REMOVING[event]
-            self._removes(_absolute(arguments[place], arguments[directory]))
+            self.removes(absolute(arguments[place], arguments[directory]))
         elif event == "shutil.rmtree":
-            self._removed = _unfollowed(_absolute(*arguments))
+            self._removed = unfollowed(absolute(*arguments))
         else:
             for top in removed_by_command(event, arguments):
-                self._removed = _unfollowed(_absolute(top))
+                self._removed = unfollowed(absolute(top))
                 for path in self._files.files_in(self._removed):
-                    self._removes(path)
+                    self.removes(path)
 
     def reads(self, given: Any) -> None:
         """Record that the script reads the file at the path ``given``."""
         if (
             self._is_past_setup
-            or not (path := _absolute(given))
+            or not (path := absolute(given))
             or not self._files.may_be_save(path)
         ):
             return
@@ -129,7 +130,7 @@ class UnreadSaves:
 
     def rewrites(self, given: Any, *, is_emptied: bool = True, is_save: bool = False) -> None:
         """Keep the file at the path ``given``, whose contents are about to change."""
-        if self.is_paused or not (path := _absolute(given)):
+        if self.is_paused or not (path := absolute(given)):
             return
         with self._busy():
             path = os.path.realpath(path)
@@ -163,10 +164,11 @@ class UnreadSaves:
                 self._early.clear()
                 self._line.tell("NoticeIsDue", True)
 
-    def _removes(self, path: str) -> None:
+    def removes(self, path: str) -> None:
+        """Keep the file at ``path``, which is about to lose that name."""
         if path and not self.is_paused:
             with self._busy():
-                self._keep(_unfollowed(path), is_save=False)
+                self._keep(unfollowed(path), is_save=False)
 
     def _keep(self, path: str, *, is_save: bool) -> os.stat_result | None:
         """Keep ``path`` and return its status, if it is a save that the script has not resumed from.
@@ -348,23 +350,6 @@ class UnreadSaves:
                 yield
         finally:
             self._own.is_busy = was_busy
-
-
-def _absolute(given: Any, directory: int | None = None) -> str:
-    """Return the absolute path that the script has named, or "" for a descriptor or a buffer."""
-    try:
-        path = os.fsdecode(given)
-        if directory is not None and directory >= 0:
-            path = os.path.join(os.readlink(f"/proc/self/fd/{directory}"), path)
-        return "" if "\0" in path else os.path.join(os.getcwd() if path[:1] != os.sep else "", path)
-    except (TypeError, OSError):
-        return ""
-
-
-def _unfollowed(path: str) -> str:
-    """Resolve all links in a path but the last part, as a removal does."""
-    parent, name = os.path.split(path.rstrip(os.sep))
-    return path and os.path.normpath(os.path.join(os.path.realpath(parent), name))
 
 
 def _series(path: str) -> str:

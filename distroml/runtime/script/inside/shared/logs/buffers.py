@@ -21,6 +21,7 @@ from distroml.runtime.script.inside.shared.logs.ends import Deflation
 MAX_QUEUE_WAIT_S, QUEUE_WAIT_SHARE = 1.0, 0.02
 """The limits on waiting for log writer threads: in seconds per step, and as a fraction of the training time."""
 _ENCODERS = frozenset(("bz2", "gzip", "lzma", "tarfile", "zipfile"))
+_TENSORBOARD = "tensorboard.summary.writer.event_file_writer"
 
 
 class Handle(NamedTuple):
@@ -117,12 +118,22 @@ class Queues:
         return are_empty
 
 
+def event_files() -> Iterator[str]:
+    """Yield the real paths of TensorBoard's files, which its threads open anew for each event."""
+    for thread in threading.enumerate():
+        if type(thread).__module__ == _TENSORBOARD:
+            with suppress(AttributeError, TypeError):
+                yield os.path.realpath(
+                    os.fsdecode(vars(thread).get("_record_writer")._writer.filename)
+                )  # type: ignore[union-attr]
+
+
 def _queues() -> Iterator[object]:
     for thread in threading.enumerate():
         owner = getattr(vars(thread).get("_target"), "__self__", None)
         if isinstance(owner, QueueListener):
             yield owner.queue
-        elif type(thread).__module__ == "tensorboard.summary.writer.event_file_writer":
+        elif type(thread).__module__ == _TENSORBOARD:
             yield vars(thread).get("_queue")
 
 

@@ -12,11 +12,11 @@ import msgspec
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import streams
-from distroml.runtime.script.inside.injected.in_place.open_files import MAX_LOGS, OpenFiles
+from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, OpenFiles
 from distroml.runtime.script.inside.shared.logs import buffers
 from distroml.runtime.script.inside.shared.logs.buffers import Handle
 from distroml.runtime.script.inside.shared.logs.claims import Claims, FirstAppend
-from distroml.runtime.script.inside.shared.logs.ends import TAIL_BYTES, End, repair
+from distroml.runtime.script.inside.shared.logs.ends import TAIL_BYTES, End, Repair, repair
 
 
 class Logs:
@@ -31,8 +31,7 @@ class Logs:
         self._claims, self._queues = Claims(opened.claims, rank), buffers.Queues()
         self._run, self._top = os.urandom(8), 0
         self._ends: list[End] = []
-        self._readers: dict[int, int] = {}
-        """A read descriptor for each open log, by inode. Closing one would release the script's POSIX locks."""
+        self._reader = Ends()
         self._consoles = streams.of_launcher()
         """The launcher's output files, which are not treated as logs.
 
@@ -47,7 +46,7 @@ class Logs:
     @classmethod
     def of_this_process(cls, rank: int) -> Logs | None:
         """Create the log tracker for this process, or return None if it was not started by a worker."""
-        opened = getattr(sys.modules.get("_distroml_inside.in_place.open_files"), "current", None)
+        opened = getattr(sys.modules.get("_distroml_inside.workdir.open_files"), "current", None)
         return None if opened is None else cls(opened, rank)
 
     def state_dict(self) -> bytes:
@@ -68,7 +67,6 @@ class Logs:
         appended = self._opened.appended.copy()
         self._opened.before_first_append = self._claim_first_append
         self._top, self._ends = self._top + 1, []
-        unused, self._readers = self._readers, {}
         for path in list(dict.fromkeys([*handles, *reversed(appended)]))[:MAX_LOGS]:
             follows_steps = are_drained and (appended.get(path, True) or ".tfevents." in path)
             with suppress(Exception):  # the script may have closed or removed it
@@ -78,13 +76,8 @@ class Logs:
                 status = os.stat(path)
                 # Libraries keep empty files open elsewhere, as locks.
                 if stat.S_ISREG(status.st_mode) and (status.st_size or self._is_inside(path)):
-                    if path in handles and self._is_inside(path):
-                        reader = unused.pop(status.st_ino, None) or self._readers.get(status.st_ino)
-                        self._readers[status.st_ino] = reader or os.open(path, os.O_RDONLY)
                     self._ends.append(self._end_of(path, status, handles.get(path), follows_steps))
-        for reader in unused.values():
-            with suppress(OSError):
-                os.close(reader)
+        self._reader.close_unused()
 
     def rewind_and_warn(self) -> None:
         """Rewind the logs, and warn in the job's log about each that cannot be restored exactly."""
@@ -113,45 +106,20 @@ class Logs:
         self._opened.before_first_append = self._claim_first_append
 
     def _rewind(self, path: str, end: End, handle: Handle | None, *, existed: bool) -> str:
-        size = os.path.getsize(path) if os.path.isfile(path) else 0
-        tail = _read(path, end.tail_start, end.size) if size else b""
-        is_exclusive = self._is_exclusive(path)
-        decision = repair(end, size, tail, is_open=handle is not None, is_exclusive=is_exclusive)
-        if not decision.continues:
-            return decision.warning
-        if tail != end.tail:
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            with open(path, "r+b" if size else "wb") as file:
-                file.seek(end.tail_start)
-                file.write(end.tail)
-        if decision.truncates and size > end.size:
-            os.truncate(path, end.size)
+        decision = rewind(path, end, handle, self._is_exclusive(path))
         if decision.truncates and not existed and handle is None:
             with suppress(FileNotFoundError):  # scripts write a header if there is no file yet
                 os.remove(path)
-        if handle is not None:
-            handle.resume_at(end.offset, end.deflation)
         self.were_rewound |= decision.truncates
         return decision.warning
 
     def _end_of(
         self, path: str, status: os.stat_result, handle: Handle | None, follows_steps: bool
     ) -> End:
-        size, tail = status.st_size, b""
-        start = max(0, size - TAIL_BYTES)
-        if self._is_inside(path):
-            reader = self._readers.get(status.st_ino)
-            tail = os.pread(reader, size - start, start) if reader else _read(path, start, size)
-        end = End(self._name(path), size, tail, self._is_exclusive(path) and follows_steps)
-        if handle is None:
-            return end
-        return msgspec.structs.replace(
-            end,
-            is_open=True,
-            offset=handle.offset,
-            encoder=handle.encoder,
-            deflation=handle.deflation(),
+        end = self._reader.of(
+            path, self._name(path), status, handle, has_tail=self._is_inside(path)
         )
+        return msgspec.structs.replace(end, is_exclusive=self._is_exclusive(path) and follows_steps)
 
     def _claim_first_append(self, path: str) -> None:
         if os.getpid() != self._pid or not self._is_inside(path):
@@ -184,7 +152,66 @@ class Logs:
         return path.removeprefix(self._folder)
 
 
-def _read(path: str, start: int, end: int) -> bytes:
+class Ends:
+    """A reader of the ends of logs. It keeps a descriptor for each open log, since closing one would release the script's POSIX locks."""
+
+    def __init__(self) -> None:
+        self._readers: dict[int, int] = {}
+        self._used: set[int] = set()
+
+    def of(
+        self, path: str, name: str, status: os.stat_result, handle: Handle | None, *, has_tail: bool
+    ) -> End:
+        """Return the end of the log at ``path``, which the script may have open as ``handle``."""
+        size, tail, inode = status.st_size, b"", status.st_ino
+        start = max(0, size - TAIL_BYTES)
+        if has_tail and handle is not None:
+            if inode not in self._readers:
+                self._readers[inode] = os.open(path, os.O_RDONLY)
+            self._used.add(inode)
+            tail = os.pread(self._readers[inode], size - start, start)
+        elif has_tail:
+            tail = read(path, start, size)
+        if handle is None:
+            return End(name, size, tail)
+        return End(name, size, tail, False, True, handle.offset, handle.encoder, handle.deflation())
+
+    def close_unused(self) -> None:
+        """Close the descriptors that have not been used since the last call."""
+        for inode in self._readers.keys() - self._used:
+            with suppress(OSError):
+                os.close(self._readers.pop(inode))
+        self._used = set()
+
+
+def rewind(
+    path: str, end: End, handle: Handle | None, is_exclusive: bool, *, least_size: int = 0
+) -> Repair:
+    """Bring a log and its handle back to ``end`` as far as ``repair`` allows, and return that decision.
+
+    Args:
+        least_size: the size up to which the lines of other ranks stay.
+    """
+    size = os.path.getsize(path) if os.path.isfile(path) else 0
+    kept = max(end.size, least_size)
+    tail = read(path, end.tail_start, end.size) if size else b""
+    own_size = end.size if end.size < size <= kept else size
+    decision = repair(end, own_size, tail, is_open=handle is not None, is_exclusive=is_exclusive)
+    if not decision.continues:
+        return decision
+    if tail != end.tail:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "r+b" if size else "wb") as file:
+            file.seek(end.tail_start)
+            file.write(end.tail)
+    if decision.truncates and size > kept:
+        os.truncate(path, kept)
+    if handle is not None:
+        handle.resume_at(end.offset, end.deflation)
+    return decision
+
+
+def read(path: str, start: int, end: int) -> bytes:
     if start == end:
         return b""
     with open(path, "rb", buffering=0) as file:

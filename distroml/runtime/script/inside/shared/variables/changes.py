@@ -1,8 +1,12 @@
-"""The result of a scan of a script's variables, and the protocol of what scans them."""
+"""What a scan or a restoration has found changed in a script's variables, and the protocol of what scans them."""
 
 from __future__ import annotations
 
+from collections import deque
 from typing import NamedTuple, Protocol, runtime_checkable
+
+adopted_names: deque[tuple[str, str]] = deque(maxlen=256)
+"""The strings and paths that a restoration has replaced, each with the lost process's. They show which folder stands for which."""
 
 
 class Changes(NamedTuple):

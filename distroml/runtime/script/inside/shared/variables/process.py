@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from distroml.runtime.script.inside.shared.variables.changes import adopted_names
+
 MAX_SETUP_S = 3600
 """The largest lag behind the monotonic clock, in both processes, at which a float counts as a timestamp."""
 
@@ -49,6 +51,8 @@ def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
         if not (os.path.isdir(own) and PurePath(os.path.abspath(lost)).is_relative_to(os.getcwd())):
             return own
         os.makedirs(lost, exist_ok=True)
+    if _is_path(own) and _is_path(lost) and own != lost:
+        adopted_names.append((str(own), str(lost)))
     return lost
 
 

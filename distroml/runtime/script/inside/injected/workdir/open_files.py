@@ -1,7 +1,7 @@
-"""Records which files a script opens for writing, so that recovery in place can flush and continue its logs.
+"""Records which files a script opens for writing, so that a recovery can flush and continue its logs.
 
-Python has no list of open files, and its audit event does not give the file object, so ``open`` is wrapped as the interpreter
-starts. The script gets the very object that it would get otherwise.
+Python has no list of open files, and its audit event does not give the file object, so ``open`` is wrapped: for recovery in
+place as the interpreter starts, and otherwise once a script takes memory snapshots. The script gets the very object that it would get otherwise.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ import sys
 from weakref import ref
 
 from ..imports import wrap
-from .shared_logs import SharedLogs
+from ..in_place.shared_logs import SharedLogs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Mapping
     from typing import Any
 
 MAX_LOGS = 32
 """The number of most recently appended-to paths that are remembered."""
 
 current: OpenFiles | None = None
-"""This process's record, if its job asks for recovery in place."""
+"""This process's record, if its job asks for recovery in place or it takes memory snapshots."""
 
 
 class OpenFiles:
@@ -48,6 +48,10 @@ class OpenFiles:
         self.appended: dict[str, bool] = {}
         """The paths that were opened for appending, the latest last, each with whether only the main thread did that."""
         self.before_first_append: Callable[[str], None] = lambda path: None
+        self.after_append: Callable[[Any, str], None] = lambda file, path: None
+        self.moved: dict[str, str] = {}
+        """The real paths that a restart has made and removed, each with the one that is opened instead."""
+        self.unseen_threads: set[int] = set()
         self._files: dict[int, tuple[ref[Any], str]] = {}
         self._main = _thread.get_ident()
 
@@ -69,6 +73,18 @@ class OpenFiles:
 
         wrap(getattr(gzip, "GzipFile", None), "__init__", construct)
         wrap(gzip, "open", open_text)
+
+    @contextlib.contextmanager
+    def unseen(self) -> Iterator[None]:
+        """Leave out the files that this thread opens in the block, which are DistroML's own."""
+        thread = _thread.get_ident()
+        is_nested = thread in self.unseen_threads
+        self.unseen_threads.add(thread)
+        try:
+            yield
+        finally:
+            if not is_nested:
+                self.unseen_threads.discard(thread)
 
     def is_main_thread(self) -> bool:
         return _thread.get_ident() == self._main
@@ -93,6 +109,14 @@ class OpenFiles:
             self.appended.pop(oldest, None)
 
 
+def moved_path(path: str, moved: Mapping[str, str]) -> str:
+    """Return where the real path ``path`` leads, given the files and folders that have moved."""
+    for new in sorted(moved, key=len, reverse=True):
+        if f"{path}/".startswith(f"{new}/"):
+            return moved[new] + path[len(new) :]
+    return path
+
+
 class _Recording:
     """A recording replacement for ``open``. Like the built-in, it pickles by name and is never bound."""
 
@@ -105,18 +129,26 @@ class _Recording:
         return "open"
 
     def __call__(self, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
-        if not isinstance(mode, str) or "r" in mode:
+        record = self._record
+        if record.moved:
+            with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
+                path = os.path.realpath(os.fsdecode(file))
+                target = moved_path(path, record.moved)
+                file = file if target == path else target
+        if not isinstance(mode, str) or "r" in mode or _thread.get_ident() in record.unseen_threads:
             return self._function(file, mode, *more, **named)
-        scratch = None
+        scratch, appended = None, ""
         with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
             if "a" in mode:
-                self._record.appends_to(os.path.realpath(os.fsdecode(file)))
+                record.appends_to(appended := os.path.realpath(os.fsdecode(file)))
             if mode.strip("tb") in ("a", "w"):
-                scratch = self._record.shared.divert(os.fsdecode(file), appends="a" in mode)
+                scratch = record.shared.divert(os.fsdecode(file), appends="a" in mode)
         opened = self._function(file if scratch is None else scratch, mode, *more, **named)
         if scratch is not None:
             binary = getattr(opened, "buffer", opened)
             getattr(binary, "raw", binary).name = os.fspath(file)
         with contextlib.suppress(Exception):  # native code has no frame
-            self._record.add(opened, sys._getframe(1).f_globals.get("__name__", ""))
+            record.add(opened, sys._getframe(1).f_globals.get("__name__", ""))
+        if appended:
+            record.after_append(opened, appended)
         return opened

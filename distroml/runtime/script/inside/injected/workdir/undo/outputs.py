@@ -1,0 +1,78 @@
+"""Which files are a script's output, and so go back to a snapshot.
+
+Flags do not: tiny files with which a script tells itself or others what has happened, such as a pid or "this was tried".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+
+from ... import callers
+from ..save_files import SET_ASIDE, formats, names
+from .segments import PREFIX
+
+MAX_FLAG_BYTES = 64
+_OF_OTHERS = re.compile(
+    rf"^/(proc|sys|dev|run)/|/({re.escape(PREFIX)}[^/]*|{re.escape(SET_ASIDE)}|distroml-launcher-[^/]*|__pycache__|torchinductor_[^/]*"
+    r"|\.cache|\.git|\.triton|wandb|mlruns|\.aim|\.neptune)(/|$)|\.(lock|pid)$"
+)
+"""Caches, and the stores of trackers, which have their own idea of a run."""
+_WEIGHTS = re.compile(r"\.(pt|pth|ckpt|safetensors|distcp|bin|tar|pkl|npy|npz|h5)$")
+_NOTES = re.compile(r"\.(txt|json|ya?ml)$|(^|[_.-])(latest|last|best)([_.-]|$)")
+
+
+class Outputs:
+    """The rule for the paths of a script in the working directory ``folder``, apart from the ``private`` ones."""
+
+    def __init__(self, folder: str, private: list[str]) -> None:
+        self._folder = os.path.join(folder, "")
+        self._private = tuple(os.path.join(path, "") for path in private)
+        temporary = os.path.realpath(os.environ.get("TMPDIR") or "/tmp")
+        self._temporary = re.compile(rf"{re.escape(temporary)}/(tmp|pymp-|torchelastic_)")
+
+    def includes(self, path: str) -> bool:
+        """Return whether the real path ``path`` may be an output, without any I/O."""
+        if self.is_inside(path):
+            is_private = any(map(self.is_inside, filter(path.startswith, self._private)))
+            path_inside = path[len(self._folder) - 1 :]
+            is_foreign = is_private or _OF_OTHERS.search("." + path_inside)
+        else:
+            is_setting = path.startswith(os.path.expanduser("~/."))
+            is_scratch = path.startswith(self._private) or self._temporary.match(path)
+            is_foreign = is_setting or is_scratch or _OF_OTHERS.search(path)
+        return not (is_foreign or callers.is_in_environment(path))
+
+    def is_inside(self, path: str) -> bool:
+        return path.startswith(self._folder)
+
+    def may_be_log(self, path: str) -> bool:
+        """Return whether a file that the steps keep writing is a log. Outside of the folder, its name must say so."""
+        return self.includes(path) and (self.is_inside(path) or is_named_like_a_log(path))
+
+
+def is_named_like_a_log(path: str) -> bool:
+    return bool(names.is_log(path)) or path.endswith((".txt", ".json"))
+
+
+def is_flag(path: str, status: os.stat_result, *, is_new: bool) -> bool:
+    """Return whether a file is a flag. A tiny note is one only if it ``is_new``, since writing it again does no harm then."""
+    if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_FLAG_BYTES:
+        return False
+    name = os.path.basename(path)
+    is_note = names.is_log(name) or _NOTES.search(name) or names.checkpoint_of(path)
+    return not _WEIGHTS.search(name) and (is_new or not is_note)
+
+
+def is_half_written(path: str) -> bool:
+    """Return whether a file's format shows that its writer was interrupted."""
+    try:
+        if not stat.S_ISREG((status := os.lstat(path)).st_mode) or names.is_log(path):
+            return False
+        if not status.st_size:
+            return _WEIGHTS.search(path) is not None
+        with open(path, "rb", 0) as file:
+            return formats.is_complete(path, file.fileno(), status.st_size) is False
+    except OSError:
+        return False

@@ -1,0 +1,1 @@
+"""Brings a script's files back to the moment of the snapshot from which it resumes."""

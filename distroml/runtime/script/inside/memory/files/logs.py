@@ -1,0 +1,147 @@
+"""Where a rank's logs end at a snapshot, and how all ranks together rewind them."""
+
+from __future__ import annotations
+
+import fcntl
+import gc
+import io
+import os
+import stat
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from gzip import GzipFile
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from distroml.runtime.script.inside.injected import streams
+from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, moved_path
+from distroml.runtime.script.inside.injected.workdir.undo.tallies import key_of
+from distroml.runtime.script.inside.shared.logs import buffers, keeper
+from distroml.runtime.script.inside.shared.logs.ends import End
+
+if TYPE_CHECKING:
+    from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
+
+LAST_BYTES = 64
+"""How much of a log's end the ranks compare, since hosts may have different files at one path."""
+_FILE_TYPES = (io.FileIO, io.BufferedWriter, io.BufferedRandom, GzipFile, io.TextIOWrapper)
+"""The types of file objects, each before those that may wrap it."""
+_ENCODERS = {".bz2": "bz2", ".xz": "lzma", ".zip": "zipfile", ".tar": "tarfile"}
+
+
+class Log(NamedTuple):
+    """One rank's view of a log at a snapshot."""
+
+    end: End
+    """Its path is absolute, and it is exclusive if no thread still had lines to write."""
+    is_alone: bool
+    """Whether the log has so far grown by exactly what this process has written."""
+    is_stream: bool
+    """Whether it is stdout or stderr, whose bytes cannot be counted."""
+
+
+class RankLogs:
+    """The logs of one process: the outputs that it keeps open, or appends to."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder, self._opened = recorder, recorder.opened
+        self._queues, self._ends = buffers.Queues(), keeper.Ends()
+        self._consoles = streams.of_launcher()
+        self._uncounted: dict[str, int | None] = {}
+        """The bytes of each log that this process has not written, or None once that number has changed."""
+        self._adopt_open_files()
+
+    def flush(self) -> tuple[dict[str, buffers.Handle], list[str], bool]:
+        """Flush all output. Return the open logs, the paths of all logs, and whether the writer threads have caught up."""
+        are_drained = self._queues.drain()
+        handles = buffers.flush(self._opened.files())
+        events = (moved_path(path, self._opened.moved) for path in buffers.event_files())
+        paths = dict.fromkeys([*handles, *events, *reversed(self._opened.appended.copy())])
+        return handles, list(filter(self._is_log, paths))[:MAX_LOGS], are_drained
+
+    def capture(self) -> list[Log]:
+        """Flush the logs, and return where they end."""
+        handles, paths, are_drained = self.flush()
+        standard = [_identity(1), _identity(2)] if paths else []
+        uncounted, self._uncounted, logs = self._uncounted, {}, []
+        for path in paths:
+            with suppress(Exception):  # the script may have closed or removed it
+                if not stat.S_ISREG((status := os.stat(path)).st_mode):
+                    continue
+                end = self._ends.of(path, path, status, handles.get(path), has_tail=True)
+                others = status.st_size - self._recorder.tally.counts.get(key_of(path), 0)
+                is_alone = uncounted.get(path, others) == others
+                self._uncounted[path] = others if is_alone else None
+                end = msgspec.structs.replace(end, is_exclusive=are_drained)
+                logs.append(Log(end, is_alone, [status.st_dev, status.st_ino] in standard))
+        self._ends.close_unused()
+        return logs
+
+    def _is_log(self, path: str) -> bool:
+        return self._recorder.outputs.may_be_log(path) and _identity(path) not in self._consoles
+
+    def _adopt_open_files(self) -> None:
+        """Find the file objects that were opened before ``open`` was watched. The search is spared if there are none."""
+        known = {id(file) for file, _ in self._opened.files()}
+        logs = {number: path for number, path in writers().items() if self._is_log(path)}
+        files: list[Any] = [sys.__stdout__, sys.__stderr__]
+        if logs.keys() - set(map(_descriptor, (file for file, _ in self._opened.files()))):
+            files += [item for item in gc.get_objects() if type(item) in _FILE_TYPES]
+        files = [file for file in files if type(file) in _FILE_TYPES and _descriptor(file) in logs]
+        for file in sorted(files, key=lambda file: _FILE_TYPES.index(type(file))):
+            path = logs[file.fileno()]
+            if id(file) not in known:
+                self._opened.add(file, _ENCODERS.get(os.path.splitext(path)[1], ""))
+            if type(file) is io.FileIO and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
+                self._recorder.adopt(file, path)
+
+
+def writers() -> dict[int, str]:
+    """Return the path of each regular file that this process has open for writing, by descriptor."""
+    found = {}
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # that of the listing is closed by now
+            status, flags = os.fstat(number), fcntl.fcntl(number, fcntl.F_GETFL)
+            if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode) and status.st_nlink:
+                found[number] = os.readlink(f"/proc/self/fd/{number}")
+    return found
+
+
+def reopen(descriptors: Mapping[int, str]) -> Iterator[str]:
+    """Point descriptors at the ends of these paths, if they are other files by now. Yield a warning for each failure."""
+    for number, path in descriptors.items():
+        try:
+            if os.path.exists(path) and os.path.samestat(os.fstat(number), os.stat(path)):
+                continue
+            flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            other = os.open(path, flags | os.O_CREAT, 0o666)
+            os.lseek(other, 0, os.SEEK_END)
+            os.dup2(other, number, os.get_inheritable(number))
+            os.close(other)
+        except OSError as error:
+            yield f"{path} could not be continued ({error.strerror})"
+
+
+def common_size(path: str, ends: list[tuple[int, bytes]]) -> int:
+    """Return the size of a log after all ranks had flushed it, given each rank's size and last bytes."""
+    with suppress(OSError):
+        for size, last in sorted(ends, reverse=True):
+            if keeper.read(path, size - len(last), size) == last:
+                return size
+    return 0
+
+
+def _identity(file: int | str) -> list[int]:
+    try:
+        return streams.identity(file)
+    except OSError:
+        return []
+
+
+def _descriptor(file: Any) -> int:
+    try:
+        return int(file.fileno())
+    except Exception:  # it is closed, or has none
+        return -1

@@ -1,0 +1,140 @@
+"""Runs a script without torch through several starts, each a fork, with the calls that ``Training`` and the worker would make."""
+
+import gc
+import itertools
+import logging
+import os
+import pickle
+import sys
+import traceback
+import warnings
+from pathlib import Path
+from types import SimpleNamespace
+
+from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
+from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
+from distroml.runtime.script.inside.memory.files.keeper import Files
+from distroml.runtime.script.inside.shared.variables.changes import adopted_names
+
+KILLED, FAILED = 9, 1
+_CHANGES = {"open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.link", "os.truncate"}
+
+
+class Start:
+    """What a script gets: its loop, the variables that a snapshot restores, and places at which it may be killed."""
+
+    def __init__(self, run, generation, kill):
+        self._run, self.generation, self._kill = run, generation, kill
+        self.variables = SimpleNamespace()
+        self._recorder = self._record() if generation > 1 else None
+        if self._recorder:
+            self._recorder.begin_setup()
+        if isinstance(kill, int):
+            numbers = itertools.count()
+            sys.addaudithook(lambda event, _: event in _CHANGES and self.may_die(next(numbers)))
+
+    def may_die(self, place):
+        if place == self._kill:
+            os._exit(KILLED)
+
+    def steps(self, count):
+        recorder, first = self._recorder or self._record(), 0
+        files = Files(recorder, lambda value, combine: combine([value]))
+        self.may_die("setup")
+        if self._run.snapshot.exists():
+            first, variables, saved = pickle.loads(self._run.snapshot.read_bytes())
+            for name, own in vars(self.variables).items():
+                if isinstance(own, str):
+                    adopted_names.append((own, variables[name]))
+            vars(self.variables).update(variables)
+            files.roll_back(saved, first)
+            self._take(files, first)
+        else:
+            files.go_on()
+        for step in range(first, count):
+            yield step
+            self.may_die(f"step {step}")
+            files.stepped(step + 1)
+            if (step + 1) % self._run.every == 0:
+                self._take(files, step + 1)
+
+    def _take(self, files, step):
+        draft = self._run.snapshot.with_suffix(".next")
+        draft.write_bytes(pickle.dumps((step, vars(self.variables), files.capture())))
+        draft.replace(self._run.snapshot)
+        files.after_snapshot(is_taken=True, follows_failure=False)
+
+    def _record(self):
+        run = self._run
+        recorder = Recorder(str(run.program), str(run.folder), self.generation, is_external=True)
+        recorder.install(SimpleNamespace(after=lambda name, hook: hook(sys.modules[name])))
+        return recorder
+
+
+class Run:
+    """A run in the folder ``place/folder``, with a snapshot after each ``every`` steps."""
+
+    def __init__(self, place, script, every=2):
+        self._script, self.every, self._generation = script, every, 0
+        self.folder, self.directory = place / "folder", place / "run"
+        self.program, self.snapshot = self.directory / "programs/1", self.directory / "snapshot"
+        self._output, self._has_failed = self.directory / "output", False
+        for directory in (self.folder, self.program):
+            directory.mkdir(parents=True)
+
+    @property
+    def said(self):
+        return self._output.read_text()
+
+    @property
+    def files(self):
+        """The contents of all files, None for directories, and the targets of links, by path."""
+        return {
+            str(path.relative_to(self.folder)): _contents(path) for path in self.folder.rglob("*")
+        }
+
+    def start(self, kill=None):
+        """Run the script until it ends, or up to the place or the file operation ``kill``. Return its exit code."""
+        self._generation += 1
+        undo_log = segments.Run(str(self.directory))
+        undo_log.remove_links()
+        for root in undo_log.roots():
+            rollback.undo_interrupted_save(root, (), has_failed=self._has_failed)
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            pid = os.fork()
+        if not pid:
+            self._be_the_script(kill)
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        self._has_failed = code == FAILED
+        if code == 0:
+            undo_log.discard()
+        return code
+
+    def finish(self, *kills):
+        """Return the files after these kills and a start that ends well."""
+        for kill in kills:
+            assert self.start(kill) == KILLED, self.said
+        assert self.start() == 0, self.said
+        return self.files
+
+    def _be_the_script(self, kill):
+        try:
+            gc.freeze()  # the search for open files would go through the objects of all tests
+            output = os.open(self._output, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+            for number in (1, 2):
+                os.dup2(output, number)
+            sys.stdout = sys.stderr = open(output, "w", buffering=1)  # noqa: SIM115
+            os.chdir(self.folder)
+            self._script(Start(self, self._generation, kill))
+            logging.shutdown()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(FAILED)
+
+
+def _contents(path: Path):
+    if path.is_symlink():
+        return os.readlink(path)
+    return None if path.is_dir() else path.read_bytes()

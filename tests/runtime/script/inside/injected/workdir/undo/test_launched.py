@@ -1,0 +1,54 @@
+"""A real script's files after kills, against those under torchrun."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+from tests.launcher.launches import OURS, TORCHRUN
+
+pytestmark = pytest.mark.timeout(600)
+SCRIPT = Path(__file__).with_name("script.py")
+
+
+def contents(path):
+    if path.is_dir():
+        return None
+    if path.suffix == ".pt":
+        return [tensor.tolist() for tensor in torch.load(path).values()]
+    if "tfevents" in path.name:
+        return [
+            (event.step, str(event.summary)) for event in LegacyEventFileLoader(str(path)).Load()
+        ]
+    return path.read_text()
+
+
+def files_in(folder):
+    paths = (path for path in sorted(folder.rglob("*")) if path.name != "script.py")
+    return [
+        (re.sub("tfevents.*", "", str(path.relative_to(folder))), contents(path)) for path in paths
+    ]
+
+
+def run(launch, options, kills="", every=1, by=OURS):
+    environment = {"KILLS": kills, "DISTROML_SNAPSHOT_EVERY": str(every)}
+    one = launch(f"--nproc-per-node 2 {options} {SCRIPT}", "", by=by, env=environment)
+    assert one.process.wait(500) == 0, one.err
+    return one
+
+
+@pytest.mark.parametrize(
+    ("kills", "every", "options"),
+    [
+        pytest.param("evaluation:0 save:1", 1, "--no-standby", marks=pytest.mark.integration),
+        pytest.param("step:7 recovery:0 save:1 save:2", 3, "", marks=pytest.mark.slow),
+    ],
+)
+def test_the_files_are_those_of_torchrun(launch, kills, every, options):
+    expected = run(launch, "--standalone", by=TORCHRUN)
+    one = run(launch, f"--max-restarts 6 {options}", kills, every)
+    assert one.err.count("recovering from") == len(kills.split()), one.err
+    assert files_in(one.folder) == files_in(expected.folder), one.err
+    assert not re.search("none of its saves|twice|half written|lacks", one.err), one.err
