@@ -134,7 +134,7 @@ class _Recording:
             with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
                 path = os.path.realpath(os.fsdecode(file))
                 target = moved_path(path, record.moved)
-                file = file if target == path else target
+                file = file if target == path or os.path.lexists(path) else target
         if not isinstance(mode, str) or "r" in mode or _thread.get_ident() in record.unseen_threads:
             return self._function(file, mode, *more, **named)
         scratch, appended = None, ""

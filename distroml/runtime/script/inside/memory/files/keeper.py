@@ -87,7 +87,8 @@ class Files:
             ends, directory = self._logs.capture(), _current_directory()
         recorder.begin_interval(self._interval)
         moment, tally = (recorder.generation, self._interval), recorder.tally
-        roots, removed = list(recorder.roots), list(recorder.removed)
+        roots = [root for root in recorder.roots if root != recorder.run.own_root]
+        removed = list(recorder.removed)
         return Saved(moment, ends, tally.name, tally.counts.copy(), roots, removed, directory)
 
     def after_snapshot(self, *, is_taken: bool, follows_failure: bool) -> None:
@@ -153,14 +154,15 @@ class Files:
             say(f"distroml: {warning.replace(recorder.folder + os.sep, '')}")
 
     def _roots(self) -> set[str]:
+        """Return the roots that other nodes may see too."""
         recorder = self._recorder
         shared = [os.path.join(recorder.folder, recorder.run.name)] * recorder.is_external
-        return {*shared, *recorder.run.roots()}
+        return {*shared, *recorder.run.roots()} - {recorder.run.own_root}
 
     def _chosen(self, roots: set[str]) -> list[str]:
         """Return the roots that this rank handles for all that see them."""
-        task = f"{self._recorder.generation}.resume"
-        return [root for root in sorted(roots) if segments.is_chosen(root, task)]
+        task, own = f"{self._recorder.generation}.resume", self._recorder.run.own_root
+        return [root for root in (own, *sorted(roots)) if segments.is_chosen(root, task)]
 
     def _discard(self, roots: list[str], *, keeps_displaced: bool) -> None:
         self._agree(None, _first)  # a rank that is late must not be chosen too
@@ -242,7 +244,7 @@ class Files:
         targets = {
             number: moved_path(path, opened.moved)
             for number, path in descriptors.items()
-            if recorder.outputs.includes(path)
+            if recorder.outputs.includes(path) and not logs.is_at(number, path)
         }
         warnings = list(logs.reopen(targets))
         for file, _ in opened.files():

@@ -109,11 +109,16 @@ def writers() -> dict[int, str]:
     return found
 
 
+def is_at(descriptor: int, path: str) -> bool:
+    """Return whether an open file still has this path."""
+    return _identity(descriptor) == _identity(path)
+
+
 def reopen(descriptors: Mapping[int, str]) -> Iterator[str]:
     """Point descriptors at the ends of these paths, if they are other files by now. Yield a warning for each failure."""
     for number, path in descriptors.items():
         try:
-            if os.path.exists(path) and os.path.samestat(os.fstat(number), os.stat(path)):
+            if is_at(number, path):
                 continue
             flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             other = os.open(path, flags | os.O_CREAT, 0o666)

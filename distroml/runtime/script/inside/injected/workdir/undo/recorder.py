@@ -174,7 +174,9 @@ class Recorder:
         if flags & os.O_TRUNC or not flags & os.O_APPEND:
             self._makes(path)
             if flags & os.O_TRUNC:
-                self._rewrites(path, is_emptied=True)
+                # The script may map what it opens for reading too, so that must keep its inode.
+                may_be_mapped = self.interval == SETUP and flags & os.O_RDWR
+                self._rewrites(path, is_emptied=not may_be_mapped)
         elif mode is not None and self._is_followed(path):
             self._appends(path)
 
@@ -289,7 +291,7 @@ class Recorder:
         """Return the present segment on the file system of ``path``, and create it if it is new."""
         assert self.interval is not None
         if self.outputs.is_inside(path) and not self.is_external:
-            place = self.run.own  # the working directory would be replicated with it
+            place = self.run.own
         else:
             while not os.path.isdir(os.path.dirname(path)):
                 path = os.path.dirname(path)

@@ -44,7 +44,9 @@ class Run:
         self.directory = os.path.realpath(directory)
         self.name = PREFIX + os.path.basename(self.directory)
         self.own = os.path.join(self.directory, "keeping", "undo")
-        """The node's directory for the list of roots, for tallies, and for the root of a managed working directory."""
+        """The node's directory for lists and tallies."""
+        self.own_root = os.path.join(self.own, self.name)
+        """The root for a working directory that DistroML manages, which would be replicated with a root in it."""
         self.node = f"{zlib.crc32(os.fsencode(os.uname().nodename + self.directory)):08x}"
 
     def roots(self) -> list[str]:
