@@ -84,18 +84,20 @@ class RankLogs:
 
     def _adopt_open_files(self) -> None:
         """Find the file objects that were opened before ``open`` was watched. The search is spared if there are none."""
-        known = {id(file) for file, _ in self._opened.files()}
-        logs = {number: path for number, path in writers().items() if self._is_log(path)}
-        files: list[Any] = [sys.__stdout__, sys.__stderr__]
-        if logs.keys() - set(map(_descriptor, (file for file, _ in self._opened.files()))):
-            files += [item for item in gc.get_objects() if type(item) in _FILE_TYPES]
-        files = [file for file in files if type(file) in _FILE_TYPES and _descriptor(file) in logs]
+        known = {_descriptor(file) for file, _ in self._opened.files()}
+        unseen = {number: path for number, path in writers().items() if number not in known}
+        logs = {number: path for number, path in unseen.items() if self._is_log(path)}
+        files: list[Any] = (
+            [item for item in gc.get_objects() if type(item) in _FILE_TYPES] if logs else []
+        )
         for file in sorted(files, key=lambda file: _FILE_TYPES.index(type(file))):
-            path = logs[file.fileno()]
-            if id(file) not in known:
+            if path := logs.get(_descriptor(file)):
                 self._opened.add(file, _ENCODERS.get(os.path.splitext(path)[1], ""))
-            if type(file) is io.FileIO and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
-                self._recorder.adopt(file, path)
+                if type(file) is io.FileIO and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
+                    self._recorder.adopt(file, path)
+        for number, stream in ((1, sys.__stdout__), (2, sys.__stderr__)):
+            if number in logs and stream is not None:  # ``gc.freeze`` hides them from the search
+                self._opened.add(stream, "")
 
 
 def writers() -> dict[int, str]:
