@@ -21,7 +21,7 @@ from distroml.model.layout.script_facts import Recovery, Resumption, Risk, Scrip
 from distroml.model.reports import WorkerFact
 from distroml.spec import JobSpec
 
-_GENERAL_ADVICE: Final = "keep to what docs/guides/scripts/in-place.md lists, or use distroml.steps"
+_GENERAL_ADVICE: Final = "keep to what docs/guides/scripts/in-place.md lists, or use distroml.epochs and distroml.batches"
 _RESUME_ADVICE: Final = "have the script load its newest save, or name that with --on-restart"
 _NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "raise max_restarts")
 
@@ -187,7 +187,7 @@ def _from_memory(interval: int, restart: Protection) -> Protection:
     reason = "all ranks would restart from a snapshot in memory"
     if interval == 1:
         return _from_survivors(f"{reason}, and repeat at most one step", restart, None)
-    advice = "to repeat at most one step, set DISTROML_SNAPSHOT_EVERY=1, or pass every=1 to distroml.steps"
+    advice = "to repeat at most one step, set DISTROML_SNAPSHOT_EVERY=1, or pass every=1 to distroml.batches or distroml.steps"
     return _since_save(None, f"{reason}, which is taken every {interval} steps", advice)
 
 
@@ -203,7 +203,7 @@ def _why_it_restarts(
     if ready or spec.in_place or all(script.recovery is Recovery.UNKNOWN for script in scripts):
         return Risk("not all ranks are known to have passed a first step")
     more = " on two workers or more" if len(generation.members) == 1 else ""
-    advice = f"to lose fewer steps, use distroml.steps, or --in-place{more}"
+    advice = f"to lose fewer steps, wrap its loops in distroml.epochs and distroml.batches, or use --in-place{more}"
     return Risk("the script would run again from the top", advice)
 
 

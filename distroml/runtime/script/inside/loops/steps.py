@@ -17,7 +17,12 @@ from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.loops import sites, starting
 from distroml.runtime.script.inside.loops.data import first
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.loops.rounds import Entry, signs_of, why_another
+from distroml.runtime.script.inside.loops.rounds import (
+    Entry,
+    checksums_of_script,
+    signs_of,
+    why_another,
+)
 from distroml.runtime.script.inside.loops.sites import Site
 from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.batches import Epochs, length_of
@@ -172,7 +177,9 @@ def _updates(objects: dict[str, Any]) -> set[int]:
                 counts.add(
                     max(int(slots["step"]) for slots in value.state.values() if "step" in slots)
                 )
-            elif isinstance(value, LRScheduler):
+            elif (
+                isinstance(value, LRScheduler) and value.last_epoch > 1
+            ):  # some scripts step it at their start
                 counts.add(value.last_epoch)
     return counts
 
@@ -215,7 +222,9 @@ def _begin(call: _Call, epochs: Epochs | None) -> tuple[Training, Entry] | tuple
     objects = ScriptObjects(call.objects, epochs)
     training.protect(objects.modules, objects.optimizers, objects)
     signs = signs_of(objects.modules, _updates(call.objects)) if call.is_nested else None
-    return training, Entry(call.numbers, call.site.lines, call.site.values, signs)
+    return training, Entry(
+        call.numbers, call.site.lines, call.site.values, signs, checksums_of_script()
+    )
 
 
 def _why_not_protected(epochs: Epochs | None) -> str:

@@ -240,6 +240,22 @@ def test_an_offset_of_the_scripts_is_not_applied_twice(make):
     assert taken(3, 5, batches=make()) == [[6, 7], [8, 9]]
 
 
+def test_an_offset_inside_a_wrapper_is_not_applied_twice_either():
+    assert taken(3, 4, batches=Wrapper(DataLoader(range(40), 2, sampler=Rest(6)))) == [[7, 8]]
+
+
+def test_a_sampler_with_an_offset_within_its_epoch_gets_the_right_epoch():
+    class Resumed(DistributedSampler):
+        def __iter__(self):
+            start, self.start = self.start, 0
+            return itertools.islice(super().__iter__(), start, None)
+
+    sampler = Resumed(range(8), 1, 0)
+    sampler.start = 4
+    found = taken(10, 15, batches=DataLoader(range(8), 2, sampler=sampler))
+    assert found == taken(15, batches=distributed())[10:]
+
+
 @pytest.mark.frameworks
 @pytest.mark.parametrize("first", [3, 4, 6, 8])
 @pytest.mark.parametrize("is_loaded", [False, True])
@@ -255,3 +271,19 @@ def test_a_stateful_loader_goes_on_whether_or_not_the_script_loads_it(first, is_
     if is_loaded:
         resumed.load_state_dict(lost.state_dict())
     assert taken(first, 14, batches=resumed) == expected[first:]
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize("way", ["untouched", "skip", "load_state_dict"])
+def test_a_stream_of_hugging_face_is_moved_forward_once(way):
+    import datasets
+
+    table = datasets.Dataset.from_dict({"number": range(20)})
+    lost, stream = table.to_iterable_dataset(), table.to_iterable_dataset()
+    if way == "skip":
+        stream = stream.skip(6).map(dict)
+    elif way == "load_state_dict":
+        list(itertools.islice(lost, 6))
+        stream.load_state_dict(lost.state_dict())
+    [(_, batch)] = distroml.steps(3, 4, batches=DataLoader(stream, 2))
+    assert batch["number"].tolist() == [6, 7]

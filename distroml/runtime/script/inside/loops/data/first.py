@@ -9,12 +9,15 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Subset
 
+from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.batches import Start, is_indexed, length_of
 from distroml.runtime.script.inside.shared.loaders.tracking import unwrapped
 from distroml.runtime.script.inside.shared.snapshots.loaders import parts_of
 from distroml.runtime.training.state.values.stateful import has_state_dict
 from distroml.runtime.training.torch_compat import BATCHES_YIELDED, LOADER_ITERATOR
 
+_LOADED_STATE = "next_iter_state"
+"""The attribute in which TorchData's loader keeps a loaded state until its next pass."""
 _POSITION = re.compile(
     "start|first|offset|skip|advance|consumed|resume|cursor|pos(ition)?(_|$)|seen|yielded|done|step$"
 )
@@ -47,11 +50,14 @@ def start_of(
     length = length_of(loader)
     if not done:
         return Start(), ""
-    if part := _part_with_position(loader, done, length):
-        # TorchData's length is that of a whole epoch. A sampler with an offset may count only the rest.
-        epoch = done // length if length and _is_torchdatas(loader) else 0
-        text = f"batches= goes on from the position of its {part}, which the script must restore itself"
-        return Start(epoch, may_be_empty=True), text
+    inner = (
+        part for part in discovery.find({"": loader}, {}).values() if isinstance(part, DataLoader)
+    )
+    for candidate in (loader, *inner):
+        if (moved := _moved_part(candidate, done)) is not None:
+            name = type(moved[0]).__name__
+            text = f"batches= goes on from the position of its {name}, which the script must restore itself"
+            return Start(moved[1], may_be_empty=True), text
     if not length:
         if scripts_epoch:
             return Start(), "batches= has no length, so it begins the epoch that the script has set"
@@ -71,24 +77,24 @@ def start_of(
     return Start(epoch, skipped, passes), text
 
 
-def _part_with_position(loader: Any, done: int, length: int | None) -> str:
-    """Return the class of a part that may have been moved forward already, or an empty string."""
-    inner = unwrapped(loader)
-    if _is_torchdatas(inner):
-        state = vars(inner)
-        if state.get("next_iter_state") is not None or _has_yielded(state.get(LOADER_ITERATOR)):
-            return type(inner).__name__
+def _moved_part(loader: Any, done: int) -> tuple[object, int] | None:
+    """Return a part that the script may have moved forward already, with its epoch if that is known, and else 0."""
+    inner, length = unwrapped(loader), length_of(loader)
+    state = getattr(inner, "__dict__", {})
+    is_torchdatas = _LOADED_STATE in state
+    if is_torchdatas and (state[_LOADED_STATE] or _has_yielded(state.get(LOADER_ITERATOR))):
+        return inner, done // length if length else 0
     for part in (loader, *parts_of(inner)):
-        is_stateful = has_state_dict(part) and (part is inner or part is not loader)
-        if is_stateful and not _is_torchdatas(inner) and not _is_unloaded_stream(part):
-            return type(part).__name__
-        if any(_fits(offset, inner, done, length) for offset in _offsets_of(part)):
-            return type(part).__name__
-    return ""
-
-
-def _is_torchdatas(loader: object) -> bool:
-    return "next_iter_state" in getattr(unwrapped(loader), "__dict__", ())
+        for offset in _offsets_of(part):
+            if (epoch := _epoch_at(offset, inner, done, length)) is not None:
+                return part, epoch
+            # A count of tokens, for example. A range that begins late is more often a split of the data.
+            if offset > 0 and offset % done == 0 and not isinstance(part, range | Subset):
+                return part, 0
+    for part in () if is_torchdatas else parts_of(inner):
+        if has_state_dict(part) and not _is_unloaded_stream(part):
+            return part, 0
+    return None
 
 
 def _has_yielded(iterator: object) -> bool:
@@ -116,10 +122,13 @@ def _offsets_of(part: Any) -> list[int]:
     return offsets
 
 
-def _fits(offset: int, loader: Any, done: int, length: int | None) -> bool:
-    """Return whether ``offset`` is the position after ``done`` steps, in batches, in samples, or in those of all ranks."""
-    if offset <= 0 or not length or offset % done == 0:
-        return offset > 0
+def _epoch_at(offset: int, loader: Any, done: int, length: int | None) -> int | None:
+    """Return the epoch in which ``offset`` is the position after ``done`` steps, or None if it cannot be.
+
+    It may count batches, samples, or the samples of all ranks, and from the start of the epoch or of the run.
+    """
+    if offset <= 0 or not length:
+        return 0 if offset > 0 else None
     parts = parts_of(loader)
     sizes = {1, *(getattr(part, "batch_size", None) or 1 for part in parts)}
     ranks = {1, *(getattr(part, "num_replicas", None) or 1 for part in parts)}
@@ -128,7 +137,13 @@ def _fits(offset: int, loader: Any, done: int, length: int | None) -> bool:
     units = (size * count for size in sizes for count in ranks)
     counts = (offset // unit for unit in units if offset % unit == 0)
     # The length may or may not include the batches before the offset.
-    return any(count in (done % length, done % (length + count)) for count in counts)
+    epochs = [
+        done // whole
+        for count in counts
+        for whole in (length, length + count)
+        if done % whole == count
+    ]
+    return min(epochs, default=None)
 
 
 def _has_unused_generator(loader: DataLoader[Any]) -> bool:

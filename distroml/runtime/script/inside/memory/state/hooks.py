@@ -161,10 +161,12 @@ def _attachments(name: str, owner: nn.Module | Optimizer) -> Iterator[_Attachmen
         if any(map(vars(layer).get, torch_compat.MODULE_HOOKS)):
             own = {key: vars(layer).get(key) for key in torch_compat.MODULE_HOOKS}
             yield from _hooks_in(f"'{path}'", own)
-    for path, parameter in owner.named_parameters(prefix=name):
-        if torch_compat.backward_hooks(parameter) or torch_compat.accumulation_hooks(parameter):
-            own = {key: getattr(parameter, key) for key in torch_compat.TENSOR_HOOKS}
-            yield from _hooks_in(f"'{path}'", own)
+        for key, parameter in torch_compat.parameter_table(layer).items():
+            if parameter is not None and (
+                torch_compat.backward_hooks(parameter) or torch_compat.accumulation_hooks(parameter)
+            ):
+                own = {table: getattr(parameter, table) for table in torch_compat.TENSOR_HOOKS}
+                yield from _hooks_in(f"'{path}.{key}'", own)
 
 
 def _hooks_in(owner: str, tables: Mapping[str, Any]) -> Iterator[_Attachment]:
