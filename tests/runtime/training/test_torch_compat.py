@@ -38,6 +38,8 @@ NOT_OF_TORCH = {
     "runtime/control/worker_side/libraries.py": {"_tensor.py"},
     "runtime/script/inside/in_place/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
     "runtime/script/inside/in_place/frameworks/lightning/logged.py": {"_update_count"},
+    "runtime/script/inside/loops/data/first.py": {"_ex_iterable", "_starting_state_dict"},
+    "runtime/script/inside/memory/state/epoch_numbers.py": {"_epoch"},
     "runtime/script/inside/shared/loaders/inputs.py": {
         "_initial_iter_for_state_dict",
         "_state_dict",
