@@ -65,6 +65,8 @@ async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
         found = propose(*files.observed(runner.stacks, package))
     except NoPatch as error:
         found = error
+    except Exception as error:  # the rest of the drill does not depend on it
+        found = NoPatch(f"The search for the loops failed; please report this: {error!r}")
     if (step := verdicts.kill_step(calm, request.kill_step)) is None:
         return verdicts.judge(calm), b""
     kill = Kill(rank=request.kill_rank, step=step, node=request.lose_node)
@@ -81,6 +83,7 @@ async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
     if reason := proof.why_not_tried(found, report):
         patch = proof.unproved(found, package.root, reason)
     else:
+        kill = replace(kill, node=False)  # the cluster cannot spare a second node
         places = " and ".join(mark.place for mark in found.marks)
         terminal.note(f"Running a copy with a patch at {places}, and killing {text.victim(kill)}")
         copy = runner.patched({file: change.new for file, change in found.changes.items()})

@@ -64,7 +64,7 @@ def _rows(patch: Patch) -> list[tuple[str, str]]:
         rows.append(
             (
                 "Proved",
-                f"after the same kill, a patched copy repeated {lost} and had the weights of the calm run, bit for bit",
+                f"killed in the same step, a patched copy repeated {lost} and had the weights of the calm run, bit for bit",
             )
         )
         if patch.applied:

@@ -26,15 +26,23 @@ def advanced(nest: Nest, sources: Mapping[str, Source]) -> list[Mark]:
     iterated = {own.iterators.get(dotted(node)) for part in loop.header for node in ast.walk(part)}
     passed = {own.iterators.get(name) for name in _arguments(loop.node)}
     always = {own.iterators.get(name) for name in _arguments(loop.node, is_sure=True)}
+    later = (frame for stack in nest.stacks[1:] for frame in stack.frames)
+    lasting = {identity for frame in later for identity in frame.iterators.values()}
+    in_body = set(ast.walk(loop.node))
     ranked = []
     for identity, names in holders.items():
         is_read = identity in passed or any(_is_read(holder, sources) for holder in names)
-        if is_read and (identity not in iterated or isinstance(loop.node, ast.While)):
+        is_iterated = identity in iterated and isinstance(loop.node, ast.For)
+        if not is_read or is_iterated or identity not in lasting:
+            continue
+        marks = _making(names, frames, sources)
+        # An evaluation may make one anew each time, and so may each step.
+        within = in_body if identity not in always else loop.node.body
+        if not all(mark.node in within for mark in marks):
             is_for_training = any("train" in name.rpartition(".")[2] for _, name in names)
-            ranked.append(((identity not in always, not is_for_training), names))
+            ranked.append(((identity not in always, not is_for_training), marks))
     ranked.sort(key=lambda pair: pair[0])
-    marks = (mark for _, names in ranked for mark in _making(names, nest, frames, sources))
-    return list(dict.fromkeys(marks))
+    return list(dict.fromkeys(mark for _, marks in ranked for mark in marks))
 
 
 def _arguments(node: ast.AST, *, is_sure: bool = False) -> Iterator[str]:
@@ -68,16 +76,13 @@ def _is_same(name: str, other: str) -> bool:
 
 
 def _making(
-    holders: list[Holder], nest: Nest, frames: list[Frame], sources: Mapping[str, Source]
+    holders: list[Holder], frames: list[Frame], sources: Mapping[str, Source]
 ) -> list[Mark]:
-    """Return the assignments that make an iterator which outlives a step.
+    """Return the assignments that make an iterator.
 
     If several call ``iter`` on one loader, wrapping that loader covers them all.
     """
     marks = next(filter(None, (_assignments(holder, sources) for holder in holders)), [])
-    loop = nest.steps.node
-    if all(mark.node in loop.body for mark in marks):
-        return []
     loaders = {_iterated(mark) for mark in marks}
     if len(marks) > 1 and len(loaders) == 1 and (loader := loaders.pop()):
         for frame in reversed(frames):

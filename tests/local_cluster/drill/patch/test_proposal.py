@@ -177,6 +177,20 @@ SHAPES = {
                 data = iter(loader)
             opt.step()
     """,
+    "an iterator for one step": """
+        def train(batch):
+            parts = (part for part in batch.chunks())
+            opt.step(next(parts))
+        for x, y in B<long>:
+            train(x)
+    """,
+    "an iterator for one evaluation": """
+        for step in B<range(99)>:
+            if step % 50 == 0:
+                checks = iter(long)
+                next(checks)
+            opt.step()
+    """,
     "an iterator that the loop iterates": """
         data = iter(long)
         next(data)
