@@ -101,6 +101,11 @@ def has_saved() -> bool:
     return (rank := _rank()) is not None and rank.has_saved()
 
 
+def is_saving_in_background() -> bool:
+    """Return whether a save of this rank is still being written beside its training."""
+    return (rank := _rank()) is not None and rank.is_saving_in_background()
+
+
 def keep_saves() -> None:
     """Wait until the files that this rank saved in the last step would survive the loss of its node.
 

@@ -29,6 +29,24 @@ _rule = load_alone("control", "worker_side", "libraries.py")
 is_standard = _rule.is_standard
 _classifying: list[int] = []
 """The threads that are in ``is_library``."""
+_unseen: set[int] = set()
+"""The threads that are in an ``Unseen`` block."""
+
+
+class Unseen:
+    """A block in which this thread works on DistroML's own files, which no hook is to take for the script's doing."""
+
+    def __enter__(self) -> None:
+        self._is_nested = is_unseen()
+        _unseen.add(_thread.get_ident())
+
+    def __exit__(self, *_: object) -> None:
+        if not self._is_nested:
+            _unseen.discard(_thread.get_ident())
+
+
+def is_unseen() -> bool:
+    return _thread.get_ident() in _unseen
 
 
 def is_library(path: str) -> bool:

@@ -268,6 +268,9 @@ class Rank:
     def has_saved(self) -> bool:
         return self._boundaries.has_saved()
 
+    def is_saving_in_background(self) -> bool:
+        return self._boundaries.is_saving_in_background()
+
     def keep_saves(self) -> None:
         self._boundaries.keep()
 

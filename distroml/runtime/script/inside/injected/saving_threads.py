@@ -14,6 +14,8 @@ import sys
 import threading
 import time
 
+from . import callers
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -65,7 +67,7 @@ class SavingThreads:
     def note(self, path: Any) -> None:
         """Record that the calling thread is about to write ``path``."""
         thread = threading.get_ident()
-        if thread == self._trainer and self.trainers_save is None:
+        if (thread == self._trainer and self.trainers_save is None) or callers.is_unseen():
             return
         with contextlib.suppress(TypeError, ValueError, OSError):  # a descriptor, or a buffer
             path = os.path.abspath(os.fsdecode(path))
@@ -91,6 +93,13 @@ class SavingThreads:
         self._trainer = threading.get_ident()
         if self._saves:
             self._look()
+
+    def is_saving_state(self) -> bool:
+        """Return whether another thread is in the middle of a save with weights."""
+        if self._saves:
+            self._look()
+        paths = (path for save in list(self._saves.values()) for path in save.paths)
+        return any(suffix in path for path in paths for suffix in _STATE)
 
     def _follow(self) -> None:
         """Poll until all saves have finished, which may happen while no step runs, as during an evaluation."""

@@ -35,7 +35,7 @@ class Pace:
     """
 
     def __init__(self, every: int | None) -> None:
-        self.every, self._is_set = every or 1, every is not None
+        self.every, self.is_set = every or 1, every is not None
         self._is_measured = False
         self.due_step = self._last_step = 0
         self._last_s = time.monotonic()
@@ -49,7 +49,7 @@ class Pace:
     @property
     def is_strict(self) -> bool:
         """Whether the interval is a promise, for which the script waits if the previous snapshot is still under way."""
-        return self._is_set or (self._is_measured and self.every == 1)
+        return self.is_set or (self._is_measured and self.every == 1)
 
     @property
     def can_afford_one(self) -> bool:
@@ -57,7 +57,7 @@ class Pace:
         return (time.monotonic() - self._last_s) * plans.COST_SHARE >= self.blocking_s
 
     def set(self, every: int) -> None:
-        self.every, self._is_set = every, True
+        self.every, self.is_set = every, True
 
     def start_at(self, step: int) -> None:
         """Measure from now on, and make a snapshot due after the next step."""
@@ -83,7 +83,7 @@ class Pace:
             is_warm: whether the last attempt has taken as long as later ones will.
         """
         steps = step - self._last_step
-        if steps <= 0 or not (self.retry_steps or (is_warm and not self._is_set)):
+        if steps <= 0 or not (self.retry_steps or (is_warm and not self.is_set)):
             return None
         step_s = (ended_s - self._last_s - self.charged_s) / steps
         blocking_s = max(self.blocking_s + self.charged_s, stalled_s)

@@ -16,6 +16,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.memory import keepers, notes
+from distroml.runtime.script.inside.memory.files.background import BackgroundSaves
 from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
@@ -119,6 +120,7 @@ class Training:
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
         records = Records(directory, seat, self._snapshots.network)
         self.verifier = Verifier(records, self._peers, self.say)
+        self._background = BackgroundSaves(log.is_saving_in_background)
         recorder = log.undo_log(seat.generation)
         self._files = recorder and Files(recorder, self.agree)
 
@@ -244,7 +246,7 @@ class Training:
         self.verifier.end_step(completed, self._state)
         if is_due or completed >= self._pace.due_step:
             with self.unless_late():
-                if is_due or self._pace.is_strict or self._is_idle():
+                if is_due or self._pace.is_set or self._is_idle():
                     self._snapshot(position)
         self.verifier.weigh(self._state)
         self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
@@ -257,7 +259,8 @@ class Training:
         with self.unless_late():
             pace = self._pace
             is_worth = pace.can_afford_one and not self._snapshots.is_busy
-            if pace.every == 1 if pace.is_strict else self._peers.agree(is_worth, all):
+            is_worth = (is_worth or pace.is_strict) and not self._background.hold_back()
+            if pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all):
                 self._snapshot(position)
 
     def miss(self, completed: int, why: str) -> None:
@@ -324,8 +327,9 @@ class Training:
             self._hooks.pop().remove()
 
     def _is_idle(self) -> bool:
-        """Return whether all ranks have sent the last snapshot. If not, put off the next."""
-        if not self._peers.agree(self._snapshots.is_busy, any):
+        """Return whether all ranks have sent the last snapshot and written their saves. If not, put off the next."""
+        is_sending = self._snapshots.is_busy and not self._pace.is_strict
+        if not self._peers.agree(is_sending or self._background.hold_back(), any):
             return True
         self._pace.put_off(self._step)
         return False
@@ -343,6 +347,8 @@ class Training:
             self._snapshots.wait()
 
     def _snapshot(self, position: object) -> None:
+        if self._pace.is_set:
+            self._background.wait()
         log.await_saves()  # a restart from this snapshot would not write them again
         snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early

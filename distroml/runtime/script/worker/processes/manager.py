@@ -167,7 +167,12 @@ class ProcessManager:
         if self._kept_saves is not None:
             self.program.pipe.listener = self._kept_saves.hear
             if restarts:
-                own |= self._kept_saves.variables(self._plan.run_id, join.generation)
+                is_final = join.generation > spec.max_restarts
+                own |= self._kept_saves.variables(
+                    self._plan.run_id,
+                    join.generation,
+                    may_resume=line.FROM_MEMORY in late and not is_final,
+                )
         if self.launcher is not None:
             late = torchrun_env.as_under_torchrun(late)
             files = self.launcher.starting(join.rank, join.local_rank, join.generation - 1)
@@ -242,12 +247,13 @@ class ProcessManager:
             KillFailed: a killed process did not exit in time.
         """
         self.await_shutdown()
+        exit_code = self.program.exit_code() if self.program is not None else None
         end_all(but_for=self.standby.pids)
         program, self.program, self._terminated_all = self.program, None, False
         self._votes = None
         if program is not None:
             if self._kept_saves is not None:
-                self._kept_saves.end(program.pipe)
+                self._kept_saves.end(program.pipe, has_failed=exit_code != 0)
             program.close()
             if not program.has_caught_up:
                 self._originals.put_back()

@@ -38,9 +38,17 @@ class KeptSaves:
             on_restart and f" The given --on-restart={shlex.quote(on_restart)} was not enough."
         )
         self._waiting: list[str] = []
+        self._carried: list[str] = []
+        """The notices of starts that died on their way to a memory snapshot. A resume from it puts their saves back."""
+        self._may_resume = False
 
-    def variables(self, run: str, start: int) -> dict[str, str]:
-        """Return the environment variables that turn the guard on in a script that starts now."""
+    def variables(self, run: str, start: int, *, may_resume: bool = False) -> dict[str, str]:
+        """Return the environment variables that turn the guard on in a script that starts now.
+
+        Args:
+            may_resume: a later start may resume from memory, if this one fails before its first step.
+        """
+        self._may_resume = may_resume
         orders = RestartOrders(
             run=run,
             start=start,
@@ -54,8 +62,13 @@ class KeptSaves:
         match message:
             case Trains(at_ns=at_ns):
                 self._history.stepped(at_ns)
+                self._may_resume = False
             case StartsOver(began_ns=began_ns, is_over=is_over):
                 self._history.started(began_ns, is_over=is_over)
+                carried, self._carried = self._carried, []
+                self._waiting += carried * is_over
+                if carried and is_over:
+                    self._print()
             case Notice(text=text, is_due=is_due):
                 self._waiting = [*self._waiting, text + self._remark][:MAX_WAITING_NOTICES]
                 if is_due:
@@ -65,9 +78,16 @@ class KeptSaves:
             case NoticeIsDue():
                 self._waiting.clear()
 
-    def end(self, pipe: ProgressPipe) -> None:
+    def end(self, pipe: ProgressPipe, *, has_failed: bool = False) -> None:
         """Print what a script that has ended had still to say."""
         pipe.read()
+        if has_failed and self._may_resume:
+            self._carried, self._waiting = (
+                [*self._carried, *self._waiting][:MAX_WAITING_NOTICES],
+                [],
+            )
+        else:
+            self._carried.clear()
         self._print()
 
     def _print(self) -> None:

@@ -139,6 +139,12 @@ class Boundaries:
         """Return whether the training thread has written checkpoint files since its last save ended."""
         return self._threads is not None and bool(self._threads.trainers_save)
 
+    def is_saving_in_background(self) -> bool:
+        """Return whether another thread or process is writing a save that this process has begun."""
+        if self._saves is not None and self._saves.is_running:
+            return True
+        return self._threads is not None and self._threads.is_saving_state()
+
     def keep(self) -> None:
         """Wait until the node's files are committed, in this or a later generation, if this thread has saved."""
         if not self.has_saved():

@@ -12,7 +12,7 @@ import os
 import sys
 import time
 
-from .. import line
+from .. import callers, line
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -147,9 +147,10 @@ class Journal:
                 self._add(self._directories, path[len(self._folder) :], is_first)
 
     def _absolute(self, target: Any) -> str:
-        """Return the absolute path, or "" for a descriptor or buffer, and in a fork such as a loader worker."""
+        """Return the absolute path, or "" for a descriptor or buffer, for DistroML's own writes, and in a fork."""
         try:
-            return os.path.abspath(os.fsdecode(target)) if os.getpid() == self._pid else ""
+            is_script = os.getpid() == self._pid and not callers.is_unseen()
+            return os.path.abspath(os.fsdecode(target)) if is_script else ""
         except (TypeError, ValueError, OSError):
             return ""
 

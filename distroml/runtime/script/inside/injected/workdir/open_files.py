@@ -15,12 +15,13 @@ import os
 import sys
 from weakref import ref
 
+from .. import callers
 from ..imports import wrap
 from ..in_place.shared_logs import SharedLogs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Mapping
     from typing import Any
 
 MAX_LOGS = 32
@@ -51,7 +52,6 @@ class OpenFiles:
         self.after_append: Callable[[Any, str], None] = lambda file, path: None
         self.moved: dict[str, str] = {}
         """The real paths that a restart has made and removed, each with the one that is opened instead."""
-        self.unseen_threads: set[int] = set()
         self._files: dict[int, tuple[ref[Any], str]] = {}
         self._main = _thread.get_ident()
 
@@ -73,18 +73,6 @@ class OpenFiles:
 
         wrap(getattr(gzip, "GzipFile", None), "__init__", construct)
         wrap(gzip, "open", open_text)
-
-    @contextlib.contextmanager
-    def unseen(self) -> Iterator[None]:
-        """Leave out the files that this thread opens in the block, which are DistroML's own."""
-        thread = _thread.get_ident()
-        is_nested = thread in self.unseen_threads
-        self.unseen_threads.add(thread)
-        try:
-            yield
-        finally:
-            if not is_nested:
-                self.unseen_threads.discard(thread)
 
     def is_main_thread(self) -> bool:
         return _thread.get_ident() == self._main
@@ -135,7 +123,7 @@ class _Recording:
                 path = os.path.realpath(os.fsdecode(file))
                 target = moved_path(path, record.moved)
                 file = file if target == path or os.path.lexists(path) else target
-        if not isinstance(mode, str) or "r" in mode or _thread.get_ident() in record.unseen_threads:
+        if not isinstance(mode, str) or "r" in mode or callers.is_unseen():
             return self._function(file, mode, *more, **named)
         scratch, appended = None, ""
         with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse

@@ -50,6 +50,11 @@ class RunningSaves:
         with self._lock:
             return sorted({path for checkpoint in self._unfinished for path in checkpoint.paths})
 
+    @property
+    def is_running(self) -> bool:
+        with self._lock:
+            return any(checkpoint.running for checkpoint in self._unfinished)
+
     def is_under_way(self, folder: str) -> bool:
         with self._lock:
             return any(folder in checkpoint.running for checkpoint in self._unfinished)

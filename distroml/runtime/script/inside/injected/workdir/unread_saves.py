@@ -81,7 +81,7 @@ class UnreadSaves:
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle a Python audit event, which precedes its operation."""
-        if event not in _EVENTS or getattr(self._own, "is_busy", False):
+        if event not in _EVENTS or getattr(self._own, "is_busy", False) or callers.is_unseen():
             return
         if event == "open":
             flags = arguments[2]

@@ -83,7 +83,7 @@ class Files:
         """Flush the logs, and begin the interval that a resume from the present snapshot would undo."""
         recorder = self._recorder
         self._interval += 1
-        with recorder.opened.unseen():
+        with recorder.unseen():
             ends, directory = self._logs.capture(), _current_directory()
         recorder.begin_interval(self._interval)
         moment, tally = (recorder.generation, self._interval), recorder.tally
@@ -119,14 +119,14 @@ class Files:
         if self._is_settled:
             return
         recorder.begin_interval(None)
-        with recorder.opened.unseen():
+        with recorder.unseen():
             roots = self._agree(self._roots(), _union)
             self._discard(self._chosen(roots), keeps_displaced=True)
 
     def roll_back(self, saved: Saved, step: int) -> None:
         """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it."""
         recorder, warnings = self._recorder, list[str]()
-        with recorder.opened.unseen():
+        with recorder.unseen():
             _, paths, _ = self._logs.flush()
             recorder.begin_interval(None)
             descriptors, directory = logs.writers(), _current_directory()

@@ -14,7 +14,7 @@ from ... import callers, line
 from ...in_place.originals import MAX_COPIED_BYTES, removed_by_command
 from .. import open_files, save_files, set_aside
 from ..save_files import absolute, unfollowed
-from . import segments
+from . import hiding, segments
 from .outputs import Outputs, is_flag, is_named_like_a_log
 from .segments import SETUP, Change, Run, Segment
 from .tallies import Tally, key_of
@@ -69,7 +69,7 @@ class Recorder:
         self._has_linked = False
         self._count, self._tree = 0, ""
         self._pid, self._rank = os.getpid(), int(os.environ.get("RANK", "0"))
-        self._lock = threading.RLock()
+        self._lock, self.unseen = threading.RLock(), callers.Unseen
         claims = os.path.normpath(os.path.join(directory, line.LOG_CLAIMS))
         self.opened = open_files.current or open_files.OpenFiles(lambda: folder, claims)
 
@@ -82,6 +82,7 @@ class Recorder:
             self.opened.install()
             imports.after("gzip", self.opened.watch_gzip)
         self.opened.after_append = self._count_appends
+        hiding.install(self.run.name)
         sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
 
     def writes(self, given: Any) -> None:
@@ -106,14 +107,14 @@ class Recorder:
 
     def discard_before(self, interval: int) -> None:
         """Free this process's segments that no snapshot needs any more."""
-        with self._lock, self.opened.unseen():
+        with self._lock, self.unseen():
             for segment in [old for old in self._held_bytes if old.interval < interval]:
                 del self._held_bytes[segment]
                 segment.discard()
 
     def seal(self) -> None:
         """Note that the snapshot which began the present interval has been taken."""
-        with self._lock, self.opened.unseen():
+        with self._lock, self.unseen():
             for segment in self._held_bytes:
                 if segment.interval != self.interval:
                     segment.seal()
@@ -123,8 +124,8 @@ class Recorder:
             self._guarded(self.run.remove_links)
 
     def _guarded(self, handle: Callable[..., None], *arguments: Any) -> None:
-        if threading.get_ident() not in self.opened.unseen_threads and os.getpid() == self._pid:
-            with contextlib.suppress(Exception), self.opened.unseen():
+        if not callers.is_unseen() and os.getpid() == self._pid:
+            with contextlib.suppress(Exception), self.unseen():
                 handle(*arguments)
 
     def _count_appends(self, file: Any, path: str) -> None:
@@ -155,6 +156,7 @@ class Recorder:
                 self._removes_directory(unfollowed(absolute(*arguments)))
             elif event == "shutil.rmtree":
                 self._tree = unfollowed(absolute(*arguments))
+                self._make_way(self._tree)
             elif event != "os.truncate":
                 for top in removed_by_command(event, arguments):
                     self._removes_tree(unfollowed(absolute(top)))
@@ -225,7 +227,16 @@ class Recorder:
             else:
                 self._add(segments.HELD, path, target, status.st_ino)
 
+    def _make_way(self, top: str) -> None:
+        """Give up the roots in a directory that the script removes or renames."""
+        for root in self.run.roots():
+            if set_aside.is_within(root, top):
+                shutil.rmtree(root, ignore_errors=True)
+
     def _removes_directory(self, path: str) -> None:
+        self._tree = self._tree if set_aside.is_within(path, self._tree) else path
+        if os.path.lexists(os.path.join(path, self.run.name)):
+            self._make_way(path)
         if os.path.isdir(path) and self._is_followed(path):
             self._add(segments.REMOVED_DIRECTORY, path)
 
@@ -243,6 +254,9 @@ class Recorder:
         status = os.lstat(source)
         if source == target or not self._is_followed(target):
             return
+        if stat.S_ISDIR(status.st_mode):
+            self._tree = source
+            self._make_way(source)
         self._removes(target)
         is_note = not is_flag(target, status, is_new=not os.path.lexists(target))
         if source in self.made or not self.outputs.includes(source):

@@ -12,6 +12,8 @@ import os
 import shutil
 import signal
 import sys
+import threading
+import time
 from pathlib import Path
 
 import torch
@@ -39,6 +41,19 @@ def save(model, path, epoch):
         Path(path).write_bytes(buffer.getvalue()[:300])
         may_die("save", epoch)
     torch.save(model.state_dict(), path)
+
+
+def save_in_background(model, path):
+    state, has_begun = {"weight": model.module.weight.detach().clone()}, threading.Event()
+
+    def write():
+        with open(path, "wb") as file:
+            has_begun.set()
+            time.sleep(2)
+            torch.save(state, file)
+
+    threading.Thread(target=write).start()
+    has_begun.wait()
 
 
 class Tee:
@@ -88,6 +103,8 @@ def main():
                 print(f"step {step}")
                 writer.add_scalar("loss", loss.item(), step)
                 writer.flush()
+                if step == 5:
+                    save_in_background(model, "slow.pt")
             dist.barrier()
             may_die("step", step)
             step += 1

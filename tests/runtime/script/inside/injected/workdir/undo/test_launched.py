@@ -1,13 +1,19 @@
 """A real script's files after kills, against those under torchrun."""
 
+import asyncio
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
+from distroml.client.downloads import download
+from distroml.local_cluster import LocalCluster
 from tests.launcher.launches import OURS, TORCHRUN
+from tests.scripts.runs import ENVIRONMENT, PATIENT, Run
+from tests.warm.client import warm
 
 pytestmark = pytest.mark.timeout(600)
 SCRIPT = Path(__file__).with_name("script.py")
@@ -52,3 +58,19 @@ def test_the_files_are_those_of_torchrun(launch, kills, every, options):
     assert one.err.count("recovering from") == len(kills.split()), one.err
     assert files_in(one.folder) == files_in(expected.folder), one.err
     assert not re.search("none of its saves|twice|half written|lacks", one.err), one.err
+
+
+@pytest.mark.slow
+async def test_the_files_of_a_job_are_those_of_torchrun(launch, tmp_path):
+    environment = {"KILLS": "step:7 recovery:0 save:1", "DISTROML_SNAPSHOT_EVERY": "3"}
+    (code := tmp_path / "code").mkdir()
+    (folder := tmp_path / "files").mkdir()
+    shutil.copy(SCRIPT, code)
+    cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=1, slots=2, arguments=PATIENT))
+    async with cluster, cluster.client() as client:
+        job = await Run.submit(cluster, client, SCRIPT.name, code, env=ENVIRONMENT | environment)
+        ended, said = await client.wait(job.job_id, 500), await job.output()
+        assert (ended["status"], ended["restarts"]) == ("COMPLETED", 3), said
+        await download(client, job.job_id, "", folder, force=True)
+    expected = await asyncio.to_thread(run, launch, "--standalone", by=TORCHRUN)
+    assert files_in(folder) == files_in(expected.folder), said

@@ -286,3 +286,14 @@ def test_no_old_version_is_held_on_a_disk_without_room(tmp_path, monkeypatch):
     run = Run(tmp_path, overwrites_and_loads_its_save)
     assert run.start("step 5") == KILLED
     assert [path for path, data in run.files.items() if data and data[:2] == b"PK"] == ["ckpt.pt"]
+
+
+def test_a_script_that_takes_every_entry_for_a_save_does_not_see_the_undo_log(tmp_path):
+    def script(start):
+        for step in start.steps(STEPS):
+            save(start, f"{step}.pt", step)
+            assert [entry.name for entry in os.scandir()] == os.listdir()
+            for name in sorted(os.listdir(), key=lambda name: int(name[:-3]))[:-1]:
+                os.remove(name)
+
+    assert list(Run(tmp_path, script).finish("step 5")) == ["7.pt"]
