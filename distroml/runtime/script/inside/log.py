@@ -150,6 +150,11 @@ def undo_log(generation: int) -> Recorder | None:
     return None if (rank := _rank()) is None else rank.undo_log(generation)
 
 
+def has_undo_log() -> bool:
+    """Return whether this rank's files go back with its memory snapshots."""
+    return (rank := _rank()) is not None and rank.has_undo_log
+
+
 def loop_resumes(step: int) -> None:
     """Report the step at which a loop that restarts from memory starts or resumes."""
     if (rank := _rank()) is not None:

@@ -199,6 +199,10 @@ class Rank:
         os.environ.pop(FROM_MEMORY, None)
         return self._recorder or self._record_changes(generation)
 
+    @property
+    def has_undo_log(self) -> bool:
+        return self._recorder is not None
+
     def _record_changes(self, generation: int) -> Recorder:
         from .workdir.undo.recorder import Recorder
 

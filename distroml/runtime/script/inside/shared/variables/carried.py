@@ -180,7 +180,9 @@ class Variables:
         for paths, text in (
             (
                 self._adopted,
-                "the new process takes the lost one's values of {}; what it has opened or written under its own stays there",
+                "the new process takes the lost one's values of {}"
+                + "; what it has opened or written under its own stays there"
+                * (not log.has_undo_log()),
             ),
             (
                 restoration.differing,

@@ -16,18 +16,23 @@ if TYPE_CHECKING:
     from .rollback import Entry
 
     Renames = Collection[tuple[str, str]]
-    """Pairs of names or parts of names: one in the restarted script, and the one in the lost process."""
+    """Pairs of a string or the end of a path in the restarted script, and the name that the lost process had in its place."""
 
 MIN_PART = 3
 """The length from which a string may be a part of a name. Shorter ones must be the whole name."""
 
 
 def renames_between(own: str, lost: str) -> set[tuple[str, str]]:
-    """Return the names in which two paths differ."""
-    pairs = zip(
-        reversed(own.rstrip(os.sep).split(os.sep)), reversed(lost.rstrip(os.sep).split(os.sep))
+    """Return the names in which two paths differ, each new one with the folders above it."""
+    new, old = (
+        [name for name in os.path.normpath(path).split(os.sep) if name != os.pardir]
+        for path in (own, lost)
     )
-    return {(new, old) for new, old in pairs if new != old and new and old}
+    return {
+        (os.sep.join(new[: len(new) - back + 1]), old[-back])
+        for back in range(1, min(len(new), len(old)) + 1)
+        if new[-back] != old[-back] and {new[-back], old[-back]}.isdisjoint(("", os.curdir))
+    }
 
 
 def paired(own: Iterable[str], lost: Iterable[str]) -> list[tuple[str, str]]:
@@ -51,29 +56,39 @@ def moves(entries: list[Entry], renames: Renames, generation: int) -> dict[str, 
     }
     found: dict[str, str] = {}
     for path in sorted(made, key=len):
-        parent, name = os.path.split(path)
-        names = [
-            name.replace(new, old)
-            for new, old in sorted(renames, key=lambda pair: -len(pair[0]))
-            if new == name or (len(new) >= MIN_PART and new in name)
-        ]
-        if made[path] < generation:  # a start that did not come to its snapshot
-            names += [old for _, old in sorted(renames) if _shape(old) == _shape(name)]
-        others = (os.path.join(found.get(parent, parent), other) for other in names)
-        is_folder = os.path.isdir(path)
-        for other in others:
-            if (
-                other != path
-                and other not in found
-                and os.path.exists(other)
-                and os.path.isdir(other) == is_folder
-            ):
+        if other := _counterpart(path, renames, found, made):
+            found[path] = other
+    # A start that did not come to its snapshot has no variables, but its paths look like this start's.
+    shapes = {_shape(new): old for new, old in found.items()}
+    for path in sorted(made, key=len):
+        if made[path] < generation and path not in found:
+            other = _counterpart(path, (), found, made)
+            if not os.path.lexists(other):
+                other = shapes.get(_shape(path), other)
+            if other not in ("", path):
                 found[path] = other
-                break
-        else:
-            if parent in found:
-                found[path] = os.path.join(found[parent], name)
     return found
+
+
+def _counterpart(path: str, renames: Renames, found: dict[str, str], made: Collection[str]) -> str:
+    """Return the first start's path for a new one, or "". ``found`` has the answers for its folders."""
+    parent, name = os.path.split(path)
+    folder = found.get(parent, parent)
+    same = os.path.join(folder, name) if parent in found else ""
+    if os.path.lexists(same):
+        return same
+    for new, old in sorted(renames, key=lambda pair: (-len(pair[0]), pair)):
+        if path == new or path.endswith(os.sep + new):
+            other = os.path.join(folder, old)
+        elif len(new) >= MIN_PART and new in name:
+            other = os.path.join(folder, name.replace(new, old))
+            other = "" if other in made else other
+        else:
+            continue
+        is_alike = os.path.exists(other) and os.path.isdir(other) == os.path.isdir(path)
+        if is_alike and other != path and other not in found:
+            return other
+    return same
 
 
 def merge(moved: dict[str, str], removed: Collection[str]) -> None:

@@ -297,3 +297,16 @@ def test_a_script_that_takes_every_entry_for_a_save_does_not_see_the_undo_log(tm
                 os.remove(name)
 
     assert list(Run(tmp_path, script).finish("step 5")) == ["7.pt"]
+
+
+def test_only_what_a_variable_names_is_taken_for_a_second_folder(tmp_path):
+    def script(start):
+        start.variables.number = f"00{start.generation - 1}"
+        os.makedirs(f"runs/model-{start.variables.number}")
+        for name in ("shard-000.npy", "shard-001.npy")[: 2 * (start.generation - 1)]:
+            Path(name).write_text(100 * "x")
+        for _ in start.steps(STEPS):
+            pass
+
+    files = Run(tmp_path, script).finish("step 5")
+    assert sorted(files) == ["runs", "runs/model-000", "shard-000.npy", "shard-001.npy"]
