@@ -38,4 +38,7 @@ async def test_a_killed_rank_and_the_loss_of_rank_0s_node_repeat_one_step_each(n
     assert NOT_IN_PLACE not in log, log
     resumed = re.findall(r"the state of step (\d+) comes from memory", log)
     assert list(map(int, resumed)) == [step - 1 for step in holds.values()], log
+    verdicts = re.findall(r"the resume from step \d+ (is checked|is not checked|differs)", log)
+    # That script shows no batches, and at this interval a kill leaves no weights.
+    assert verdicts == ["is not checked" if name == "steps-zero1" else "is checked"] * 2, log
     assert output == expected

@@ -111,6 +111,7 @@ class State:
         self.device = OwnDevice(self._with_gradients())
         self._randomness = Randomness(self.device.other_generators)
         self._originals = addresses.Originals(self._roots() | self._buffers())
+        self._layout: list[tuple[str, bool]] = []
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -120,10 +121,15 @@ class State:
             optimizer for optimizer in dict.fromkeys(candidates) if isinstance(optimizer, Optimizer)
         ]
 
-    @_on_own_device
     def weights(self) -> dict[str, Tensor]:
-        """Return this rank's part of each parameter by name, as ``capture`` would list them."""
-        return {name: local_of(parameter) for name, parameter in self._read()[0].parameters.items()}
+        """Return this rank's part of each parameter, or nothing if they are not laid out as in the last ``capture``.
+
+        It calls no ``state_dict``, which would make FSDP2 drop whole weights, and gather them again in the next step.
+        """
+        parameters = shards.own_parameters(ModelState(self._modules, self._optimizers))
+        if _layout_of(parameters) != self._layout:
+            return {}
+        return {name: local_of(parameter) for name, parameter in parameters.items()}
 
     @_on_own_device
     def capture(self, position: object = None) -> Captured:
@@ -132,6 +138,7 @@ class State:
         If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
         state, dicts = self._read()
+        self._layout = _layout_of(state.parameters)
         apart, models, gradients, optimizers = self._take_apart(state, dicts)
         trained_count = len(apart.tensors)
         others = apart.dumps(self._other_parts(state))
@@ -318,6 +325,10 @@ def outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
         if child is not module
     }
     return {name: module for name, module in modules.items() if id(module) not in inner}
+
+
+def _layout_of(parameters: Mapping[str, Tensor]) -> list[tuple[str, bool]]:
+    return [(name, is_sharded(parameter)) for name, parameter in parameters.items()]
 
 
 def _meshes_of(state: ModelState) -> list[Any]:

@@ -232,7 +232,8 @@ class Verifier:
 
     def _of_weights(self, state: State) -> _Taken:
         weights = state.weights()
-        return _Taken([*weights], self._digester.of_weights([*weights.values()]))
+        pending = self._digester.of_weights([*weights.values()]) if weights else Pending([])
+        return _Taken([*weights], pending)
 
     @contextmanager
     def _charged(self) -> Iterator[None]:

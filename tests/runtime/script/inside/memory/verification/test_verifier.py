@@ -108,12 +108,15 @@ def test_records_do_not_pile_up(job, tmp_path):
 
 def test_a_step_without_a_snapshot_involves_no_other_rank(job, monkeypatch):
     train(job, [0, 1], 6)
-    trainings = train(job, [0, 1], 5)
-    monkeypatch.setattr(Peers, "_send", None)
+    trainings = train(job, [0, 1], 5)  # it has a snapshot of step 5
+    calls = []
+    monkeypatch.setattr(Peers, "_send", lambda *_: calls.append("a message"))
+    monkeypatch.setattr(torch.nn.Module, "state_dict", lambda _: calls.append("maybe a collective"))
     for one in trainings:
         for step in (6, 7):
             one.verifier.fetched("the loader", step, torch.ones(2))
             one.after(step)
+    assert not calls
 
 
 def test_digests_count_as_a_cost_of_snapshots(job, monkeypatch):

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from distroml.runtime.script.inside.shared.loaders import record, streams
+from distroml.runtime.script.inside.shared.loaders import record, streams, witness
 from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
 from tests.runtime.script.inside.shared.loaders.parts import (
     Broken,
@@ -126,3 +126,15 @@ def test_torchdatas_loader_ends_with_its_own_state(data, options):
     resumed = assert_resumes(make, (0, 0), (0, 14), (1, 0), (2, 14), limit=16)
     plain = Run(make, is_tracked=False, limit=16)
     assert repr(resumed.loader.state_dict()) == repr(plain.loader.state_dict())
+
+
+@pytest.mark.usefixtures("frequent_checkpoints")
+def test_a_long_stream_with_an_inexact_state_dict_goes_on_from_it_if_that_is_tolerated(monkeypatch):
+    monkeypatch.setattr(streams, "MAX_REPLAY_S", 0)
+    calm, told = Run(loader_of(Inexact), epochs=1), []
+    with pytest.raises(NotRepeatable, match="other batches after load_state_dict"):
+        Run(loader_of(Inexact), epochs=1, resumes=calm.tops[0, 20])
+    with witness.tolerating(told.append):
+        resumed = Run(loader_of(Inexact), epochs=1, resumes=calm.tops[0, 20])
+    assert len(told) == 1
+    assert resumed.steps[0][0] == (0, 20)
