@@ -1,6 +1,10 @@
 """A memory snapshot leaves the GPU for pinned memory on a side stream, and only the next update waits for it."""
 
+import re
+
 import pytest
+
+from distroml.runtime.script.inside.injected import line
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -66,3 +70,39 @@ def test_only_the_next_update_waits_for_a_routine_snapshot(start):
     assert "pin" not in {call.name for call in snapshot}
     # The mark's own copy from pageable memory makes the host wait once.
     assert [call.stream for call in snapshot if call.name == "synchronize"] == [0]
+
+
+PREFETCHING = f"""
+    import distroml, torch
+    import torch.distributed as dist
+
+    device = torch.device("cuda", rank)
+    dist.init_process_group("gloo", timeout=TIMEOUT)
+    torch.use_deterministic_algorithms(True)
+    model = torch.nn.Linear({WIDTH}, {WIDTH}, bias=False, device=device)
+    optimizer = torch.optim.SGD(model.parameters())
+    data = torch.arange(10.0).pin_memory()
+
+    def has_weighed():
+        records = Path(os.environ["{line.DIRECTORY}"], "{line.MEMORY}").glob(f"{{rank}}.*.7.digests")
+        return any(b"weights" in path.read_bytes() for path in records)
+
+    for step, batch in distroml.batches(enumerate(row.to(device, non_blocking=True) for row in data), every=3):
+        begin_step(step)
+        optimizer.step()
+        while (step, attempt()) == (9, 0) and not has_weighed():
+            time.sleep(0.02)
+        dist.barrier()
+        if (step, rank, attempt()) == (9, 1, 0):
+            os.kill(os.getpid(), signal.SIGKILL)
+        dist.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_batches_and_weights_on_a_gpu_are_digested_there(start):
+    run = start("--max-restarts 1 --no-standby script.py", PREFETCHING)
+    run.disturb()
+    run.ends()
+    assert re.search(r"the last batch, 1 batch of step \d and the weights .* on all ranks", run.err)
+    assert len({call.gpu for call in run.network.calls("context") if call.rank == 1}) == 1

@@ -9,7 +9,7 @@ from distroml.common.text.quantities import counted, first_of
 from distroml.runtime.script.inside.memory.verification.records import Record, Subject
 
 MAX_NAMED_RANKS: Final = 3
-_ORDER: Final = ("replay", "before", "after", "weights")
+_ORDER: Final[tuple[str, ...]] = ("replay", "before", "after", "weights")
 """The kinds of findings in the order of time, so that a cause comes before its effects."""
 
 
@@ -25,7 +25,7 @@ class Finding(NamedTuple):
 
     ranks: frozenset[int]
     """The ranks that have made any."""
-    count: int
+    fewest: int
     """The fewest that one of them has made."""
     differing: frozenset[int]
     first: str
@@ -77,7 +77,7 @@ def merged(verdicts: Sequence[Verdict]) -> Verdict:
             firsts = [(min(finding.differing), finding.first) for finding in found if finding.first]
             findings[kind] = Finding(
                 _union(finding.ranks for finding in found),
-                min(finding.count for finding in found),
+                min(finding.fewest for finding in found),
                 _union(finding.differing for finding in found),
                 min(firsts)[1] if firsts else "",
             )
@@ -147,7 +147,7 @@ def _listed(same: Mapping[str, Finding], step: int, rank_count: int) -> str:
     """Return what was compared and on which ranks, naming the ranks once for things that the same ones have compared."""
     by_ranks: dict[frozenset[int], list[str]] = {}
     for kind, finding in same.items():
-        batches = "1 batch" if finding.count == 1 else f"{finding.count} batches"
+        batches = "1 batch" if finding.fewest == 1 else f"{finding.fewest} batches"
         what = {
             "before": "the last batch",
             "after": f"{batches} of step {step + 1}",
