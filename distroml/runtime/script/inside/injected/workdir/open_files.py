@@ -74,6 +74,14 @@ class OpenFiles:
         wrap(getattr(gzip, "GzipFile", None), "__init__", construct)
         wrap(gzip, "open", open_text)
 
+    def in_moved(self, given: Any) -> str:
+        """Return the real path of ``given`` if it is in what has moved, and else "". Other names cost no I/O."""
+        path = os.fsdecode(given)
+        if not any(os.path.basename(new) in path for new in self.moved):
+            return ""
+        path = os.path.realpath(path)
+        return path if moved_path(path, self.moved) != path else ""
+
     def is_main_thread(self) -> bool:
         return _thread.get_ident() == self._main
 
@@ -120,9 +128,8 @@ class _Recording:
         record = self._record
         if record.moved:
             with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
-                path = os.path.realpath(os.fsdecode(file))
-                target = moved_path(path, record.moved)
-                file = file if target == path or os.path.lexists(path) else target
+                if path := record.in_moved(file):
+                    file = file if os.path.lexists(path) else moved_path(path, record.moved)
         if not isinstance(mode, str) or "r" in mode or callers.is_unseen():
             return self._function(file, mode, *more, **named)
         scratch, appended = None, ""

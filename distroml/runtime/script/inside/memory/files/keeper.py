@@ -129,7 +129,10 @@ class Files:
         with recorder.unseen():
             _, paths, _ = self._logs.flush()
             recorder.begin_interval(None)
-            descriptors, directory = logs.writers(), _current_directory()
+            descriptors, directory = (
+                logs.Descriptors(recorder.outputs.includes),
+                _current_directory(),
+            )
             facts: Facts = self._agree(self._facts(saved, paths, directory), _merged)
             roots, moved = self._chosen(facts.roots), dict[str, str]()
             for root in roots:
@@ -229,7 +232,7 @@ class Files:
         return os.path.basename(self._recorder.run.directory)
 
     def _follow(
-        self, moved: dict[str, str], descriptors: dict[int, str], directory: str
+        self, moved: dict[str, str], descriptors: logs.Descriptors, directory: str
     ) -> list[str]:
         """Lead this process's handles, paths and current directory to the files that stay."""
         recorder, opened = self._recorder, self._recorder.opened
@@ -241,15 +244,10 @@ class Files:
             atexit.register(recorder.remove_links)
         with suppress(OSError):
             os.chdir(moved_path(directory, opened.moved))
-        targets = {
-            number: moved_path(path, opened.moved)
-            for number, path in descriptors.items()
-            if recorder.outputs.includes(path) and not logs.is_at(number, path)
-        }
-        warnings = list(logs.reopen(targets))
+        warnings = list(descriptors.follow(opened.moved))
         for file, _ in opened.files():
             with suppress(Exception):  # it may be closed
-                opened.after_append(file, targets[file.fileno()])
+                opened.after_append(file, descriptors.reopened[file.fileno()])
         return warnings
 
     def _rewind(self, saved: list[Log], facts: Facts) -> Iterator[str]:

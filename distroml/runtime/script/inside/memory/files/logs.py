@@ -8,7 +8,7 @@ import io
 import os
 import stat
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from gzip import GzipFile
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -85,7 +85,7 @@ class RankLogs:
     def _adopt_open_files(self) -> None:
         """Find the file objects that were opened before ``open`` was watched. The search is spared if there are none."""
         known = {_descriptor(file) for file, _ in self._opened.files()}
-        unseen = {number: path for number, path in writers().items() if number not in known}
+        unseen = {number: path for number, path in _writers().items() if number not in known}
         logs = {number: path for number, path in unseen.items() if self._is_log(path)}
         files: list[Any] = (
             [item for item in gc.get_objects() if type(item) in _FILE_TYPES] if logs else []
@@ -100,7 +100,7 @@ class RankLogs:
                 self._opened.add(stream, "")
 
 
-def writers() -> dict[int, str]:
+def _writers() -> dict[int, str]:
     """Return the path of each regular file that this process has open for writing, by descriptor."""
     found = {}
     for number in map(int, os.listdir("/proc/self/fd")):
@@ -111,24 +111,32 @@ def writers() -> dict[int, str]:
     return found
 
 
-def is_at(descriptor: int, path: str) -> bool:
-    """Return whether an open file still has this path."""
-    return _identity(descriptor) == _identity(path)
+class Descriptors:
+    """This process's descriptors for writing to outputs, as they are before a rollback."""
 
+    def __init__(self, is_output: Callable[[str], bool]) -> None:
+        self._paths = {number: path for number, path in _writers().items() if is_output(path)}
+        self._sizes = {number: _size(number) for number in self._paths}
+        self._files = {number: _identity(number) for number in self._paths}
+        self.reopened: dict[int, str] = {}
 
-def reopen(descriptors: Mapping[int, str]) -> Iterator[str]:
-    """Point descriptors at the ends of these paths, if they are other files by now. Yield a warning for each failure."""
-    for number, path in descriptors.items():
-        try:
-            if is_at(number, path):
-                continue
-            flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-            other = os.open(path, flags | os.O_CREAT, 0o666)
-            os.lseek(other, 0, os.SEEK_END)
-            os.dup2(other, number, os.get_inheritable(number))
-            os.close(other)
-        except OSError as error:
-            yield f"{path} could not be continued ({error.strerror})"
+    def follow(self, moved: Mapping[str, str]) -> Iterator[str]:
+        """Point each at the end of the file that has taken the place of its own. Yield a warning for each failure."""
+        for number, path in self._paths.items():
+            if _identity(number) != self._files[number]:
+                continue  # another thread has closed it
+            try:
+                flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+                if _identity(number) != _identity(path):
+                    path = self.reopened[number] = moved_path(path, moved)
+                    other = os.open(path, flags | os.O_CREAT, 0o666)
+                    os.dup2(other, number, os.get_inheritable(number))
+                    os.close(other)
+                elif flags & os.O_RDWR or _size(number) == self._sizes[number]:
+                    continue
+                os.lseek(number, 0, os.SEEK_END)
+            except OSError as error:
+                yield f"{path} could not be continued ({error.strerror})"
 
 
 def common_size(path: str, ends: list[tuple[int, bytes]]) -> int:
@@ -138,6 +146,13 @@ def common_size(path: str, ends: list[tuple[int, bytes]]) -> int:
             if keeper.read(path, size - len(last), size) == last:
                 return size
     return 0
+
+
+def _size(descriptor: int) -> int:
+    try:
+        return os.fstat(descriptor).st_size
+    except OSError:  # another thread has closed it
+        return -1
 
 
 def _identity(file: int | str) -> list[int]:

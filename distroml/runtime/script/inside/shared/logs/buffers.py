@@ -122,7 +122,7 @@ def event_files() -> Iterator[str]:
     """Yield the real paths of TensorBoard's files, which its threads open anew for each event."""
     for thread in threading.enumerate():
         if type(thread).__module__ == _TENSORBOARD:
-            with suppress(AttributeError, TypeError):
+            with suppress(AttributeError, OSError, TypeError):
                 yield os.path.realpath(
                     os.fsdecode(vars(thread).get("_record_writer")._writer.filename)
                 )  # type: ignore[union-attr]

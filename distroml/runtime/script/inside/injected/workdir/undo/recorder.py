@@ -163,8 +163,8 @@ class Recorder:
 
     def _link_moved(self, given: Any) -> None:
         """Let a path in a removed folder lead to the first one. Some object has kept it, beyond the reach of the snapshot."""
-        path = os.path.normpath(absolute(given))
-        for new, old in self.opened.moved.items():
+        path = self.opened.in_moved(absolute(given))
+        for new, old in self.opened.moved.items() if path else ():
             if set_aside.is_within(path, new) and os.path.isdir(old) and not os.path.lexists(new):
                 self._has_linked = True
                 self.run.link(new, old)

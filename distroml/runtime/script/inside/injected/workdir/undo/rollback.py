@@ -68,7 +68,13 @@ def undo_interrupted_save(root: str, unfinished: Collection[str], *, has_failed:
     repeated = [
         entry for entry in entries if entry.segment in unsealed and not entry.change.in_background
     ]
-    broken = {entry for path, entry in newest.items() if is_half_written(path)}
+    # What the training thread wrote before a snapshot was not interrupted, whatever it looks like.
+    broken = {
+        entry
+        for path, entry in newest.items()
+        if entry.change.in_background or not entry.segment.is_sealed
+        if is_half_written(path)
+    }
     suspects = broken | {entry for entry in repeated if entry.change.path in unfinished}
     saves = [
         entry.save
@@ -98,7 +104,7 @@ def undo(
     Args:
         may_cut: returns whether a log may go back to a size.
         removed: files that training had removed. Anything else that a restart's setup has made stays, since it may be a cache.
-        displaced: the directory that gets the whole files that are removed or replaced, if they are to be kept.
+        displaced: the directory that gets the whole files that are removed or replaced, before a script starts.
     """
     made = {entry.change.path for entry in entries if entry.change.kind == segments.MADE}
     outputs = {path for path in made if _is_new_output(path) and not os.path.isdir(path)}
@@ -114,7 +120,7 @@ def undo(
             if change.kind == segments.MADE:
                 is_output = path in outputs or os.path.dirname(path) in full or _is_new_output(path)
                 is_needed = segment.interval == SETUP and path not in removed
-                if is_half_written(path) or (is_output and not is_needed):
+                if (is_output and not is_needed) or (displaced and is_half_written(path)):
                     _remove(path, displaced)
                 elif is_needed:
                     continue  # it may still have to move to the first folder

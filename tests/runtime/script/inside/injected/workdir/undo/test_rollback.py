@@ -16,6 +16,7 @@ import pytest
 from distroml.runtime.script.inside.injected.workdir.undo import recorder
 from tests.runtime.script.inside.injected.workdir.undo.starts import FAILED, KILLED, Run
 
+pytestmark = pytest.mark.integration
 STEPS = 8
 
 
@@ -310,3 +311,13 @@ def test_only_what_a_variable_names_is_taken_for_a_second_folder(tmp_path):
 
     files = Run(tmp_path, script).finish("step 5")
     assert sorted(files) == ["runs", "runs/model-000", "shard-000.npy", "shard-001.npy"]
+
+
+def test_a_file_outside_of_the_folder_that_is_no_log_loses_nothing(tmp_path):
+    def script(start):
+        with open("../values", "w", buffering=1) as file:
+            for step in start.steps(STEPS):
+                file.write(f"{step:050}\n")
+
+    Run(tmp_path, script).finish("step 4")
+    assert list(map(int, (tmp_path / "values").read_text().split())) == [0, 1, 2, 3, 4, 4, 5, 6, 7]
