@@ -211,9 +211,13 @@ class Rank:
         self._recorder = Recorder(
             os.environ[DIRECTORY], folder, generation, is_external=is_external
         )
-        self._recorder.before_taking = lambda path: self._unread and self._unread.removes(path)
+        self._recorder.before_taking = self._keep_if_unread
         self._recorder.install(self._imports)
         return self._recorder
+
+    def _keep_if_unread(self, path: str) -> None:
+        if self._unread is not None:
+            self._unread.removes(path)
 
     def _watch_restart(self, imports: Imports) -> None:
         """Hook what the guard of unread saves cannot learn from audit events."""

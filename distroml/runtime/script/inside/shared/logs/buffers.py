@@ -123,9 +123,8 @@ def event_files() -> Iterator[str]:
     for thread in threading.enumerate():
         if type(thread).__module__ == _TENSORBOARD:
             with suppress(AttributeError, OSError, TypeError):
-                yield os.path.realpath(
-                    os.fsdecode(vars(thread).get("_record_writer")._writer.filename)
-                )  # type: ignore[union-attr]
+                writer: Any = vars(thread).get("_record_writer")
+                yield os.path.realpath(os.fsdecode(writer._writer.filename))
 
 
 def _queues() -> Iterator[object]:
