@@ -56,7 +56,7 @@ NOT_OF_TORCH = {
         "_queue",
         "_record_writer",
         "_target",
-        "_writer",
+        "writer._writer",
     },
     "runtime/script/worker/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
