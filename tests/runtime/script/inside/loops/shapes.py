@@ -9,6 +9,8 @@ import os
 import random
 import signal
 import sys
+import sysconfig
+import types
 
 import numpy as np
 import torch
@@ -20,6 +22,17 @@ from tqdm import tqdm
 import distroml
 
 EPOCHS, BATCHES, SIZE = 3, int(os.environ.get("BATCHES", "6")), 2
+AVERAGES = """
+import copy
+
+class Average:
+    def __init__(self, model):
+        self.layer, self.total = copy.deepcopy(model[0]).requires_grad_(False), 0.0
+
+    def update(self, model, loss):
+        self.layer.weight.lerp_(model[0].weight.detach(), 0.1)
+        self.total += loss
+"""
 
 
 def note(text):
@@ -150,16 +163,25 @@ def persistent_workers():
     return across_functions(num_workers=1, persistent_workers=True)
 
 
+def library():
+    """Return a module that counts as installed."""
+    module = sys.modules["averages"] = types.ModuleType("averages")
+    module.__file__ = os.path.join(sysconfig.get_path("purelib"), "averages.py")
+    exec(AVERAGES, vars(module))
+    return module
+
+
 def prefetcher():
-    """The shape of timm. It also changes its dataset between epochs."""
+    """The shape of timm. It changes its dataset between epochs, and has state in a library's object."""
     trainer = Trainer()
-    loader = Prefetcher(trainer.loader)
+    loader, average = Prefetcher(trainer.loader), library().Average(trainer.model.module)
     for epoch in distroml.epochs(EPOCHS):
         trainer.sampler.set_epoch(epoch)
         trainer.loader.dataset.noise *= 2
         for _, batch in distroml.batches(enumerate(loader)):
-            trainer.train(batch)
+            average.update(trainer.model.module, trainer.train(batch).item())
         trainer.evaluate(epoch)
+    trainer.results += [average.total, average.layer.weight.tolist()]
     return trainer
 
 

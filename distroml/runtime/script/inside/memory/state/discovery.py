@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from distroml.runtime.training.state.values.variables import members
+from distroml.runtime.training.state.values.variables import members, policy
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.search import (
     Limits,
@@ -55,12 +55,12 @@ def _candidates(
 
 
 def _may_hold_some(variable: Variable) -> bool:
-    """Return whether to look into a value. A framework's objects are left alone, except for wrappers of loaders."""
+    """Return whether to look into a value. A library's objects are left alone, except for plain ones and wrappers of loaders."""
     kind = type(variable.value)
     if issubclass(kind, (*_WANTED, Dataset)):
         return False
     info = info_of(kind)
-    return info.kind != "library" or "__iter__" in info.defines
+    return info.kind != "library" or "__iter__" in info.defines or policy.is_plain(variable.value)
 
 
 def _has_tensors(module: nn.Module) -> bool:

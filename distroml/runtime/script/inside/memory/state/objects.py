@@ -27,9 +27,10 @@ from distroml.runtime.script.inside.shared.variables.carried import Variables
 from distroml.runtime.script.inside.shared.variables.frames import Callers, script_frames
 from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
-from distroml.runtime.training.state.values.variables import members
+from distroml.runtime.training.state.values.variables import members, policy
 
 MAX_LISTED = 8
+_MARK_ITERATOR = "wrap the iterator in distroml.batches where the script makes it"
 
 
 class Readers(Protocol):
@@ -73,8 +74,13 @@ class ScriptObjects:
         }
         """The variables that a CUDA graph may read and write, although the script's code never does again."""
         self.variables = Variables(
-            self._roots, self._apart, self._ignores, is_replayed=self._is_replayed
+            self._roots,
+            self._apart,
+            self._ignores,
+            is_replayed=self._is_replayed,
+            is_plain=policy.is_plain,
         )
+        self.variables.iterator_advice = _MARK_ITERATOR if self._readers else ""
         batches.watch_iterators()
 
     def add(self, objects: Mapping[str, Any]) -> bool:
@@ -185,7 +191,7 @@ class ScriptObjects:
         log.at_risk(
             "iterators",
             "it reads a DataLoader whose position a snapshot cannot hold" * is_lost,
-            "wrap its iterator in distroml.batches where the script makes it"
+            _MARK_ITERATOR
             if self._readers
             else "write 'for step, batch in distroml.steps(..., batches=loader)'",
         )

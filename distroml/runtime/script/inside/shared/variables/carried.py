@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
@@ -38,6 +39,9 @@ MAX_ATTEMPTS = 3
 """The number of attempts per scan. A scan fails if another thread changes a container during it."""
 
 _KEEP_AS_DATA = "keep such state in numbers, tensors, containers, your own objects, or an object with a state_dict that exists before training"
+_NAMES_ITERATOR = re.compile(
+    r"copied \((generator|\w*iterator|chain|cycle|enumerate|islice|map|zip)\)"
+)
 _KEEP_SMALLER = "keep it the same on all ranks, in tensors, or make it smaller"
 _MAKE_THE_SAME = "seed what draws it, so that each start of the script makes the same"
 
@@ -60,6 +64,7 @@ class Variables:
         ignores: returns whether to skip a name of an object, or of a dict of globals.
         epoch: returns a value that changes with each epoch.
         is_replayed: returns whether a value is an iterator that a newcomer pulls forward, and that needs no copy.
+        is_plain: returns whether the attributes of a library's object may be restored like the script's own.
     """
 
     def __init__(
@@ -69,18 +74,22 @@ class Variables:
         ignores: Callable[[object, str], bool] = lambda owner, name: False,
         epoch: Callable[[], object] = lambda: None,
         is_replayed: Callable[[object], bool] = lambda value: False,
+        is_plain: Callable[[object], bool] = lambda value: False,
     ) -> None:
         self._roots, self._apart, self._epoch = roots, apart, epoch
         self._watch = Watch(
             lambda owner, name: (
                 ignores(owner, name) or is_of_fsdp(owner, name) or is_in_snapshot(owner, name)
-            )
+            ),
+            is_plain,
         )
         self._watch.is_replayed = is_replayed
         self._optimizers: list[Callable[[], object]] = []
         """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
         self._clock_s = time.monotonic()
         self._last_epoch: object = None
+        self.iterator_advice = ""
+        """What to advise if an iterator cannot be restored, in place of the general advice."""
         self.is_training = self._is_scanned = False
         self._failure = ""
         """The reason why the last scan is incomplete, or an empty string."""
@@ -243,7 +252,8 @@ class Variables:
     def _risk(self) -> tuple[str, str]:
         if self._failure or not self._watch.risks:
             return self._failure, ""
-        return _explained(self._watch.risks, "training")
+        reason, advice = _explained(self._watch.risks, "training")
+        return reason, (_NAMES_ITERATOR.search(reason) and self.iterator_advice) or advice
 
     def _restore(self, state: dict[str, Any], entries: dict[Path, Entry]) -> Restoration | None:
         for name in {str(path[0]) for path in entries} - self._watch.root_names():

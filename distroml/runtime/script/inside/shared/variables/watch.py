@@ -66,7 +66,9 @@ class _Watched:
 class Watch:
     """A scanner that maintains the table of all variables reachable from a set of roots."""
 
-    def __init__(self, ignores: Callable[[object, str], bool]) -> None:
+    def __init__(
+        self, ignores: Callable[[object, str], bool], is_plain: Callable[[object], bool]
+    ) -> None:
         self.is_replayed: Callable[[object], bool] = lambda value: False
         """Whether a value that cannot be copied is an iterator that a replacement process pulls forward."""
         self.table, self.apart = Table(), policy.Apart(())
@@ -87,6 +89,7 @@ class Watch:
                 enters=self._entering,
                 ignores=lambda owner, name: ignores(owner, name) or policy.is_cache(owner, name),
                 is_constant=lambda value: value in self.apart,
+                is_plain=is_plain,
             )
         )
         self._watched: dict[Path, _Watched] = {}

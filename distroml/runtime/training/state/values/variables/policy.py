@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import random
 import weakref
 from collections import Counter
@@ -130,6 +131,28 @@ class Entering:
 def is_watched(info: ClassInfo) -> bool:
     """Return whether a library's object may hold training state, unlike a logger or a tokenizer."""
     return info.package not in _UNWATCHED
+
+
+def is_plain(value: object) -> bool:
+    """Return whether an object consists of nothing but numbers, tensors and layers, like a meter or a moving average."""
+    is_python = class_attribute(type(value), "__basicsize__") == _PythonObject.__basicsize__
+    return is_python and all(_is_data(part, MAX_NESTING) for part in _values(value))
+
+
+class _PythonObject:
+    """A class without a native base, whose instances have all of their state in attributes."""
+
+
+def _is_data(value: object, depth: int) -> bool:
+    info = info_of(type(value))
+    if info.kind != "container":
+        return info.kind in ("constant", "array") or info.is_layer
+    parts = (
+        itertools.islice(_values(value), MAX_ELEMENTS)
+        if members.length_of(value) <= MAX_ARRAYS
+        else None
+    )
+    return depth > 0 and parts is not None and all(_is_data(part, depth - 1) for part in parts)
 
 
 def has_state_dict(info: ClassInfo) -> bool:

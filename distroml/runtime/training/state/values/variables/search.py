@@ -89,6 +89,8 @@ class Limits:
     """Whether a name of an object, or of a dict of globals, is no variable."""
     is_constant: Callable[[object], bool] = lambda value: False
     """Whether an object is to be treated as if it could not change."""
+    is_plain: Callable[[object], bool] = lambda value: False
+    """Whether a library's object is to be treated like one of the user's."""
     view: View | None = None
 
 
@@ -316,7 +318,9 @@ class _Run:
         if info.kind == "container" and members.length_of(value) > self._limits.max_length:
             found.exhausted.setdefault("max_length", path)
         elif self._limits.enters(variable):
-            in_library = variable.in_library or info.kind == "library"
+            in_library = variable.in_library or (
+                info.kind == "library" and not self._limits.is_plain(value)
+            )
             (self._libraries if in_library else self._waiting).append((path, value, in_library))
 
 
