@@ -7,6 +7,7 @@ of files, because DistroML watches which files a script opens.
 from __future__ import annotations
 
 import argparse
+import io
 import json
 import os
 import sys
@@ -49,7 +50,8 @@ def witness(what: str, step: int, **more: int) -> None:
         "world": int(os.environ["WORLD_SIZE"]),
         "step": step,
     }
-    with _control(TESTIMONY).open("ab", buffering=0) as file:
+    # A file from open() would count as a log of the script, which a resume from memory rewinds.
+    with io.FileIO(_control(TESTIMONY), "a") as file:
         file.write(json.dumps(record | more).encode() + b"\n")
 
 

@@ -224,7 +224,9 @@ class Files:
             if entry.segment.interval == segments.SETUP and entry.change.kind != segments.MADE:
                 set_aside.release(entry.change.path, self._recorder.folder, self._run_id)
         return warnings + [
-            f"{path} may get the lines of the repeated steps twice" for path in shared
+            f"{path} may get the lines of the repeated steps twice"
+            for path in shared
+            if facts.written_since(path)
         ]
 
     @property

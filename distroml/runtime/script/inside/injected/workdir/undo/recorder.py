@@ -179,7 +179,10 @@ class Recorder:
                 # The script may map what it opens for reading too, so that must keep its inode.
                 may_be_mapped = self.interval == SETUP and flags & os.O_RDWR
                 self._rewrites(path, is_emptied=not may_be_mapped)
-        elif mode is not None and self._is_followed(path):
+            return
+        # Only ``open`` makes logs. A standby process was released within a call of the plain one.
+        is_log = path in self.opened.appended or (mode is not None and self.interval == SETUP)
+        if is_log and self._is_followed(path):
             self._appends(path)
 
     def _appends(self, path: str) -> None:

@@ -321,3 +321,17 @@ def test_a_file_outside_of_the_folder_that_is_no_log_loses_nothing(tmp_path):
 
     Run(tmp_path, script).finish("step 4")
     assert list(map(int, (tmp_path / "values").read_text().split())) == [0, 1, 2, 3, 4, 4, 5, 6, 7]
+
+
+def test_a_record_that_is_not_written_with_open_keeps_the_repeated_steps(tmp_path):
+    def note(text):
+        with io.FileIO("record.jsonl", "a") as file:
+            file.write(b"%s " % str(text).encode())
+
+    def script(start):
+        note("start")
+        for step in start.steps(4):
+            note(step)
+
+    run = Run(tmp_path, script)
+    assert (run.finish("step 2"), run.said) == ({"record.jsonl": b"start 0 1 2 start 2 3 "}, "")
