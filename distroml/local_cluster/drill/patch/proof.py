@@ -15,7 +15,8 @@ from distroml.local_cluster.drill.verdicts import Patch, Report, Verdict
 
 MAX_STEPS_LOST: Final = 1
 _ERROR: Final = re.compile(r"\b\w*(?:Error|Exception): .*")
-_DIFFERENCE: Final = re.compile(r"distroml: (.*\b(?:differs?|its own state)\b.*)")
+_DIFFERENCE: Final = re.compile(r"(?<=distroml: ).*\bdiffers?\b.*")
+_DROPPED: Final = re.compile(r"(?<=distroml: ).* goes on from its own state")
 
 
 def is_unprotected(calm: Run, report: Report) -> bool:
@@ -80,21 +81,23 @@ def diff_of(proposal: Proposal, root: Path) -> bytes:
 
 
 def _failure(report: Report, calm: Run, patched: Run) -> str:
-    recovery = report.recovery
+    recovery, error = report.recovery, _last(_ERROR, patched)
+    told = f" ({error})" if error and error not in patched.problem else ""
     if patched.problem:
         when = "After" if patched.killed_at_ns else "Before"
-        error = _last(_ERROR, patched, 0)
-        told = f" ({error})" if error and error not in patched.problem else ""
         return f"{when} the kill, the patched program {patched.problem}{told}"
     if recovery is None or report.same_weights is None:
         return report.explanation
     if verdicts.explain_early_divergence(calm, patched):
         return "Even before the kill, the patched program had other weights than the unchanged one."
-    said = _last(_DIFFERENCE, patched, 1)
+    # A start that had loaded its snapshot may have failed, and the next one used the script's own save.
+    if dropped := _last(_DROPPED, patched):
+        return f"The patched program did not resume from memory: {dropped}{told}."
     if recovery.kind != "from_memory":
-        why = said or recovery.reason or "it gave no reason"
+        why = recovery.reason or "it gave no reason"
         return f"The patched program did not resume from memory: {why}."
     if not report.same_weights:
+        said = _last(_DIFFERENCE, patched)
         return (
             f"The patched program resumed, but ended with other weights{f': {said}' * bool(said)}."
         )
@@ -110,6 +113,6 @@ def _warning(patched: Run) -> str:
     return "; ".join(filter(None, (protection.reason, protection.advice)))
 
 
-def _last(pattern: re.Pattern[str], run: Run, group: int) -> str:
+def _last(pattern: re.Pattern[str], run: Run) -> str:
     matches = filter(None, map(pattern.search, reversed(run.log)))
-    return next((match[group].rstrip(".") for match in matches), "")
+    return next((match[0].rstrip(".") for match in matches), "")

@@ -55,7 +55,7 @@ def propose(stacks: Sequence[Stack], contents: Mapping[str, bytes]) -> Proposal:
     marks = missing[:MAX_MARKS]
     changes = {
         file: Change(
-            contents[file], sources[file].marked([one for one in marks if one.file == file])
+            contents[file], sources[file].marked([mark for mark in marks if mark.file == file])
         )
         for file in dict.fromkeys(mark.file for mark in marks)
     }

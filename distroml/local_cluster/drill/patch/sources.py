@@ -130,7 +130,8 @@ class Source:
         scope = self.scope_of(line)
         statements = [statement for statement in scope.body if statement.lineno < line]
         statements += self.tree.body if scope is not self.tree else []
-        statements += [part for one in statements if isinstance(one, ast.Try) for part in one.body]
+        attempts = [statement for statement in statements if isinstance(statement, ast.Try)]
+        statements += [statement for attempt in attempts for statement in attempt.body]
         return any(
             alias.name.partition(".")[0] == "distroml" and alias.asname is None
             for statement in statements

@@ -17,6 +17,7 @@ from distroml.local_cluster.drill.text import lines_of
 from tests.local_cluster.drill.test_verdicts import calm, killed
 
 ROOT = Path("/code")
+DROPPED = "[0] distroml: a start made no step, so the script goes on from its own state"
 RESUMED = "[0] distroml: the state of step 5 comes from memory"
 
 
@@ -55,9 +56,13 @@ def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
             Run(problem="failed: exit code 1", log=["[0] ModuleNotFoundError: distroml"]),
             "Before the kill, the patched program failed: exit code 1 (ModuleNotFoundError: distroml)",
         ),
+        (
+            replace(killed(save=5), log=[RESUMED, "[0] RuntimeError: size", DROPPED]),
+            "from its own state (RuntimeError: size)",
+        ),
         (replace(killed("", 5), log=[RESUMED]), "could not be read"),
     ],
-    ids=["steps", "weights", "own save", "failed", "unread"],
+    ids=["steps", "weights", "own save", "failed", "dropped", "unread"],
 )
 def test_a_failed_proof_gives_the_reason_of_its_run(run: Run, words: str) -> None:
     patch = proof.judge(proposal(), ROOT, calm(), run)
