@@ -274,6 +274,7 @@ RESET_PARAMETERS: Final = _attribute(
 
 import_compiler = _late(Part.TRAINING, "torch._dynamo:")
 """Imports Dynamo, which takes seconds and otherwise happens when the first optimizer is created."""
+COMPILER_PACKAGE: Final = "torch._dynamo"
 
 
 def _compiled_module() -> object:

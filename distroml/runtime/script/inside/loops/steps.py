@@ -122,7 +122,7 @@ class _Earlier:
         self.loader = _weakly(loader, lambda _: self.epochs.clear())
         self._data = _weakly(getattr(loader, "dataset", None)), length_of(loader)
         self._trained = [
-            _weakly(v) for v in objects.values() if isinstance(v, nn.Module | Optimizer)
+            _weakly(value) for value in objects.values() if isinstance(value, nn.Module | Optimizer)
         ]
         epochs.pause()
 
@@ -174,12 +174,10 @@ def _updates(objects: dict[str, Any]) -> set[int]:
     for value in (*objects.values(), *discovery.find(objects, Callers().roots()).values()):
         with suppress(Exception):  # an optimizer's state may be anything
             if isinstance(value, Optimizer):
-                counts.add(
-                    max(int(slots["step"]) for slots in value.state.values() if "step" in slots)
-                )
-            elif (
-                isinstance(value, LRScheduler) and value.last_epoch > 1
-            ):  # some scripts step it at their start
+                states = value.state.values()
+                counts.add(max(int(state["step"]) for state in states if "step" in state))
+            # Some scripts step a scheduler once before they train.
+            elif isinstance(value, LRScheduler) and value.last_epoch > 1:
                 counts.add(value.last_epoch)
     return counts
 

@@ -1,7 +1,9 @@
 """More programs like those of ``shapes.py``: with ``distroml.steps``, and with hooks that training registers."""
 
 import os
+import random
 
+import numpy as np
 import shapes
 import torch
 import torch.distributed as dist
@@ -64,7 +66,8 @@ def one_loop_in_each_round_of_while():
         trainer.model.load_state_dict(weights)
         trainer.optimizer.load_state_dict(moments)
     while trainer.step < END:
-        torch.manual_seed(trainer.step)
+        for seed in (torch.manual_seed, random.seed, np.random.seed):
+            seed(trainer.step)
         trainer.sampler.set_epoch(trainer.step)
         for _, batch in distroml.steps(BATCHES, batches=trainer.loader):
             trainer.train(batch)

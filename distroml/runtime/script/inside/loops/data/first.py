@@ -61,9 +61,8 @@ def start_of(
     if not length:
         if scripts_epoch:
             return Start(), "batches= has no length, so it begins the epoch that the script has set"
-        return Start(
-            skipped=done
-        ), f"batches= has no length, so its first {done} batches are read again"
+        text = f"batches= has no length, so its first {done} batches are read again"
+        return Start(skipped=done), text
     epoch, skipped = divmod(done, length)
     is_short_epoch = (
         scripts_epoch not in (None, epoch)

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, cast
 
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.shared.snapshots.loaders import parts_of
@@ -124,7 +124,7 @@ def _history_of(part: object) -> _History:
         except TypeError:
             return _History()
         _histories[id(part)] = _History()
-        _observe(type(part))
+        _observe(cast(Any, type(part)))
     return _histories[id(part)]
 
 

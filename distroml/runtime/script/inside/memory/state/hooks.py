@@ -20,22 +20,9 @@ from distroml.runtime.script.inside.memory.state.tensors import outermost
 from distroml.runtime.training import torch_compat
 
 _WRAPPERS = (
-    *(
-        "torch.distributed.",
-        "torch.nn.parallel.",
-        "torch._dynamo.",
-        "torch._inductor.",
-        "torch._C.",
-    ),
-    *(
-        "torch.optim.",
-        "torch.profiler.",
-        "torch.utils.",
-        "lightning.fabric.",
-        "lightning_fabric.",
-        "deepspeed.",
-    ),
-    *("transformers.", "accelerate.", "distroml."),
+    *(f"torch.{name}." for name in ("distributed", "nn.parallel", "optim", "profiler", "utils")),
+    *("lightning.fabric.", "lightning_fabric.", "deepspeed.", "transformers.", "accelerate."),
+    *(f"{torch_compat.COMPILER_PACKAGE}.", "distroml."),
 )
 """The modules that attach their code when they first need it, and do so again in a new process."""
 _STEP = "step"
@@ -47,13 +34,13 @@ class _Code:
     def __init__(self, value: Any) -> None:
         self.value = value
         is_method = type(value) is MethodType
-        self._key = (id(value.__func__), id(value.__self__)) if is_method else (id(value), 0)
+        self.key = (id(value.__func__), id(value.__self__)) if is_method else (id(value), 0)
 
     def __hash__(self) -> int:
-        return hash(self._key)
+        return hash(self.key)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Code) and self._key == other._key
+        return isinstance(other, _Code) and self.key == other.key
 
     @property
     def is_of_wrapper(self) -> bool:
