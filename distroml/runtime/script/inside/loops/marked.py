@@ -21,7 +21,7 @@ class Marked(Generic[T]):
 
     def __init__(self, iterable: Iterable[T], options: Options) -> None:
         options.check()
-        if not isinstance(iterable, Iterable) and not hasattr(type(iterable), "__getitem__"):
+        if not any(hasattr(type(iterable), name) for name in ("__iter__", "__getitem__")):
             raise DistroMLError(
                 f"distroml.{options.function} needs what the loop iterates, such as a loader or a range, and was given "
                 f"a value of the type {type(iterable).__name__}."

@@ -45,7 +45,7 @@ class Way:
     def align(self, loop: Loop, site: Site) -> str:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
         place, reason, alignment = self.goal.place, "", None
-        count = place.count - (not self.is_at_last)
+        count = place.taken - (not self.is_at_last)
         if site.values != self.goal.rounds:
             reason = "is from another round of a loop that distroml.epochs does not wrap"
         elif place.numbers is not None and not loop.cursor.count:
@@ -105,7 +105,7 @@ class Way:
         with _muted(), verifier.tolerating():
             item, differs = cursor.replay(place)
         if differs:
-            verifier.differs(f"item {place.count} of {cursor.name}{' is missing' * (item is END)}")
+            verifier.differs(f"item {place.taken} of {cursor.name}{' is missing' * (item is END)}")
         if item is not END and not loop.is_epochs:
             verifier.fetched_again(cursor.name, cursor.count, item)
         return item, differs

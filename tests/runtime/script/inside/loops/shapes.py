@@ -16,7 +16,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
 from tqdm import tqdm
 
 import distroml
@@ -97,8 +97,8 @@ class Prefetcher:
 
 
 class Trainer:
-    def __init__(self, **options):
-        self.model = nn.parallel.DistributedDataParallel(
+    def __init__(self, wrap=nn.parallel.DistributedDataParallel, **options):
+        self.model = wrap(
             nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1))
         )
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
@@ -353,6 +353,62 @@ def three_levels():
             for batch in distroml.batches(itertools.islice(trainer.loader, len(phase) - 1)):
                 trainer.train(batch)
         trainer.evaluate(trainer.step // BATCHES)
+    return trainer
+
+
+def reshuffles():
+    """It shuffles a list further in each epoch, and makes a new loader that draws its order from the global generator."""
+    trainer, order = Trainer(), list(range(BATCHES * SIZE * 2))
+    for _ in distroml.epochs(range(EPOCHS)):
+        random.shuffle(order)
+        subset = Subset(trainer.loader.dataset, order[: BATCHES * SIZE])
+        for _, batch in distroml.batches(enumerate(DataLoader(subset, SIZE, True, num_workers=1))):
+            trainer.train(batch)
+    return trainer
+
+
+def stateful_loader():
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    trainer = Trainer()
+    loader = StatefulDataLoader(Samples(BATCHES * SIZE), SIZE, shuffle=True)
+    for _ in distroml.epochs(range(EPOCHS)):
+        for _, batch in distroml.batches(enumerate(loader)):
+            trainer.train(batch)
+    return trainer
+
+
+def with_accelerate():
+    """Its loader counts the epochs by itself."""
+    from accelerate import Accelerator, DataLoaderConfiguration
+
+    config = DataLoaderConfiguration(use_seedable_sampler=True)
+    accelerator = Accelerator(cpu=True, dataloader_config=config, gradient_accumulation_steps=2)
+    trainer = Trainer(wrap=lambda model: model)
+    trainer.model, trainer.optimizer, loader = accelerator.prepare(
+        trainer.model, trainer.optimizer, DataLoader(trainer.loader.dataset, SIZE, shuffle=True)
+    )
+    for _ in distroml.epochs(range(EPOCHS)):
+        for batch in distroml.batches(loader):
+            with accelerator.accumulate(trainer.model):
+                accelerator.backward(trainer.loss(batch))
+                if accelerator.sync_gradients:
+                    trainer.update()
+    return trainer
+
+
+def with_fabric():
+    from lightning.fabric import Fabric
+
+    fabric = Fabric(accelerator="cpu", strategy="ddp", devices=2)
+    fabric.launch()
+    trainer = Trainer(wrap=lambda model: model)
+    trainer.model, trainer.optimizer = fabric.setup(trainer.model, trainer.optimizer)
+    loader = fabric.setup_dataloaders(DataLoader(trainer.loader.dataset, SIZE, shuffle=True))
+    for _ in distroml.epochs(range(EPOCHS)):
+        for batch in distroml.batches(loader):
+            fabric.backward(trainer.loss(batch))
+            trainer.update()
     return trainer
 
 

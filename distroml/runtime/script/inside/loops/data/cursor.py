@@ -29,7 +29,7 @@ class Place(NamedTuple):
     """The position of a cursor, as a snapshot holds it."""
 
     line: int
-    count: int
+    taken: int
     numbers: Numbers | None
     leader: int | None
     """The number with which the first item began, as with ``enumerate``."""
@@ -163,7 +163,7 @@ class Cursor:
         self._replayed, item = iter(place.sources), END
         for source in self._sources.values():
             self._begin_replay(source)
-        while self.count < place.count and not self.is_condition(place):
+        while self.count < place.taken and not self.is_condition(place):
             self._generators.assign_all(place.draws.get(self.count, {}))
             if (item := self._pull()) is END:
                 break

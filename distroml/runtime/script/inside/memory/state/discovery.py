@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
+from distroml.runtime.script.inside.memory.state.pass_counters import counter_of
 from distroml.runtime.training.state.values.variables import members, policy
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.search import (
@@ -21,19 +22,32 @@ from distroml.runtime.training.state.values.variables.search import (
 
 _WANTED = nn.Module, Optimizer, DataLoader
 _MAX_VARIABLES = 20_000
+_Filter = Callable[[object, str], bool]
 
 
-def find(passed: Mapping[str, Any], scopes: Mapping[str, object]) -> dict[str, Any]:
+def _never(owner: object, name: str) -> bool:
+    return False
+
+
+def find(
+    passed: Mapping[str, Any], scopes: Mapping[str, object], is_dead: _Filter = _never
+) -> dict[str, Any]:
     """Return the objects by a name that is the same in every process.
 
     Args:
         passed: the objects that the script has named. They come first.
         scopes: the globals and locals of its running functions.
+        is_dead: tells the globals that it will not read again. They come last, because loading a save of its own may leave
+            some behind, which would change the names and the order.
     """
     found: dict[str, Any] = {}
     known: set[int] = set()
-    for name, value in _candidates(passed, scopes):
-        if id(value) not in known and issubclass(type(value), _WANTED) and not _is_template(value):
+    for name, value in (*_candidates(passed, scopes, is_dead), *_candidates({}, scopes, _never)):
+        if (
+            id(value) not in known
+            and (issubclass(type(value), _WANTED) or counter_of(value))
+            and not _is_template(value)
+        ):
             known.add(id(value))
             while name in found:  # two functions may use one name for different objects
                 name += "'"
@@ -42,13 +56,14 @@ def find(passed: Mapping[str, Any], scopes: Mapping[str, object]) -> dict[str, A
 
 
 def _candidates(
-    passed: Mapping[str, Any], scopes: Mapping[str, object]
+    passed: Mapping[str, Any], scopes: Mapping[str, object], ignores: _Filter
 ) -> Iterator[tuple[str, Any]]:
     yield from passed.items()
     for scope in scopes.values():
-        yield from ((str(name), value) for name, value in members.members_of(scope).items())
+        named = ((str(name), value) for name, value in members.members_of(scope).items())
+        yield from (pair for pair in named if not ignores(scope, pair[0]))
     with suppress(Exception):  # the scan of the variables reports what cannot be read
-        limits = Limits(_MAX_VARIABLES, _MAX_VARIABLES, enters=_may_hold_some)
+        limits = Limits(_MAX_VARIABLES, _MAX_VARIABLES, enters=_may_hold_some, ignores=ignores)
         for variable in variables({**scopes, "#passed": dict(passed)}, limits):
             if not issubclass(type(variable.value), nn.Module) or _has_tensors(variable.value):
                 yield spelled(variable.path[1:]), variable.value

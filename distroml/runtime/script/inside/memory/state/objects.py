@@ -19,6 +19,7 @@ from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.memory.state import batches, discovery, shards
 from distroml.runtime.script.inside.memory.state.batches import Epochs
 from distroml.runtime.script.inside.memory.state.hooks import Hooks
+from distroml.runtime.script.inside.memory.state.pass_counters import PassCounters
 from distroml.runtime.script.inside.memory.state.tensors import outermost
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
@@ -56,7 +57,7 @@ class ScriptObjects:
         self._epochs = readers if isinstance(readers, Epochs) else None
         self._readers = None if isinstance(readers, Epochs) else readers
         self._callers = Callers(may_end=True)
-        self._found = discovery.find(self._objects, self._callers.roots())
+        self._found = discovery.find(self._objects, self._callers.roots(), self._callers.is_dead)
         self.hooks = Hooks()
         self._sort()
         self._loaders = PersistentLoaders()
@@ -64,6 +65,7 @@ class ScriptObjects:
         for name, loader in _of_type(self._found, DataLoader).items():
             if name not in self._stateful and not any(loader is part for part in own):
                 self._loaders.add(loader, name)
+        self._counters = PassCounters(self._found)
         self._movers: dict[int, tuple[object, weakref.ref[Any]]] = {}
         """The iterators that marked loops have read, each with the first such loop."""
         self._pull_forward: Callable[[dict[str, Any]], None] | None = None
@@ -123,6 +125,7 @@ class ScriptObjects:
             "iterators": self._iterators(),
             "epochs": self._epochs and self._epochs.state_dict(),
             "loaders": self._loaders.state_dict(self._readers.trackers() if self._readers else ()),
+            "counters": self._counters.state_dict(),
             "variables": self.variables.state_dict(),
         }
 
@@ -143,6 +146,7 @@ class ScriptObjects:
             self._loaders.load_state_dict(saved["loaders"])
         if self._epochs is not None:
             self._epochs.load_state_dict(saved["epochs"])
+        self._counters.load_state_dict(saved["counters"])
         self.variables.load_state_dict(saved["variables"])
 
     def _sort(self) -> None:

@@ -265,6 +265,8 @@ class State:
         for optimizer, live, groups in zip(
             self._optimizers, self._groups(state), saved, strict=True
         ):
+            if live and groups and live[0] and groups[0] and {*live[0]}.isdisjoint(groups[0]):
+                raise DistroMLError("the two processes have their optimizers in another order")
             for names in groups[len(live) :]:
                 if len(optimizer.param_groups) < len(groups):  # a wrapper may share the list
                     optimizer.add_param_group(
