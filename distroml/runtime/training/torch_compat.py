@@ -274,7 +274,8 @@ RESET_PARAMETERS: Final = _attribute(
 
 import_compiler = _late(Part.TRAINING, "torch._dynamo:")
 """Imports Dynamo, which takes seconds and otherwise happens when the first optimizer is created."""
-COMPILER_PACKAGE: Final = "torch._dynamo"
+COMPILER_PACKAGE: Final = _PRIVATE[-1].name
+"""The name of the package that ``import_compiler`` imports."""
 
 
 def _compiled_module() -> object:
