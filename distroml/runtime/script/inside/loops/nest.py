@@ -63,6 +63,8 @@ class Items:
     It is no generator, because a script may catch a loader's error and go on reading.
     """
 
+    _is_finalizing = staticmethod(sys.is_finalizing)  # the module's globals may be gone by then
+
     def __init__(self, iterable: Iterable[Any], options: Options, line: int) -> None:
         updates = nest.updates.count if (nest := _nest()) else 0
         self._loop = Loop(Cursor(iterable, line), options, updates, id(self))
@@ -83,7 +85,7 @@ class Items:
         return item
 
     def __del__(self) -> None:
-        if not sys.is_finalizing():
+        if not self._is_finalizing():
             self._leave()
 
     def _leave(self) -> None:
