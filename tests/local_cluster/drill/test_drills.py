@@ -138,7 +138,7 @@ def train(batch):
 )
 def test_a_proved_patch_is_applied(folder: Path, loop: str) -> None:
     (folder / "train.py").write_text(LOOPS + loop)
-    code, report = drill(folder, "--apply -- python train.py")
+    code, report = drill(folder, "--apply --steps 7 --kill-step 6 -- python train.py")
     assert (code, report["patch"]["proved"], report["patch"]["applied"]) == (6, True, True), report
     assert (folder / "train.py").read_text().count("distroml.") == 2
     assert (folder.parent / "logs/drill.patch").read_text() == report["patch"]["diff"]
@@ -148,7 +148,7 @@ def test_a_proved_patch_is_applied(folder: Path, loop: str) -> None:
 def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
     source = f"{LOOPS}data = (torch.randn(4) for _ in range(99))\nfor epoch in range(9):\n for _ in loader: train(next(data))"
     (folder / "train.py").write_text(source)
-    _, report = drill(folder, "--apply -- python train.py")
+    _, report = drill(folder, "--apply --steps 7 --kill-step 6 -- python train.py")
     assert (report["patch"]["proved"], report["patch"]["applied"]) == (False, False), report
     assert "data" in report["patch"]["reason"]
     assert (folder / "train.py").read_text() == source
