@@ -53,6 +53,18 @@ if TYPE_CHECKING:
 MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
 """The length limits that let an escaped reason and its advice fit into one line of the pipe."""
 MAX_UNTOLD_STEPS = 16
+_NEEDED_AT_RELEASE = (
+    "ctypes",
+    "fcntl",
+    "glob",
+    "pickletools",
+    "shlex",
+    "struct",
+    "typing",
+    "weakref",
+    "zlib",
+)
+"""The modules that a standby process imports first, since its release may interrupt the script's import of one."""
 current: Rank | None = None
 """This process's rank, if a worker started it."""
 
@@ -97,6 +109,9 @@ def _gate(directory: str, line: Line, imports: Imports) -> Gate:
         from .fence import Fence
         from .gate import Gate
 
+        for name in _NEEDED_AT_RELEASE:
+            with contextlib.suppress(ImportError):
+                __import__(name)
         gate = Gate(directory, int(os.environ.pop(GATE)), line, imports)
         Fence(gate, imports).install()
     except BaseException:
