@@ -50,7 +50,8 @@ class Recorder:
         self.run, self.generation = Run(os.path.join(directory, "..", "..")), generation
         self.folder, self.is_external = os.path.realpath(folder), is_external
         launcher = [os.environ[line.LAUNCHER]] if line.LAUNCHER in os.environ else []
-        private = [os.path.join(directory, "..", ".."), *launcher]
+        runs, run = os.path.split(self.run.directory)
+        private = [self.run.directory, os.path.join(runs, "..", "workers", run), *launcher]
         self.outputs = Outputs(self.folder, [*map(os.path.realpath, private)])
         self.tally = Tally(self.run.own, generation, self.run.node)
         self.interval: int | None = None

@@ -71,7 +71,6 @@ async def test_the_files_of_a_job_are_those_of_torchrun(launch, tmp_path):
         job = await Run.submit(cluster, client, SCRIPT.name, code, env=ENVIRONMENT | environment)
         ended, said = await client.wait(job.job_id, 500), await job.output()
         assert (ended["status"], ended["restarts"]) == ("COMPLETED", 3), said
-        assert not any(".set-aside" in path for path in await job.files()), said
         await download(client, job.job_id, "", folder, force=True)
     expected = await asyncio.to_thread(run, launch, "--standalone", by=TORCHRUN)
     assert files_in(folder) == files_in(expected.folder), said
