@@ -287,3 +287,7 @@ def test_a_stream_of_hugging_face_is_moved_forward_once(way):
         stream.load_state_dict(lost.state_dict())
     [(_, batch)] = distroml.steps(3, 4, batches=DataLoader(stream, 2))
     assert batch["number"].tolist() == [6, 7]
+
+
+def test_batches_that_the_script_has_cut_off_are_not_skipped_again():
+    assert list(distroml.steps(2, 5, batches=[*"abcde"][2:])) == [(2, "c"), (3, "d"), (4, "e")]

@@ -71,6 +71,11 @@ def start_of(
     )
     if is_in_loop and (len(numbers) == length or is_short_epoch):
         return Start(epoch), ""  # the script has one such loop for each epoch
+    if len(numbers) == length and skipped:  # the script has cut off the batches that are done
+        return (
+            Start(),
+            "batches= has one batch for each remaining step, so it begins with its first",
+        )
     passes = epoch if is_indexed(loader) and _has_unused_generator(loader) else 0
     text = f"batches= goes on after {skipped} batches of its epoch, as after {done} steps"
     return Start(epoch, skipped, passes), text
