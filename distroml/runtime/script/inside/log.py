@@ -8,6 +8,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
 from distroml.common.text.losses import NOT_IN_PLACE
@@ -182,6 +183,12 @@ def snapshot_taken(every: int, rereading_s: float) -> None:
 def is_at_risk(but_for: str) -> bool:
     """Return whether an ``at_risk`` report of any other source is still active."""
     return (rank := _rank()) is not None and rank.is_at_risk(but_for)
+
+
+def unseen() -> AbstractContextManager[None]:
+    """Return a block for work on DistroML's own files, which the hooks on the script's files pass over."""
+    callers = sys.modules.get("_distroml_inside.callers")
+    return nullcontext() if callers is None else callers.Unseen()
 
 
 def _checked(step: SupportsIndex) -> int:

@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from distroml.errors import UNDECODABLE
+from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.memory.network.peers import Network, Peers
 from distroml.runtime.script.inside.memory.plans import Attempt, Seat
 
@@ -112,7 +113,7 @@ class Records:
 
     def _write(self, rank: int, addition: _Addition) -> None:
         # Not through ``open``, which the script may have replaced.
-        with self._writing, contextlib.suppress(OSError):
+        with self._writing, log.unseen(), contextlib.suppress(OSError):
             snapshots = self._written.setdefault(rank, set())
             for outdated in [snapshot for snapshot in snapshots if snapshot < addition.oldest]:
                 snapshots.remove(outdated)
