@@ -8,7 +8,7 @@ import shutil
 import stat
 from typing import NamedTuple
 
-from ..save_files import SET_ASIDE
+from ..save_files import SET_ASIDE, names
 from ..set_aside import is_within
 from . import segments
 from .outputs import is_flag, is_half_written
@@ -111,6 +111,7 @@ def undo(
     outputs |= {change.path for *_, change in entries if change.kind in _LEAVING}
     # The flags in a new directory of outputs are a part of it.
     full = {os.path.dirname(path) for path in outputs} & made
+    full |= {path for path in made if (save := names.numbered(path)) and save.path == path}
     warnings = []
     for segment, offset, change in entries:
         path = change.path
@@ -139,8 +140,8 @@ def discard(root: str, *, keeps_displaced: bool) -> str:
     place, name = os.path.split(root)
     kept = os.path.join(place, SET_ASIDE, name[len(segments.PREFIX) :], "interrupted")
     top, has_kept = os.path.join(root, _DISPLACED), False
-    for parent, _, names in os.walk(top) if keeps_displaced else ():
-        for path in (os.path.join(parent, name) for name in names):
+    for parent, _, files in os.walk(top) if keeps_displaced else ():
+        for path in (os.path.join(parent, name) for name in files):
             former = path[len(top) :]
             with contextlib.suppress(OSError):
                 os.renames(
