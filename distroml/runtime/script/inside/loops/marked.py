@@ -26,7 +26,7 @@ class Marked(Generic[T]):
                 f"distroml.{options.function} needs what the loop iterates, such as a loader or a range, and was given "
                 f"a value of the type {type(iterable).__name__}."
             )
-        self._iterable, self._options = iterable, options
+        self._iterable, self._options, self._is_read = iterable, options, False
         self._own = self._items(sys._getframe(2).f_lineno) if log.is_rank() else None
 
     def __iter__(self) -> Iterator[T]:
@@ -34,11 +34,15 @@ class Marked(Generic[T]):
             return iter(self._iterable)
         if isinstance(self._iterable, Iterator):
             return iter(self._iterable if self._own is None else self._own)
+        if not self._is_read:
+            self._own = None  # a restart would pull it forward in place of the script's iterator
         return self._items(sys._getframe(1).f_lineno)
 
     def __next__(self) -> T:
         if self._own is None:
-            self._own = iter(self._iterable)
+            line = sys._getframe(1).f_lineno
+            self._own = self._items(line) if log.is_rank() else iter(self._iterable)
+        self._is_read = True
         return next(self._own)
 
     def __len__(self) -> int:
