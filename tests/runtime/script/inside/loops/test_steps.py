@@ -177,7 +177,7 @@ def test_each_loop_from_step_0_begins_with_epoch_0_unless_the_script_sets_one():
 @pytest.mark.parametrize("kind", LOADERS)
 @pytest.mark.parametrize("first", [2, 4, 5, 8, 11])
 def test_the_data_goes_on_where_an_unbroken_run_is(kind, first):
-    assert taken(first, 15, batches=LOADERS[kind]()) == taken(15, batches=LOADERS[kind]())[first:]
+    assert taken(first, 16, batches=LOADERS[kind]()) == taken(16, batches=LOADERS[kind]())[first:]
 
 
 @pytest.mark.integration

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, SequentialSampler, Subset
 
 from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.batches import Start, is_indexed, length_of
@@ -71,7 +71,8 @@ def start_of(
     )
     if is_in_loop and (len(numbers) == length or is_short_epoch):
         return Start(epoch), ""  # the script has one such loop for each epoch
-    if len(numbers) == length and skipped:  # the script has cut off the batches that are done
+    # Such a script has cut off the batches that are done.
+    if len(numbers) == length and skipped and _is_in_order(loader):
         return (
             Start(),
             "batches= has one batch for each remaining step, so it begins with its first",
@@ -99,6 +100,14 @@ def _moved_part(loader: Any, done: int) -> tuple[object, int] | None:
         if has_state_dict(part) and not _is_unloaded_stream(part):
             return part, 0
     return None
+
+
+def _is_in_order(loader: Any) -> bool:
+    """Return whether this is a list of batches, or a ``DataLoader`` that does not shuffle."""
+    sampler = getattr(loader, "sampler", loader)
+    return isinstance(sampler, Sequence | SequentialSampler) or not getattr(
+        sampler, "shuffle", True
+    )
 
 
 def _has_yielded(iterator: object) -> bool:
