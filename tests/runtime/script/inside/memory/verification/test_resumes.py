@@ -53,8 +53,8 @@ def test_it_is_said_when_nothing_could_be_compared(launch):
 NAMED = {
     "counter": r"on rank 1, 'model.bias' of the weights after step 8; the same as before: the last batch and 1 batch",
     "samples": r"on rank 1, batch 1 of the iterable of line \d+ \(in \[1\]\[0\]\['input'\]\), the last before",
-    "sampler": r"on rank 0 \(also on rank 1\), the sampler of its training loader gives .* another order",
-    "stream": r"on rank 0 \(also on rank 1\), its training loader gives a new process other batches",
+    "sampler": r"on rank 0 \(also on rank 1\), .*batch 1 of the iterable of line \d+ \(in \[1\]\[0\]\['label'\]",
+    "stream": r"on rank 0 \(also on rank 1\), .*batch 1 of the iterable of line \d+ \(in \[1\]\[0\]\['input'\]",
     "epochs": r"on rank 0 \(also on rank 1\), item 2 of the iterable of line \d+; the same as before",
 }
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 
-from distroml.runtime.script.inside.shared.loaders import indexed, inputs
+from distroml.runtime.script.inside.shared.loaders import indexed, inputs, witness
 from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
 from distroml.runtime.script.inside.shared.loaders.tracking import (
     track,
@@ -116,6 +116,11 @@ def test_a_sampler_that_cannot_be_repeated_is_named():
 
     with pytest.raises(NotRepeatable, match="another order of samples"):
         Run(make, resumes=Run(make).tops[1, 7])
+    calm, told = Run(make), []
+    with witness.tolerating(told.append):
+        resumed = Run(make, resumes=calm.tops[1, 7])
+    assert "another order of samples" in told[0]
+    assert [place for place, *_ in resumed.steps] == [at for at, *_ in calm.steps if at >= (1, 7)]
 
 
 @pytest.mark.integration
