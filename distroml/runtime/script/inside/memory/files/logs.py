@@ -48,12 +48,7 @@ class RankLogs:
     def __init__(self, recorder: Recorder) -> None:
         self._recorder, self._opened = recorder, recorder.opened
         self._queues, self._ends = buffers.Queues(), keeper.Ends()
-        # Without the launcher, stdout and stderr are the job's log, which its node reads on from where it was.
-        self._consoles = streams.of_launcher() or [
-            _identity(number)
-            for number, path in _writers().items()
-            if number in (1, 2) and not recorder.outputs.is_inside(path)
-        ]
+        self._consoles = streams.of_launcher()
         self._uncounted: dict[str, int | None] = {}
         """The bytes of each log that this process has not written, or None once that number has changed."""
         self._adopt_open_files()
