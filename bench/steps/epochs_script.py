@@ -17,14 +17,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
 import distroml
 
 EPOCHS, BATCH_SIZE, CLASSES, WIDTH, BLOCKS = 1000, 16, 10, 32, 8
 
 
-class Images(Dataset[tuple[torch.Tensor, int]]):
+class Images:
     """Generated images with random noise."""
 
     def __init__(self, count: int) -> None:
@@ -64,7 +64,7 @@ def main() -> None:
     layers += nn.Flatten(), nn.Linear(WIDTH * 16 * 16, 256), nn.ReLU(), nn.Linear(256, CLASSES)
     model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
-    images = Images(args.batches * BATCH_SIZE * dist.get_world_size())
+    images: Any = Images(args.batches * BATCH_SIZE * dist.get_world_size())
     sampler: DistributedSampler[int] = DistributedSampler(images)
     loader = DataLoader(images, BATCH_SIZE, sampler=sampler)
     for epoch in distroml.epochs(range(EPOCHS)):
@@ -79,7 +79,7 @@ def _train_one_epoch(
     for step, (inputs, labels) in distroml.batches(enumerate(meter.log_every(loader), first)):
         _note(args.begins, step)
         loss = nn.functional.cross_entropy(model(inputs), labels)
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         meter.losses.append(loss.item())

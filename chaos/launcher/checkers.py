@@ -34,7 +34,12 @@ from chaos.records import Violation
 COUNTS = "counts"
 REPEATED_STEPS = {Mode.STEPS: 2, Mode.EPOCHS: 2, Mode.IN_PLACE: 1}
 """How many steps the modes that keep their state in memory promise to repeat at most."""
-_WARNINGS = ("a failure would", "a failure now would", "does not recover in place", "takes no snapshots")
+_WARNINGS = (
+    "a failure would",
+    "a failure now would",
+    "does not recover in place",
+    "takes no snapshots",
+)
 """The words with which DistroML announces that the memory does not protect a script."""
 
 

@@ -186,7 +186,7 @@ def prefetcher():
 
 
 def resumes_by_itself():
-    """Its own save lacks the optimizer, and is newer than the snapshot when an evaluation is killed."""
+    """Has a save of its own that lacks the optimizer, and is newer than the snapshot when an evaluation is killed."""
     trainer, start = Trainer(num_workers=1), 0
     if os.path.exists("last.pt"):
         start, weights = torch.load("last.pt")
@@ -204,7 +204,7 @@ def resumes_by_itself():
 
 
 def evaluates_first():
-    """All of its loops are marked, and its data is a stream."""
+    """Marks all of its loops, and reads a stream."""
     trainer = Trainer()
     loader = distroml.batches(DataLoader(Stream(), SIZE))
     trainer.evaluate(-1, distroml.batches)
@@ -345,7 +345,7 @@ def uneven():
 
 
 def three_levels():
-    """Its phases are marked too, and its outermost loop was a ``while`` loop."""
+    """Marks its phases too, within what was a ``while`` loop."""
     trainer = Trainer()
     for _ in distroml.epochs(iter(lambda: trainer.step < EPOCHS * BATCHES, False)):
         for phase in distroml.epochs(["warm", "cold"]):
@@ -357,7 +357,7 @@ def three_levels():
 
 
 def reshuffles():
-    """It shuffles a list further in each epoch, and makes a new loader that draws its order from the global generator."""
+    """Shuffles a list further in each epoch, and makes a new loader that draws its order from the global generator."""
     trainer, order = Trainer(), list(range(BATCHES * SIZE * 2))
     for _ in distroml.epochs(range(EPOCHS)):
         random.shuffle(order)
@@ -379,7 +379,7 @@ def stateful_loader():
 
 
 def with_accelerate():
-    """Its loader counts the epochs by itself."""
+    """Has a loader that counts the epochs by itself."""
     from accelerate import Accelerator, DataLoaderConfiguration
 
     config = DataLoaderConfiguration(use_seedable_sampler=True)
