@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
 from distroml.client.downloads import download
 from distroml.local_cluster import LocalCluster
@@ -25,6 +24,8 @@ def contents(path):
     if path.suffix == ".pt":
         return [tensor.tolist() for tensor in torch.load(path).values()]
     if "tfevents" in path.name:
+        from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
         return [
             (event.step, str(event.summary)) for event in LegacyEventFileLoader(str(path)).Load()
         ]
