@@ -20,7 +20,7 @@ def batches(iterable: Iterable[T], /, *, every: int | None = None, **objects: An
     around it needs ``distroml.epochs``. Outside of a job it only yields the items.
 
     Args:
-        every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 3% of the
+        every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 1.5% of the
             time.
         objects: models, optimizers and other state that cannot be reached from the script's variables.
 

@@ -57,7 +57,7 @@ def steps(
 
     Args:
         bounds: ``stop``, or ``start`` and ``stop``, as for ``range``.
-        every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 3% of the
+        every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 1.5% of the
             time.
         batches: a data loader. Each item is then ``(step, batch)``, and the loader is iterated again after each epoch.
             The batches begin where an unbroken run would be at ``start``, in the epoch that the script has set, if any.

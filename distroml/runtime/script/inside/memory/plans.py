@@ -13,8 +13,11 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 
-COST_SHARE: Final = 0.03
-"""The share of the run time that snapshots may take, unless the script sets their interval."""
+COST_SHARE: Final = 0.015
+"""The share of the run time that snapshots may take, unless the script sets their interval.
+
+It is half of the 3% that a protected step may cost, because following the data costs something in each step too.
+"""
 _ROUND_INTERVALS: Final[tuple[int, ...]] = tuple(
     digit * 10**power for power in range(7) for digit in (1, 2, 3, 5, 7)
 )

@@ -63,7 +63,13 @@ def test_a_snapshot_counts_only_whole_and_with_as_many_ranks():
 
 @pytest.mark.parametrize(
     ("cost_s", "step_s", "present", "expected"),
-    [(0.26, 17, 1, 1), (0.21, 1.7, 1, 5), (0.15, 1.7, 5, 5), (0.1, 1.7, 5, 2), (1, 0.01, 1, 5000)],
+    [
+        (0.13, 17, 1, 1),
+        (0.1, 1.7, 1, 5),
+        (0.07, 1.7, 5, 5),
+        (0.05, 1.7, 5, 2),
+        (0.5, 0.01, 1, 5000),
+    ],
 )
 def test_the_interval_keeps_the_cost_within_its_share(cost_s, step_s, present, expected):
     assert plans.interval(cost_s, 0, step_s, present) == expected
