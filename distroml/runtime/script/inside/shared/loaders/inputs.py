@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import itertools
 import operator
-import random
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 
-from distroml.runtime.script.inside.shared.loaders import values
+from distroml.runtime.script.inside.shared.loaders import global_generators, values
 from distroml.runtime.script.inside.shared.loaders.values import (
     ABSENT,
     GeneratorState,
@@ -66,8 +64,8 @@ class Generators:
         self._found: dict[Path, Variable] = {}
         self._global: dict[Path, Any] = {
             (_GLOBAL, "torch"): torch.default_generator,
-            (_GLOBAL, "numpy"): getattr(np.random.random, "__self__"),  # noqa: B009
-            (_GLOBAL, "python"): getattr(random.getstate, "__self__"),  # noqa: B009
+            (_GLOBAL, "numpy"): global_generators.NUMPY,
+            (_GLOBAL, "python"): global_generators.PYTHON,
         }
 
     def search(self) -> None:
@@ -82,7 +80,7 @@ class Generators:
         """Return the state of each generator by its path."""
         present = {path: _present(variable) for path, variable in self._found.items()}
         states: Values = {
-            path: GeneratorState(native.generator_state(value))
+            path: global_generators.state_of(value)
             for path, value in (present | self._global if with_global else present).items()
             if _is_generator(value)
         }
@@ -100,7 +98,7 @@ class Generators:
         if path == _DEVICE and (accelerator := accelerator_in_use()):
             accelerator.set_rng_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         elif path in self._global:
-            native.set_generator_state(self._global[path], state)
+            global_generators.restore(self._global[path], state)
         elif (variable := self._found.get(path)) is not None:
             if not _is_generator(_present(variable)):  # a replay began before it was made
                 variable.assign(variable.value)

@@ -128,14 +128,14 @@ def test_digests_count_as_a_cost_of_snapshots(job, monkeypatch):
 
     for module in (pace, training, verifier):
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(verifier, "parts_of", lambda batch: pass_time(0.25) or {})
+    monkeypatch.setattr(verifier, "parts_of", lambda batch: pass_time(0.125) or {})
     (one,) = train(job, [0], 0, every=None)
     for step in range(1, 60):
         one.verifier.fetched("the loader", step, None)
         pass_time(1)
         one.after(step)
         one._snapshots.wait()
-    assert one._pace.every == 20  # two batches take 0.5 s, which is 3% of 17 steps
+    assert one._pace.every == 20  # two batches take 0.25 s, which is 1.5% of 17 steps
 
 
 def test_a_record_that_a_kill_has_cut_off_keeps_its_whole_entries():

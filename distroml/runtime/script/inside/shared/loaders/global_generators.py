@@ -1,0 +1,49 @@
+"""Reads the states of the global random generators, quickly if they are unchanged. Loaders need them several times a batch."""
+
+from __future__ import annotations
+
+import ctypes
+import pickle
+import random
+from typing import Any
+
+import numpy as np
+
+from distroml.runtime.script.inside.shared.loaders.values import GeneratorState
+from distroml.runtime.training.state.values.variables import native
+
+NUMPY: Any = getattr(np.random.random, "__self__")  # noqa: B009
+PYTHON: Any = getattr(random.getstate, "__self__")  # noqa: B009
+_TWISTER_BYTES = 625 * 4
+"""The size of the Mersenne Twister's words and its position among them."""
+
+_last: dict[int, tuple[object, GeneratorState]] = {}
+"""The last state that was read of each generator, with the sign by which it is recognized."""
+
+
+def state_of(generator: object) -> GeneratorState:
+    """Return the state of any random generator."""
+    if (sign := _sign_of(generator)) is None:
+        return GeneratorState(native.generator_state(generator))
+    if (last := _last.get(id(generator))) is not None and last[0] == sign:
+        return last[1]
+    state = GeneratorState(native.generator_state(generator))
+    # NumPy draws normal numbers in pairs, and handing out the second changes nothing in the sign.
+    is_told = generator is not NUMPY or not pickle.loads(state)["has_gauss"]
+    _last[id(generator)] = sign if is_told else None, state
+    return state
+
+
+def restore(generator: object, state: bytes) -> None:
+    """Set the state of any random generator."""
+    _last.pop(id(generator), None)
+    native.set_generator_state(generator, state)
+
+
+def _sign_of(generator: object) -> object:
+    """Return a value that changes with a global generator's state and costs far less to get, or else None."""
+    if generator is PYTHON:
+        return PYTHON.getstate()
+    if generator is NUMPY and type(bits := np.random.get_bit_generator()) is np.random.MT19937:
+        return ctypes.string_at(bits.ctypes.state_address, _TWISTER_BYTES)
+    return None
