@@ -25,7 +25,7 @@ class SavedLoop(NamedTuple):
 
     lines: Lines
     rounds: list[tuple[object, ...]]
-    """The ``values`` of its site."""
+    """Its ``Loop.rounds``."""
     place: Place
     top: Top | None
     start: Mark | None
@@ -77,6 +77,8 @@ class Loop:
     outer: list[Loop] = dataclasses.field(default_factory=list)
     obstacle: str = ""
     """Why a restart could not come to that site again, as "reason; advice"."""
+    weights: bytes = b""
+    """A digest of the weights with which it began, if it is inside a loop over epochs that is not marked."""
     round_began_after: int = 0
     """The number of updates before its present item."""
     is_resumed: bool = False
@@ -87,6 +89,11 @@ class Loop:
     before_body: Mark | None = None
     arrivals: dict[Lines, Arrival] = dataclasses.field(default_factory=dict)
     """The sites inside it that the script has come to in the present round."""
+
+    @property
+    def rounds(self) -> list[tuple[object, ...]]:
+        """What tells the rounds of the unmarked loops around it apart, in any process."""
+        return [*(self.site.values if self.site else ()), (self.weights,)]
 
     @property
     def is_epochs(self) -> bool:

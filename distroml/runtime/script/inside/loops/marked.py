@@ -63,9 +63,9 @@ class Marked(Generic[T]):
         return _unmarked, (self._iterable,)
 
     def _items(self, line: int) -> Iterator[T]:
-        from distroml.runtime.script.inside.loops import nest
+        from distroml.runtime.script.inside.loops import items
 
-        return nest.Items(self._iterable, self._options, line)
+        return items.Items(self._iterable, self._options, line)
 
 
 def _unmarked(iterable: T) -> T:

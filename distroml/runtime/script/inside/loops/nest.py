@@ -7,25 +7,22 @@ from __future__ import annotations
 
 import atexit
 import gc
-import itertools
 import os
 import sys
 import threading
-import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from torch.distributed.algorithms.join import Join
-from torch.utils.data import get_worker_info
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.loops import sites, starting
 from distroml.runtime.script.inside.loops.data import passes
-from distroml.runtime.script.inside.loops.data.cursor import END, Cursor
+from distroml.runtime.script.inside.loops.data.cursor import END
 from distroml.runtime.script.inside.loops.loop import (
     Arrival,
     Habits,
@@ -37,10 +34,11 @@ from distroml.runtime.script.inside.loops.loop import (
 )
 from distroml.runtime.script.inside.loops.options import Options
 from distroml.runtime.script.inside.loops.resuming import Way
+from distroml.runtime.script.inside.loops.rounds import signs_of
 from distroml.runtime.script.inside.loops.sites import Lines, Site
 from distroml.runtime.script.inside.loops.updates import Updates
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
-from distroml.runtime.script.inside.memory.training import Training, begin, report
+from distroml.runtime.script.inside.memory.training import Training, report
 from distroml.runtime.script.inside.shared.counting import iterators_that_wait
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
@@ -50,66 +48,18 @@ MAX_LESSONS = 8
 MAX_IDLE_ITEMS = 256
 """The number of items without any update after which the script is told that it is not protected."""
 
-_loops: weakref.WeakValueDictionary[int, Loop] = weakref.WeakValueDictionary()
-"""The marked loops that the script still holds, in the order in which it made them."""
-_numbers = itertools.count()
-_nests: list[Nest | None] = []
-"""This process's nest, once it has begun a loop. It is None if no snapshots can be taken."""
-
-
-class Items:
-    """An iterator over a marked iterable, which the script has made at ``line``.
-
-    It is no generator, because a script may catch a loader's error and go on reading.
-    """
-
-    _is_finalizing = staticmethod(sys.is_finalizing)  # the module's globals may be gone by then
-
-    def __init__(self, iterable: Iterable[Any], options: Options, line: int) -> None:
-        updates = nest.updates.count if (nest := _nest()) else 0
-        self._loop = Loop(Cursor(iterable, line), options, updates, id(self))
-        _loops[next(_numbers)] = self._loop
-
-    def __iter__(self) -> Items:
-        self._leave()  # another ``for`` statement goes on where one has been left
-        return self
-
-    def __next__(self) -> Any:
-        if not _nests and get_worker_info() is None:
-            _nests.append(None)
-            _nests[0] = _begin(self._loop.options)
-        item = nest.advance(self._loop) if (nest := _nest()) else self._loop.cursor.fetch()
-        if item is END:
-            self._leave()
-            raise StopIteration
-        return item
-
-    def __del__(self) -> None:
-        if not self._is_finalizing():
-            self._leave()
-
-    def _leave(self) -> None:
-        if nest := _nest():
-            nest.leave(self._loop)
-
-
-def _nest() -> Nest | None:
-    return _nests[0] if _nests else None
-
-
-def _begin(options: Options) -> Nest | None:
-    starting.announce(options)
-    training = begin(options.every)
-    return None if training is None else Nest(training)
-
 
 class Nest:
-    """The marked loops of one rank. All ranks must train in the same loops, and update their weights in the same rounds."""
+    """The marked loops of one rank. All ranks must train in the same loops, and update their weights in the same rounds.
+
+    Args:
+        loops: those that the script holds at any time, in the order in which it made them.
+    """
 
     _objects: ScriptObjects
 
-    def __init__(self, training: Training) -> None:
-        self._training, self.updates = training, Updates()
+    def __init__(self, training: Training, loops: Mapping[int, Loop]) -> None:
+        self._training, self._loops, self.updates = training, loops, Updates()
         self._owner = os.getpid(), threading.get_ident()
         self._open: list[Loop] = []
         """The loops that a ``for`` statement has begun and not left."""
@@ -179,6 +129,10 @@ class Nest:
         if outer and outer[-1].is_epochs and not updates and not arrivals.get(site.lines):
             self._objects.hooks.end_top()
         first = arrivals.setdefault(site.lines, Arrival(site, updates))
+        if first.site is site and not outer and not loop.is_epochs and site.statement:
+            # A script that has loaded its save may count its remaining epochs from 0 again.
+            is_unmarked = any(round_.is_users for round_ in site.rounds)
+            loop.weights = signs_of(self._objects.modules, ()).weights if is_unmarked else b""
         loop.obstacle = why_not_reached(site, first, is_nested=bool(outer))
         return True
 
@@ -228,7 +182,7 @@ class Nest:
         # A variable that holds a marked iterable hides it from the search.
         iterables = {
             f"iterable of line {loop.cursor.line}": SimpleNamespace(of=loop.cursor.iterable)
-            for loop in _loops.values()
+            for loop in self._loops.values()
             if not isinstance(loop.cursor.iterable, Iterator | range)
         }
         return ScriptObjects({**options.objects, **iterables}, self)
@@ -316,7 +270,7 @@ class Nest:
             assert loop.site is not None
             site, stepped = loop.site, frozenset(self._habits[loop.site.lines].stepped)
             place = loop.cursor.place()
-            saved.append(SavedLoop(site.lines, site.values, place, loop.top, loop.start, stepped))
+            saved.append(SavedLoop(site.lines, loop.rounds, place, loop.top, loop.start, stepped))
         others = [other.cursor for other in self._others(loops) if other.cursor.count]
         self._training.rereading_s = sum(
             cursor.rereading_s for cursor in (*(loop.cursor for loop in loops), *others)
@@ -324,7 +278,9 @@ class Nest:
         return Position(saved, [cursor.place() for cursor in others])
 
     def _others(self, loops: list[Loop]) -> list[Loop]:
-        return [loop for loop in _loops.values() if loop not in loops and not loop.cursor.has_ended]
+        return [
+            loop for loop in self._loops.values() if loop not in loops and not loop.cursor.has_ended
+        ]
 
     def _describe(self, loops: list[Loop]) -> None:
         self._training.say(f"snapshots protect {self._objects.summary()}")
@@ -339,12 +295,12 @@ class Nest:
 
     def trackers(self) -> list[Batches]:
         """Return the trackers of the loaders that marked loops are reading."""
-        loops = (loop for loop in _loops.values() if not loop.cursor.has_ended)
+        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
         return [tracker for loop in loops for tracker in loop.cursor.trackers]
 
     def mover_of(self, iterator: object) -> object | None:
         """Return the marked loop that a restart would pull ``iterator`` forward with, if any."""
-        loops = (loop for loop in _loops.values() if not loop.cursor.has_ended)
+        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
         return next((loop for loop in loops if id(iterator) in loop.cursor.parts()), None)
 
     # --- in a restarted script ---
@@ -354,9 +310,8 @@ class Nest:
         if loop in way.entered:
             self._raise("its epoch has ended without the loop of that step")
         if not way.leads_to(loop):
-            if (
-                way.entered
-            ):  # an earlier loop of the epoch, after which the script expects some results
+            if way.entered:
+                # After an earlier loop of the epoch, the script expects some results.
                 return (END,) if loop.cursor.count and site.statement else None
             if self.updates.count > 1:
                 self._drop("is from another loop")

@@ -46,7 +46,7 @@ class Way:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
         place, reason, alignment = self.goal.place, "", None
         count = place.taken - (not self.is_at_last)
-        if site.values != self.goal.rounds:
+        if loop.rounds != self.goal.rounds:
             reason = "is from another round of a loop that distroml.epochs does not wrap"
         elif place.numbers is not None and not loop.cursor.count:
             if (alignment := loop.cursor.look_ahead(place, count)) is None:

@@ -302,6 +302,22 @@ def unmarked_epochs():
     return trainer
 
 
+def counts_remaining_epochs():
+    """Resumes exactly by itself, so that the first round of its unmarked loop is then another epoch."""
+    trainer = Trainer()
+    parts = trainer.model, trainer.optimizer
+    if os.path.exists(save := f"{dist.get_rank()}.pt"):
+        trainer.step, states = torch.load(save)
+        for part, state in zip(parts, states, strict=True):
+            part.load_state_dict(state)
+    for _ in range(EPOCHS - trainer.step // BATCHES):
+        for _ in distroml.batches(range(BATCHES)):
+            torch.manual_seed(trainer.step)
+            trainer.train((torch.randn(SIZE, 4), torch.ones(SIZE)))
+        torch.save((trainer.step, [part.state_dict() for part in parts]), save)
+    return trainer
+
+
 def counted_outside():
     trainer = Trainer()
     for _ in distroml.epochs(range(EPOCHS)):

@@ -26,6 +26,7 @@ PROTECTED = {
 }
 UNPROTECTED = {
     "unmarked_epochs": "only the first round of the loop at shapes.py:",
+    "counts_remaining_epochs": "is from another round",
     "counted_outside": "put enumerate inside of distroml.batches",
     "one_iterator_for_all_epochs": "wrap the iterator in distroml.batches where the script makes it",
     "fetches_before_backward": "between a forward and a backward pass",
