@@ -239,17 +239,18 @@ class Watch:
 
     def _record(self, variable: Variable, watched: _Watched, entry: Entry, found: Found) -> None:
         path, is_initial = variable.path, entry.origin != "training"
-        if is_initial:
-            watched.initial = entry
         self._drop_log(path)
         self.risks.pop(path, None)
+        if entry.obstacle and entry.form != "shell" and self.is_replayed(variable.value):
+            watched.reader = None  # ask again in each scan, since its loop may have ended
+            self.table.remove(path)
+            return
+        if is_initial:
+            watched.initial = entry
         if watched.reader and (log := watched.reader.log) and log.size_bytes > MAX_INLINE_BYTES:
             log.need = "if there is room" if is_initial else "unless shared"
             self._initial_bytes += log.size_bytes * is_initial
             self.logs[path] = log
-        if entry.obstacle and entry.form != "shell" and self.is_replayed(variable.value):
-            self.table.remove(path)
-            return
         if entry.obstacle and _is_in_stream(path, found) and not variable.in_library:
             if entry.form != "shell":
                 self.table.remove(path)
