@@ -14,6 +14,7 @@ from distroml.runtime.training.state.values.variables import native
 
 NUMPY: Any = getattr(np.random.random, "__self__")  # noqa: B009
 PYTHON: Any = getattr(random.getstate, "__self__")  # noqa: B009
+_bit_generator: Any = getattr(np.random, "get_bit_generator")  # noqa: B009 (public, but not in its types)
 _TWISTER_BYTES = 625 * 4
 """The size of the Mersenne Twister's words and its position among them."""
 
@@ -43,7 +44,7 @@ def restore(generator: object, state: bytes) -> None:
 def _sign_of(generator: object) -> object:
     """Return a value that changes with a global generator's state and costs far less to get, or else None."""
     if generator is PYTHON:
-        return PYTHON.getstate()
-    if generator is NUMPY and type(bits := np.random.get_bit_generator()) is np.random.MT19937:
+        return random.getstate()
+    if generator is NUMPY and type(bits := _bit_generator()) is np.random.MT19937:
         return ctypes.string_at(bits.ctypes.state_address, _TWISTER_BYTES)
     return None
