@@ -124,9 +124,9 @@ def _halve(gradient: Tensor) -> None:
 
 def _treat_as_large() -> Any:
     """Make any state count as large, and return a mock that sees its copies."""
-    patch(f"{ELASTIC}.snapshots.copying.SMALL_STATE_BYTES", 0).start()
+    patch(f"{ELASTIC}.state.copying.SMALL_STATE_BYTES", 0).start()
     patch(f"{ELASTIC}.member.SMALL_STATE_BYTES", 0).start()
-    patch(f"{ELASTIC}.snapshots.copying.TIME_SHARE", 1e-9).start()
+    patch(f"{ELASTIC}.state.copying.TIME_SHARE", 1e-9).start()
     patch("distroml.runtime.training.recovery.state_transfer.STRIPED_STATE_BYTES", 0).start()
     return patch.object(State, "copy", autospec=True, side_effect=State.copy).start()
 
