@@ -167,6 +167,11 @@ def _attribute(part: Part, path: str, example: Callable[[], object]) -> str:
     return name
 
 
+def _stub_of(kind: Any) -> object:
+    """Return an object with the attributes that the constructor of ``kind`` names, without calling it."""
+    return SimpleNamespace(**dict.fromkeys(kind.__init__.__code__.co_names))
+
+
 # --- process groups ------------------------------------------------------------------------------------------------
 
 _GROUP = "torch.distributed:ProcessGroup"
@@ -251,15 +256,6 @@ GLOBAL_HOOKS: Final[dict[str, Any]] = {
     for name in names
 }
 """The tables of the hooks that apply to all layers or to all optimizers."""
-BATCHES_YIELDED: Final = _attribute(
-    Part.IN_PLACE,
-    "DataLoaderIter._num_yielded",
-    lambda: iter(
-        torch.utils.data.DataLoader(
-            torch.utils.data.TensorDataset(torch.empty(0)), generator=torch.Generator()
-        )
-    ),
-)
 MODULE_VERSIONS: Final = _attribute(
     Part.TRAINING, "state_dict._metadata", lambda: nn.Module().state_dict()
 )
@@ -280,8 +276,7 @@ COMPILER_PACKAGE: Final = _PRIVATE[-1].name
 
 def _compiled_module() -> object:
     """Return a stub with the attributes of ``OptimizedModule``. A real one would make Dynamo patch PyTorch."""
-    names = import_compiler().OptimizedModule.__init__.__code__.co_names
-    return SimpleNamespace(**dict.fromkeys(names))
+    return _stub_of(import_compiler().OptimizedModule)
 
 
 COMPILED: Final = _attribute(Part.TRAINING, "OptimizedModule._orig_mod", _compiled_module) + "."
@@ -293,7 +288,7 @@ _activation_wrapper = _late(
 
 def _wrapped_module() -> object:
     """Return a stub with the attributes of ``ActivationWrapper``, which is abstract."""
-    return SimpleNamespace(**dict.fromkeys(_activation_wrapper().__init__.__code__.co_names))
+    return _stub_of(_activation_wrapper())
 
 
 CHECKPOINTED: Final = (
@@ -474,6 +469,17 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """The attribute in which a ``DataLoader`` with ``persistent_workers`` stores its iterator and worker processes."""
 LoaderIterator: type = _object(Part.CALLBACKS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
+
+
+def _loader_iterator() -> object:
+    """Return a stub with the attributes of a loader's iterator.
+
+    A real one asks whether the process group exists, after which a standby process would not preload torch.
+    """
+    return _stub_of(LoaderIterator)
+
+
+BATCHES_YIELDED: Final = _attribute(Part.IN_PLACE, "DataLoaderIter._num_yielded", _loader_iterator)
 INDEX_SAMPLER: Final = _attribute(
     Part.CALLBACKS, "DataLoader._index_sampler", lambda: DataLoader([])
 )

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.runtime.script.inside.injected.line import IN_PLACE
 from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
 from distroml.runtime.script.worker.processes.program import Launch, Program
@@ -277,6 +278,18 @@ def test_a_module_that_would_differ_is_left_to_the_scripts_own_import(scene, cap
     assert program.file("output").read_text() == "begun\npreloaded\n"
     assert scene.run(program).exit_code() == 0
     assert capfd.readouterr().out == first
+
+
+def test_the_hooks_for_recovery_in_place_do_not_keep_torch_from_being_preloaded(scene, capfd):
+    scene.variables[IN_PLACE] = "1"
+    source = """
+        import os, sys
+        os.environ['MASTER_ADDR']
+        print('torch' in sys.modules, 'distroml.runtime.script.inside.in_place.session' in sys.modules)
+        import torch
+    """
+    scene.run(scene.standing_by(source, after=source))
+    assert capfd.readouterr().out == "False False\nTrue True\n"
 
 
 def test_nothing_is_preloaded_before_the_script_has_chosen_its_gpus(scene, capfd):
