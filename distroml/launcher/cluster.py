@@ -87,6 +87,11 @@ class Cluster:
     store: tuple[str, int] | None = None
     """``MASTER_ADDR`` and ``MASTER_PORT`` while rank 0 is on this host; None leaves both to the node."""
 
+    key: str = field(default_factory=new_token)
+    """A text that only the hosts of this run have in common."""
+    rank_counts: range | None = None
+    """The numbers of ranks with which the job may run, if it is not only this host's."""
+
     def attach(self, local: LocalHost) -> None:
         """Take the handle on this host's node and ranks. It is called before ``submit``."""
 

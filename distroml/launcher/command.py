@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 from distroml.errors import DistroMLError
 from distroml.launcher import console, one_host, options, signals
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     try:
         signals.raise_on(line.signals_to_handle)
-        signals.leave_to_ranks(set(signals.WARNINGS) - set(line.signals_to_handle))
+        signals.leave_to_ranks(line.signals_to_handle)
         options.check_program(line)
         for notice in (*options.without_effect(line, os.environ), *options.unprotected(line)):
             say(notice)
@@ -72,15 +72,27 @@ def _forget_other_clusters() -> None:
 
 
 def _launch(line: Line, environ: Mapping[str, str], after: RendezvousRestart | None) -> int:
-    with closing(PrivateNode(environ)) as node:
+    with ExitStack() as held:
+        node = held.enter_context(closing(PrivateNode(environ)))
         ranks = count_ranks(line.nproc_per_node)
         host = Host(node.directory, ranks, environ, cpus_of_ranks(line.numa_binding, ranks))
-        with closing(_cluster_for(line, host, after)) as cluster:
-            # Imported only now, so that the client and the node load their modules at the same time.
-            from distroml.launcher.run import Run
+        admitted = state = None
+        if "state_dir" in line.given:
+            from distroml.launcher.state import (  # imported late: few runs need it
+                admission,
+                directory,
+            )
 
-            with closing(Run(line, host, cluster, node)) as run:
-                return run.complete()
+            admitted = admission.admit(line)
+        cluster = held.enter_context(closing(_cluster_for(line, host, after)))
+        if admitted is not None:
+            state = directory.StateDirectory(line, host, cluster, admitted)
+            held.callback(state.close)
+            signals.leave_to_ranks(line.signals_to_handle, state.warn)
+        # Imported only now, so that the client and the node load their modules at the same time.
+        from distroml.launcher.run import Run
+
+        return held.enter_context(closing(Run(line, host, cluster, node, state))).complete()
 
 
 def _cluster_for(line: Line, host: Host, after: RendezvousRestart | None) -> Cluster:

@@ -51,6 +51,10 @@ Failures and signals:
 
 Beyond torchrun:
   --in-place              Trainer, Lightning and Accelerate recover without losing a step
+  --state-dir DIR         keep the state in this folder or bucket when the run ends early,
+                          so that the same command continues from it
+  --state-every TIME      also write it this often (default: 5m, or more if that is slow)
+  --accept-changes        continue from it despite changed arguments, values or ranks
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save
   --set-aside             rename a save that a failure left incomplete
   --hang-limit TIME       restart after this long without a step or output, such as 10m

@@ -20,6 +20,7 @@ from distroml.spec.frameworks.torchrun import Line
 MAX_RESTARTS: Final = 10_000
 """The largest ``max_restarts`` that a job specification allows."""
 MAX_NAME_CHARACTERS: Final = 63
+SHUTDOWN_TIMEOUT_S: Final = 30
 
 
 def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
@@ -34,7 +35,13 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
     for dest, (applies, why) in _limits(line).items():
         if applies:
             raise InvalidSpec(f"{line.given[dest]} is not supported{why}.")
-    _hang_limit_s(line)
+    for dest in ("hang_limit", "state_every"):
+        duration_s(line, dest)
+    if "state_dir" in line.given and not line.extra["state_dir"].strip():
+        raise InvalidSpec(f"{line.given['state_dir']} is empty; name a folder or a bucket.")
+    for dest in ("state_every", "accept_changes"):
+        if line.extra.get(dest) and "state_dir" not in line.given:
+            raise InvalidSpec(f"{line.given[dest]} has no effect without --state-dir.")
     return line
 
 
@@ -115,7 +122,7 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
         "in_place": line.extra.get("in_place", False),
         "standby": not line.extra.get("no_standby", False),
         "on_restart": line.extra.get("on_restart", ""),
-        "hang_limit_s": _hang_limit_s(line),
+        "hang_limit_s": duration_s(line, "hang_limit"),
     }
     if "max_restarts" in line.given:
         document["max_restarts"] = min(line.max_restarts, MAX_RESTARTS)
@@ -123,6 +130,11 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
     return document
 
 
-def _hang_limit_s(line: Line) -> float | None:
-    text = line.extra.get("hang_limit")
-    return None if text is None else parse_duration(text, line.given["hang_limit"])
+def duration_s(line: Line, dest: str) -> float | None:
+    """Return the value of one of the launcher's own options that takes a time, if it was given."""
+    text = line.extra.get(dest)
+    return None if text is None else parse_duration(text, line.given[dest])
+
+
+def shutdown_timeout_s(line: Line) -> int:
+    return SHUTDOWN_TIMEOUT_S if line.shutdown_timeout is None else line.shutdown_timeout

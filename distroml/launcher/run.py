@@ -29,8 +29,8 @@ from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
     from distroml.client.types import JobView
+    from distroml.launcher.state.directory import StateDirectory
 
-SHUTDOWN_TIMEOUT_S: Final = 30
 CALL_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.5
 URGENT_POLL_S, URGENT_S = 0.05, 1.0
@@ -40,9 +40,17 @@ URGENT_POLL_S, URGENT_S = 0.05, 1.0
 class Run:
     """The local host's part of a job: its node, ranks and logs, from submission to shutdown."""
 
-    def __init__(self, line: Line, host: Host, cluster: Cluster, node: PrivateNode) -> None:
+    def __init__(
+        self,
+        line: Line,
+        host: Host,
+        cluster: Cluster,
+        node: PrivateNode,
+        state: StateDirectory | None = None,
+    ) -> None:
         self._line, self._host, self._cluster, self._node = line, host, cluster, node
-        greeting = greeting_for(line, host, cluster, sys.executable)
+        self._state, has_state = state, state is not None and state.has_state
+        greeting = greeting_for(line, host, cluster, sys.executable, has_state=has_state)
         self._logs = Logs(line, host, cluster.run_id)
         self._notices, self._suspension = Notices(), Suspension()
         self._ranks = RankServer(
@@ -81,7 +89,7 @@ class Run:
             number = signal.SIGKILL  # a final save could overwrite that of hosts that continued
             raise
         finally:
-            self._shut_down(number)
+            self._shut_down(number, job)
         exit_code = 0 if job and job["status"] == "COMPLETED" else FAILED_EXIT
         if job and exit_code:
             self._report_failure(job)
@@ -127,6 +135,8 @@ class Run:
         while (job := self._poll(job_id)) is None or job["finished_at"] is None:
             self._node.check()
             self._cluster.check(self._client, job)
+            if self._state is not None and job and job["generation"] == 1 and self._ranks.running():
+                self._state.note_step(job["step"])
             # This also forgets the pids of ended scripts before they can be reused.
             others = set(self._ranks.running()) - self._suspension.pids
             suspended = [pid for pid in sorted(others) if state_of(pid) == "T"]
@@ -157,16 +167,22 @@ class Run:
         if self._notices.is_new_warning(text):
             say(text)
 
-    def _shut_down(self, number: signal.Signals) -> None:
-        given_s = self._line.shutdown_timeout
-        timeout_s = SHUTDOWN_TIMEOUT_S if given_s is None else given_s
+    def _shut_down(self, number: signal.Signals, job: JobView | None) -> None:
+        """End this host's ranks, and keep their state. ``job`` is None unless it has finished."""
+        timeout_s, state = options.shutdown_timeout_s(self._line), self._state
         if self._suspension.pids:
             number = signal.SIGKILL  # they may have been replaced, and must not save any more
+        if state is not None:
+            self._ranks.hold(number)
+            with contextlib.suppress(Signalled):
+                state.before_signal(may_step=job is None and number != signal.SIGKILL)
         try:
             self._ranks.shut_down(number, timeout_s)
         except Signalled:  # like torchrun: a second signal sends SIGTERM, and a third exits
             self._ranks.shut_down(signal.SIGTERM, timeout_s)
         self._logs.close()
+        if state is not None:
+            state.end(has_completed=job is not None and job["status"] == "COMPLETED")
 
     def _report_failure(self, job: JobView) -> None:
         """Print the cause of a job's failure, and write it to ``TORCHELASTIC_ERROR_FILE`` if that is set."""

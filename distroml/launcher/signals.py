@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from distroml.launcher.console import say
 
@@ -39,12 +39,15 @@ def raise_on(names: Iterable[str]) -> None:
             say(f"--signals-to-handle: {name} is not a signal that can be handled")
 
 
-def leave_to_ranks(names: Iterable[str]) -> None:
-    """Survive the named signals, since the ranks would be killed with the launcher while they save."""
+def leave_to_ranks(handled: Iterable[str], keep_state: Callable[[], None] | None = None) -> None:
+    """Survive the ``WARNINGS`` that are not ``handled``, since the ranks would be killed with the launcher while they save."""
 
     def handle(number: int, frame: object) -> None:
-        name = signal.Signals(number).name
-        say(f"received {name} and goes on; it passes on only the --signals-to-handle")
+        name, then = signal.Signals(number).name, "goes on"
+        if keep_state is not None:
+            keep_state()
+            then = "writes the state"
+        say(f"received {name} and {then}; it passes on only the --signals-to-handle")
 
-    for name in names:
+    for name in set(WARNINGS) - set(handled):
         signal.signal(signal.Signals[name], handle)

@@ -39,17 +39,17 @@ class Launch:
     """One launcher's process. Its folder has the script as ``script.py``."""
 
     def __init__(
-        self, place, temporary, script, words, *, by=OURS, python=None, env=None, **streams
+        self, place, temporary, script, words, *, by=OURS, python=None, env=None, cwd=None, **streams
     ):
         self.folder, self.temporary, self._place = place / "folder", temporary, place
         self.folder.mkdir(parents=True)
         (self.folder / "script.py").write_text(PRELUDE + dedent(script))
         inherited = {k: v for k, v in os.environ.items() if not k.startswith(("OMP_", "PET_"))}
-        own = {MARK: str(temporary), "TMPDIR": str(temporary), "PWD": str(self.folder)}
+        own = {MARK: str(temporary), "TMPDIR": str(temporary), "PWD": str(cwd or self.folder)}
         with (place / "out").open("ab") as out, (place / "err").open("ab") as err:
             self.process = subprocess.Popen(
                 [python or sys.executable, "-m", by, *words],
-                cwd=self.folder,
+                cwd=cwd or self.folder,
                 env=inherited | own | (env or {}),
                 **{"stdin": subprocess.DEVNULL, "stdout": out, "stderr": err} | streams,
             )

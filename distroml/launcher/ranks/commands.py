@@ -12,12 +12,15 @@ from distroml.errors import InvalidSpec
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
 from distroml.runtime.accelerators.interfaces import with_defaults
 from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
+from distroml.runtime.script.inside.memory.kept import wire
 from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
 from distroml.spec.gpus import VISIBLE_GPUS
 
 
-def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greeting:
+def greeting_for(
+    line: Line, host: Host, cluster: Cluster, python: str, *, has_state: bool = False
+) -> Greeting:
     """Return the commands and environment with which the workers start this host's ranks.
 
     Raises:
@@ -34,6 +37,8 @@ def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greet
         LAUNCHER: str(host.directory),
         RUN_ID: cluster.run_id,
     }
+    if "state_dir" in line.given:
+        common[wire.SOCKET_VARIABLE] = str(host.directory / wire.SOCKET)
     if port := _endpoint_port(line):
         common[ENDPOINT_PORT] = str(port)
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to
@@ -51,7 +56,7 @@ def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greet
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
     environment = with_defaults(defaults | cluster.variables, inherited)
-    return Greeting(environment, ranks, cluster.store, role)
+    return Greeting(environment, ranks, cluster.store, role, has_state)
 
 
 def _endpoint_port(line: Line) -> int:

@@ -67,6 +67,11 @@ class RankServer:
             self._pids = set(filter(self._runs, self._pids))
             return sorted(self._pids)
 
+    def hold(self, number: signal.Signals) -> None:
+        """Announce ``shut_down``: no new script starts, and none is killed because another has ended."""
+        with self._lock:
+            self._signal = number
+
     def shut_down(self, number: signal.Signals, timeout_s: float) -> None:
         """Signal each script's process group, and kill those still running after the timeout.
 

@@ -70,6 +70,8 @@ class Member(Cluster):
         self._options, self._calls, self._notes, self._held = options, calls, notes, held
         self._node_run = status.run
         """The run whose cluster the local node belongs to."""
+        if (run := status.run) is not None:
+            self.key, self.rank_counts = run.job_key, range(run.min_workers, run.workers + 1)
         self._nodes: list[NodeView] = []
         """The cluster's nodes, or an empty list while the local node has no leader."""
         self._voters: set[str] = set()

@@ -601,6 +601,20 @@ def store_of(group: c10d.ProcessGroup) -> c10d.Store | None:
     return group.get_group_store() if hasattr(group, "get_group_store") else None
 
 
+_LOADER_SIGNALS: Final = _optional("torch.utils.data._utils.signal_handling")
+
+
+def in_loader_workers(hook: Callable[[], None]) -> None:
+    """Call ``hook`` in each worker that a data loader forks from now on, after torch has set its signal handlers."""
+    if set_handlers := getattr(_LOADER_SIGNALS, "_set_worker_signal_handlers", None):
+
+        def set_handlers_and_call() -> None:
+            set_handlers()
+            hook()
+
+        _LOADER_SIGNALS._set_worker_signal_handlers = set_handlers_and_call
+
+
 set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
 """The function by which scripts change a group's timeout, or None."""
 

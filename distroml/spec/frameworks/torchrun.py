@@ -236,6 +236,9 @@ OPTIONS: Final = (
 
 OWN_OPTIONS: Final = (
     Option("in-place"),
+    Option("state-dir", str),
+    Option("state-every", str),
+    Option("accept-changes"),
     Option("on-restart", str),
     Option("set-aside"),
     Option("hang-limit", str),

@@ -264,9 +264,10 @@ class Membership:
         variables = torchrun_env.of_generation(
             join, offers[0].store, [offer.address for offer in offers]
         )
+        has_state = manager.launcher is not None and manager.launcher.greeting.has_state
         if self._has_survivors:
             variables[AMONG_SURVIVORS] = "1"
-        if restart.is_from_memory:
+        if restart.is_from_memory or (has_state and not self._has_survivors):
             variables[FROM_MEMORY] = str(join.generation)
         return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
 

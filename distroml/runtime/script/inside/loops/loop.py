@@ -100,6 +100,12 @@ class Loop:
         return self.options.function == "epochs"
 
     @property
+    def is_at_last_number(self) -> bool:
+        """Whether it is over a range, and has given out all of that."""
+        numbers = self.cursor.iterable
+        return isinstance(numbers, range) and self.cursor.count >= len(numbers)
+
+    @property
     def is_one_way(self) -> bool:
         """Whether nothing but the arguments with which the script made its iterable decides the items."""
         return isinstance(self.cursor.iterable, Iterator) and not self.cursor.trackers

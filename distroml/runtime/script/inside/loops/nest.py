@@ -215,14 +215,17 @@ class Nest:
         if not self._has_trained:
             self._has_trained, self._step = True, self._training.agree(self._step, max)
             self._describe(loops)
+        position = partial(self._position, loops)
+        # A state directory should end up with the final weights.
+        is_due = self._training.keeps_state and not loop.outer and loop.is_at_last_number
         if obstacle := next(filter(None, map(self._obstacle_of, loops)), ""):
             self._training.miss(self._step, obstacle)
         elif loop.is_epochs and self._names_objects_inside:
             self._training.count(self._step)  # a restart would not know them yet
         elif is_step:
-            self._training.after(self._step, partial(self._position, loops))
+            self._training.after(self._step, position, is_due=is_due)
         else:
-            self._training.between_steps(partial(self._position, loops))
+            self._training.between_steps(position, is_due=is_due)
 
     def _fetch(self, loop: Loop, habits: Habits) -> Any:
         variables, cursor = self._objects.variables, loop.cursor

@@ -68,8 +68,8 @@ class Piece(NamedTuple):
     """The blobs that one rank stores for the same users. A node has a piece if its arenas together hold the blobs."""
 
     sizes: dict[Digest, int]
-    outlines: dict[int, Digest]
-    """The blobs among them that describe a rank's state, by rank."""
+    outlines: dict[int, tuple[Digest, int]]
+    """The blobs among them that describe a rank's state, by rank, each with the number of all the rank's blobs."""
     frozen: set[Digest]
 
 
@@ -154,7 +154,9 @@ def share_out(team: Sequence[int], offers: Sequence[Offer]) -> list[Pieces]:
         if (piece := shares[keeper].get(key := (keeper, tuple(ranks)))) is None:
             piece = shares[keeper][key] = Piece({}, {}, set())
         piece.sizes[digest] = offered[ranks[0]].sizes[digest]
-        piece.outlines.update((rank, digest) for rank in ranks if outlines[rank] == digest)
+        for rank in ranks:
+            if outlines[rank] == digest:
+                piece.outlines[rank] = digest, len(offered[rank].sizes)
         if digest in frozen:
             piece.frozen.add(digest)
         load[keeper] += piece.sizes[digest]
@@ -202,6 +204,23 @@ def whole_pieces(arenas: Sequence[Mapping[Label, Holding]]) -> list[dict[Label, 
         }
         for snapshots in arenas
     ]
+
+
+def whole_ranks(
+    holdings: Sequence[Holding], ranks: Collection[int]
+) -> dict[int, tuple[Digest, dict[Digest, int]]]:
+    """Return the outline and the sizes of all blobs for each of the ``ranks`` of which a node has everything."""
+    present = {digest for holding in holdings for digest in holding.blobs}
+    outlines, sizes = dict[int, tuple[Digest, int]](), {rank: dict[Digest, int]() for rank in ranks}
+    for (_, users), piece in (item for holding in holdings for item in holding.pieces.items()):
+        outlines |= piece.outlines
+        for rank in sizes.keys() & users:
+            sizes[rank] |= piece.sizes
+    return {
+        rank: (outline, sizes[rank])
+        for rank, (outline, count) in sorted(outlines.items())
+        if rank in sizes and len(present & sizes[rank].keys()) == count
+    }
 
 
 def plan_recovery(

@@ -9,7 +9,7 @@ does not wait for them. It copies the same slots as before, and the background t
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -22,8 +22,9 @@ from torch import Tensor
 from distroml.common.host.capacity import capacity, meminfo
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside.memory import keepers, placement, plans
-from distroml.runtime.script.inside.memory.arena import Arena
+from distroml.runtime.script.inside.memory import placement, plans
+from distroml.runtime.script.inside.memory.arenas import keepers
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
 from distroml.runtime.script.inside.memory.network.peers import Network, Peers
 from distroml.runtime.script.inside.memory.placement import Transfers
 from distroml.runtime.script.inside.memory.plans import (
@@ -101,6 +102,9 @@ class Snapshots:
         self._mirroring: Future[None] | None = None
         self._label: Label | None = None
         """The newest snapshot that is complete."""
+        self._pinned: list[Label] = []
+        """The snapshots that stay while another process writes them to a state directory."""
+        self._released: Label | None = None
         self._serial = 0
         self.attempted: Attempt | None = None
         """The snapshot that ``take`` has last begun."""
@@ -108,7 +112,8 @@ class Snapshots:
         """How long the background thread took for the last snapshot."""
         self.follows_failure = False
         """Whether the snapshot before the last one has turned out incomplete."""
-        self._has_failed = False
+        self.has_failed = False
+        """Whether the last snapshot has turned out incomplete."""
         self._pairing = Pairing([], [])
         self._paired_for: list[int] | None = None
         """The sizes of the parameters when the buddies were chosen."""
@@ -122,6 +127,11 @@ class Snapshots:
     def complete(self) -> Attempt | None:
         """The newest snapshot that is complete."""
         return None if (label := self._label) is None else Attempt(*label[:3])
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The files of the node's arenas."""
+        return [arena.descriptor for arena in (self._arena, *self._beside)]
 
     @property
     def is_busy(self) -> bool:
@@ -159,14 +169,53 @@ class Snapshots:
             self._exchange(label, placement.negotiate(peers, arena.held, outgoing, sources), homes)
         return label, bool(had_any)
 
+    def adopt(
+        self,
+        step: int,
+        sizes: dict[Digest, int],
+        read: Callable[[Mapping[Digest, memoryview]], None],
+    ) -> Label | None:
+        """Replace all snapshots by one from elsewhere, and return its label, or None if a blob is damaged.
+
+        Args:
+            sizes: the size of each of this rank's blobs, starting with the outline.
+            read: fills buffers with some of them. The ranks of a node read each blob only once.
+        """
+        arena, peers = self._arena, self._peers
+        self.clear()
+        self._allow_for(peers.agree(sum(sizes.values()), max))
+        pieces = peers.team.ask(Offer(sizes), partial(plans.share_out, self.network.team))
+        own = plans.sizes_in(pieces)
+        read({digest: arena.allocate(digest, size) for digest, size in own.items()})
+        is_damaged = digests_of([_view(arena, digest) for digest in own]) != list(own)
+        is_damaged, _, piece_count = peers.agree((is_damaged, (), len(pieces)), _verdict)
+        if is_damaged:
+            return None
+        self._serial += 1
+        seat = self._seat
+        self._label = Label(seat.generation, self._serial, step, len(seat.nodes), piece_count)
+        arena.record(self._label, Holding(set(own), pieces))
+        peers.barrier()
+        return self._label
+
+    def pin(self) -> Label | None:
+        """Keep the newest complete snapshot until ``release``, and return it. At most one more stays pinned."""
+        self.wait()
+        self._pinned = [*self._still_pinned()[:1], *filter(None, [self._label])]
+        return self._label
+
+    def release(self, label: Label) -> None:
+        """Unpin a snapshot and all earlier ones. Any thread may call this."""
+        self._released = label
+
     def blobs(self) -> tuple[Digest, Callable[[Digest], Tensor]]:
         """Return this rank's outline and a lookup function for blobs, valid from ``recover`` until the next ``take``."""
         assert self._label is not None
         homes, rank = self._homes(), self._seat.rank
         holdings = (arena.snapshots.get(self._label) for arena in (self._arena, *self._beside))
         pieces = (piece for held in filter(None, holdings) for piece in held.pieces.values())
-        outline = next(piece.outlines[rank] for piece in pieces if rank in piece.outlines)
-        return outline, lambda digest: homes[digest].view(digest)
+        outline = next(piece.outlines[rank][0] for piece in pieces if rank in piece.outlines)
+        return outline, lambda digest: _view(homes[digest], digest)
 
     def draft(self, step: int, captured: Captured) -> Draft:
         """Start the digests of this rank's state after ``step``. This involves no other rank, and may fail on this one."""
@@ -225,7 +274,7 @@ class Snapshots:
             self.copies.start(tensors, self._reserve(self._usual or (), sizes), may_be_late=True)
             # Without the tensors, or gradients that the script drops would keep their memory.
             finish = partial(self._finish_routine, draft._replace(tensors=[]))
-        self.follows_failure, self._has_failed = self._has_failed, False
+        self.follows_failure, self.has_failed = self.has_failed, False
         self._mirroring = self._thread.submit(self._in_background, finish)
         return True
 
@@ -241,10 +290,14 @@ class Snapshots:
         self.copies.release()
         self._arena.clear()
         self._label = self._layout = None
+        self._pinned = []
+
+    def _still_pinned(self) -> list[Label]:
+        return [label for label in self._pinned if not self._released or label > self._released]
 
     def _is_routine(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether this rank can copy its usual slots, and spare the host a wait for the digests."""
-        if self._usual is None or self._has_failed or not any(map(has_streams, tensors)):
+        if self._usual is None or self.has_failed or not any(map(has_streams, tensors)):
             return False
         return not self._arena.growth_bytes(tensors[slot].nbytes for slot in self._usual)
 
@@ -312,7 +365,7 @@ class Snapshots:
     def _reserve(self, slots: Collection[int], sizes: Sequence[int]) -> dict[int, Tensor]:
         for slot in slots:
             self._arena.allocate(_placeholder(slot), sizes[slot])
-        return {slot: self._arena.view(_placeholder(slot)) for slot in slots}
+        return {slot: _view(self._arena, _placeholder(slot)) for slot in slots}
 
     def _store(self, plan: _Plan) -> None:
         """Commit this rank's share of its node's blobs, whose copies have arrived."""
@@ -331,8 +384,8 @@ class Snapshots:
         except BaseException as error:
             self.network.links.abort(str(error))  # or the other ranks would wait for this one
             raise
-        self._arena.retain(self._label)
-        if not self._has_failed:
+        self._arena.retain(self._label, *self._still_pinned())
+        if not self.has_failed:
             self.sending_s = time.monotonic() - began_s
 
     def _finish_routine(self, draft: Draft) -> None:
@@ -341,7 +394,7 @@ class Snapshots:
         with suppress(TooLittleMemory):
             plan = self._plan(draft, digests, (self._usual or set()) - self.copies.torn(digests))
         if plan is None:
-            self._has_failed = True
+            self.has_failed = True
         else:
             self._finish(plan)
 
@@ -380,7 +433,7 @@ class Snapshots:
     def _drop_damaged(self, label: Label) -> None:
         arena = self._arena
         blobs = [*arena.snapshots[label].blobs] if label in arena.snapshots else []
-        digests = digests_of([arena.view(digest) for digest in blobs])
+        digests = digests_of([_view(arena, digest) for digest in blobs])
         if damaged := {digest for digest, now in zip(blobs, digests, strict=True) if digest != now}:
             arena.drop(damaged)
 
@@ -398,6 +451,10 @@ class Snapshots:
         self._peers.team.barrier()
         arenas = [*map(Arena, keepers.ask(self._directory, self._seat.rank)[1])]
         return arenas.pop(index), arenas
+
+
+def _view(arena: Arena, digest: Digest) -> Tensor:
+    return torch.frombuffer(arena.buffer(digest), dtype=torch.uint8)
 
 
 def _placeholder(slot: int) -> bytes:

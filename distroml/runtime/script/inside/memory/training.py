@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -15,9 +16,12 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.inside.memory import keepers, notes
+from distroml.runtime.script.inside.memory import notes
+from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.files.background import BackgroundSaves
 from distroml.runtime.script.inside.memory.files.keeper import Files
+from distroml.runtime.script.inside.memory.kept import keeping
+from distroml.runtime.script.inside.memory.kept.loading import Loader
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
@@ -123,6 +127,20 @@ class Training:
         self._background = BackgroundSaves(log.is_saving_in_background)
         recorder = log.undo_log(seat.generation)
         self._files = recorder and Files(recorder, self.agree)
+        self._keeping = keeping.connect(seat, self._snapshots, self._peers)
+        self.source = "memory"
+        """Where the snapshot to resume from comes from, for messages."""
+        self.is_from_store = False
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether snapshots are also written to a state directory."""
+        return self._keeping is not None
+
+    @property
+    def accepts_changes(self) -> bool:
+        """Whether the user has confirmed that this run differs from the one whose state it continues from."""
+        return self._keeping is not None and self._keeping.terms.accepts_changes
 
     @property
     def follows_failure(self) -> bool:
@@ -191,6 +209,11 @@ class Training:
             else:
                 self.label, self.notes.decisions = label, known.decisions
                 self.notes.attempts, self.notes.is_outdated = known.attempts + 1, known.is_outdated
+        if self.label is None and self._keeping is not None:
+            loader = Loader(self._keeping.terms, self._snapshots, self._peers, self.say)
+            if label := loader.load_newest(range(first, last + 1)):
+                self.label, self.source, self.is_from_store = label, self._keeping.terms.place, True
+                self.notes.attempts, self.notes.is_outdated = 1, True
         if self.label is None and had_any:
             self._go_without(reason)
         elif self.label is None and self._files:
@@ -217,8 +240,9 @@ class Training:
         if label is not None:
             self._restore()
             if self._files:
-                self._files.roll_back(position_in(*self._snapshots.blobs())[1], self._step)
-            self.say(f"the state of step {label.step} comes from memory")
+                saved = position_in(*self._snapshots.blobs())[1]
+                self._files.roll_back(saved, self._step, is_from_store=self.is_from_store)
+            self.say(f"the state of step {label.step} comes from {self.source}")
         self.verifier.begin_steps(is_resumed=label is not None)
         log.count_steps(lambda: self._step)
         log.loop_resumes(self._step)
@@ -232,6 +256,8 @@ class Training:
         self._pace.start_at(self._step)
         self.verifier.is_nearly_due = True
         self._snapshots.network.is_dispensable = True
+        if self._keeping is not None:
+            self._keeping.begin()
         return self._step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
@@ -244,23 +270,23 @@ class Training:
         if self._has_given_up:
             return
         self.verifier.end_step(completed, self._state)
-        if is_due or completed >= self._pace.due_step:
+        if not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
             with self.unless_late():
                 if is_due or self._pace.is_set or self._is_idle():
                     self._snapshot(position)
         self.verifier.weigh(self._state)
         self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
 
-    def between_steps(self, position: object) -> None:
+    def between_steps(self, position: object, *, is_due: bool = False) -> None:
         """Take a snapshot after an evaluation or a save, if that has taken long enough to be worth one."""
         self.count(self._step)
-        if self._has_given_up:
+        if self._has_given_up or self._is_settled(position):
             return
         with self.unless_late():
             pace = self._pace
             is_worth = pace.can_afford_one and not self._snapshots.is_busy
             is_worth = (is_worth or pace.is_strict) and not self._background.hold_back()
-            if pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all):
+            if is_due or (pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all)):
                 self._snapshot(position)
 
     def miss(self, completed: int, why: str) -> None:
@@ -290,6 +316,7 @@ class Training:
         log.loop_ended()
         self._snapshots.copies.join()
         self._await_mirror()
+        self._end_keeping()
 
     def give_up(self, why: str) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
@@ -302,6 +329,7 @@ class Training:
         if self._files:
             self._files.stop()
         report(why)
+        self._end_keeping()
 
     def write_notes(self) -> None:
         notes.write(self._directory, self.seat.rank, self.notes)
@@ -325,6 +353,25 @@ class Training:
     def _remove_hooks(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
+
+    def _end_keeping(self) -> None:
+        if self._keeping is not None:
+            self._keeping.end()
+
+    def _is_settled(self, position: object) -> bool:
+        """Take the snapshot that was requested for this boundary, if any. Return whether no other may be taken here."""
+        if self._keeping is None:
+            return False
+        with self.unless_late():
+            return self._keeping.pass_boundary(partial(self._snapshot_for_sure, position))
+        return True
+
+    def _snapshot_for_sure(self, position: object) -> None:
+        self._background.wait()
+        self._snapshot(position)
+        self._snapshots.wait()
+        if self._snapshots.has_failed:  # a wrong prediction, which the next one does without
+            self._snapshot(position)
 
     def _is_idle(self) -> bool:
         """Return whether all ranks have sent the last snapshot and written their saves. If not, put off the next."""

@@ -1,1 +1,1 @@
-"""A worker's part in recovery from memory: it keeps the snapshots alive, and tells a rank where its copies go."""
+"""Holding a node's memory snapshots while its scripts restart, and writing them to a state directory."""

@@ -14,7 +14,12 @@ from pathlib import Path
 
 import msgspec
 
-from distroml.runtime.script.inside.memory.keepers import TIMEOUT_S, close, receive, short_path
+from distroml.runtime.script.inside.memory.arenas.keepers import (
+    TIMEOUT_S,
+    close,
+    receive,
+    short_path,
+)
 from distroml.runtime.script.inside.memory.plans import Seat
 
 

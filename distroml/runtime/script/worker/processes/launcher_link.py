@@ -47,6 +47,8 @@ class Greeting(Struct, frozen=True):
     """The address at which torch's store should listen, if rank 0 is on this host."""
     role: int = 0
     """The checksum of this host's ``--role``."""
+    has_state: bool = False
+    """Whether ``--state-dir`` has a state to resume from."""
 
 
 class LogFiles(Struct, frozen=True):

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from distroml.runtime.script.inside.memory import keepers
-from distroml.runtime.script.inside.memory.arena import INDEX_BYTES, Arena
+from distroml.runtime.script.inside.memory.arenas import keepers
+from distroml.runtime.script.inside.memory.arenas.arena import INDEX_BYTES, Arena
 from distroml.runtime.script.inside.memory.plans import Holding, Label
 from distroml.runtime.script.worker.memory.keeper import Keeper
 
@@ -22,7 +22,7 @@ def write(arena, step, *, records=True):
 
 def found_by_the_next_process(arena):
     other = Arena(os.dup(arena.descriptor))
-    assert all(other.view(one).eq(one[0]).all() for one in other.held)
+    assert all(set(other.buffer(one)) == {one[0]} for one in other.held)
     steps = sorted(one.step for one in other.snapshots)
     other.close()
     return steps

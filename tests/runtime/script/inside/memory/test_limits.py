@@ -28,13 +28,13 @@ SOURCE = """
 
     def damage():
         from pathlib import Path
-        from distroml.runtime.script.inside.memory import arena, keepers
+        from distroml.runtime.script.inside.memory.arenas import arena, keepers
 
         directory = Path(os.environ["DISTROML_PROGRAM"], "../../keeping/memory")
         for one in map(arena.Arena, keepers.ask(directory, 0)[1]):
             for digest in one.held:
-                if len(one.view(digest)) == 32:  # the weights and their moments
-                    one.view(digest)[5] ^= 1
+                if len(one.buffer(digest)) == 32:  # the weights and their moments
+                    one.buffer(digest)[5] ^= 1
 
     def plain(count, **state):
         return range(count)

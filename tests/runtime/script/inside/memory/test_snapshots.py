@@ -8,8 +8,9 @@ import threading
 import pytest
 import torch
 
-from distroml.runtime.script.inside.memory import keepers, snapshots
-from distroml.runtime.script.inside.memory.arena import Arena
+from distroml.runtime.script.inside.memory import snapshots
+from distroml.runtime.script.inside.memory.arenas import keepers
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
 from distroml.runtime.script.inside.memory.network.links import Links
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.snapshots import Snapshots, TooLittleMemory

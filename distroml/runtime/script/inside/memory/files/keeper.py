@@ -123,9 +123,14 @@ class Files:
             roots = self._agree(self._roots(), _union)
             self._discard(self._chosen(roots), keeps_displaced=True)
 
-    def roll_back(self, saved: Saved, step: int) -> None:
-        """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it."""
+    def roll_back(self, saved: Saved, step: int, *, is_from_store: bool = False) -> None:
+        """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it.
+
+        The undo log does not reach back to a kept state, so only this start's changes and the logs go back for one.
+        """
         recorder, warnings = self._recorder, list[str]()
+        if is_from_store:
+            saved = saved._replace(moment=(recorder.generation, segments.SETUP), roots=[])
         with recorder.unseen():
             _, paths, _ = self._logs.flush()
             recorder.begin_interval(None)

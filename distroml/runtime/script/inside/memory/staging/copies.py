@@ -15,7 +15,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.inside.memory.arena import Arena
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
 from distroml.runtime.script.inside.memory.plans import Digest
 from distroml.runtime.script.inside.memory.staging.digests import Digests
 from distroml.runtime.script.inside.memory.staging.pinning import Pinning

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.script.inside.memory.arena import Arena
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
 
 PORTABLE: Final = 1
 """``cudaHostRegisterPortable``, with which the memory is pinned for all devices."""
@@ -29,7 +29,8 @@ class Pinning:
     def covers(self, extent: Tensor, device: torch.device) -> bool:
         """Pin the arena as far as it is allocated if ``extent`` is not pinned yet, and return whether it is now."""
         if extent.data_ptr() >= self.end and not self._has_failed:
-            pages = self._arena.seal()  # a copy must not span two registered ranges
+            # A copy must not span two registered ranges.
+            pages = torch.frombuffer(self._arena.seal(), dtype=torch.uint8)
             begin, end = max(self.end, pages.data_ptr()), pages.data_ptr() + len(pages)
             problem = _call(device, lambda api: api.cudaHostRegister(begin, end - begin, PORTABLE))
             if problem:

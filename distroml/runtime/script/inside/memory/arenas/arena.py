@@ -13,9 +13,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-import torch
-from torch import Tensor
-
 from distroml.common.host.capacity import meminfo
 from distroml.common.host.memory import memory_files
 from distroml.runtime.script.inside.memory.plans import Digest, Holding, Label
@@ -75,11 +72,11 @@ class Arena:
             for size, count in Counter(map(_capacity_for, sizes)).items()
         )
 
-    def seal(self) -> Tensor:
+    def seal(self) -> memoryview:
         """Return the whole pages with all extents so far. Later extents begin after them."""
         index = self._index
         index.end += -index.end % mmap.PAGESIZE
-        return torch.frombuffer(self._memory, dtype=torch.uint8)[2 * INDEX_BYTES : index.end]
+        return memoryview(self._memory)[2 * INDEX_BYTES : index.end]
 
     def reload(self) -> None:
         """Load the newer of the two indexes, ignoring one that was only partly written."""
@@ -91,13 +88,13 @@ class Arena:
                 if zlib.crc32(data, serial) == checksum:
                     self._serial, self._index = serial, _Index(*pickle.loads(data))
 
-    def view(self, digest: Digest) -> Tensor:
-        """Return a blob's bytes, without a copy."""
-        offset, size = self._index.extents[digest]
-        return torch.frombuffer(self._memory, dtype=torch.uint8, count=size, offset=offset)
+    def still_has(self, label: Label) -> bool:
+        """Return whether the writing process has not dropped a snapshot yet."""
+        self.reload()
+        return label in self.snapshots
 
     def buffer(self, digest: Digest) -> memoryview:
-        """Return the same bytes as ``view``, for code without torch."""
+        """Return a blob's bytes, without a copy."""
         offset, size = self._index.extents[digest]
         return memoryview(self._memory)[offset : offset + size]
 
@@ -130,10 +127,10 @@ class Arena:
             holding.blobs.difference_update(digests)
         self._commit()
 
-    def retain(self, label: Label | None) -> None:
-        """Drop all snapshots except ``label``, and make their space reusable."""
+    def retain(self, *labels: Label | None) -> None:
+        """Drop all snapshots except ``labels``, and make their space reusable."""
         index = self._index
-        index.snapshots = {key: held for key, held in index.snapshots.items() if key == label}
+        index.snapshots = {key: held for key, held in index.snapshots.items() if key in labels}
         for digest in index.extents.keys() - self.held:
             self._free(digest)
         self._commit()

@@ -1,0 +1,179 @@
+"""A run's use of its state directory, from taking the lease to the last write."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from distroml import __version__
+from distroml.errors import Conflict, DistroMLError
+from distroml.launcher import options
+from distroml.launcher.cluster import Cluster, Ended, Host
+from distroml.launcher.console import FAILED_EXIT, say
+from distroml.launcher.signals import Signalled
+from distroml.launcher.state import admission, scheduler, timing
+from distroml.launcher.state.admission import Admitted
+from distroml.launcher.state.timing import Cost
+from distroml.launcher.state.writer import Writer, Written
+from distroml.runtime.checkpoint.kept.format import Origin
+from distroml.runtime.checkpoint.kept.lease import Lease
+from distroml.runtime.script.inside.memory.kept import wire
+from distroml.runtime.script.worker.memory.listener import Listener
+from distroml.runtime.script.worker.memory.writing import Destination
+from distroml.spec.frameworks.torchrun import Line
+
+TICK_S: Final = 0.25
+_NOT_HELD: Final = (
+    "--state-dir keeps nothing of this script; use distroml.epochs and distroml.batches in its loop, "
+    "or add --in-place for Trainer, Lightning and Accelerate"
+)
+
+
+class StateDirectory:
+    """This host's part in keeping a run's state. ``close`` gives up the directory.
+
+    The host of rank 0 decides when a state is due. Every host writes its part of the snapshot that the ranks then take.
+
+    Raises:
+        Ended: another run uses the directory, or this run has another number of ranks.
+        StoreError: the directory cannot be used.
+    """
+
+    def __init__(self, line: Line, host: Host, cluster: Cluster, admitted: Admitted) -> None:
+        folder = self._folder = admitted.folder
+        admission.check_ranks(line, admitted, cluster.rank_counts or range(host.ranks, host.ranks + 1))  # fmt: skip
+        try:
+            self._lease = lease = Lease(folder.store, cluster.key, say)
+        except Conflict as error:
+            text = f"--state-dir {folder.place} cannot be used: {error.detail} End that run, or name another directory."
+            raise Ended(FAILED_EXIT, text) from None
+        self.has_state = admitted.state is not None
+        self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
+        self._grace_s = float(options.shutdown_timeout_s(line))
+        self._cost: Cost | None = None
+        self._waiting_s = 0.0
+        self._left_s: float | None = None
+        self._is_near_deadline = False
+        self._is_warned = self._is_closing = self._has_said_not_held = False
+        self._said_step: int | None = None
+        origin = Origin(version=__version__, arguments=admission.arguments_of(line))
+        self._writer = Writer(Destination(folder, lease.number, origin, lease.check), self._written)
+        terms = wire.Terms(
+            place=folder.place,
+            run=lease.number,
+            token=lease.token,
+            patience_s=timing.patience_s(self._grace_s, None),
+            holds_signals=True,
+            accepts_changes=line.extra.get("accept_changes", False),
+        )
+        self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
+        threading.Thread(target=self._keep_time, name="state-clock", daemon=True).start()
+
+    def note_step(self, step: int) -> None:
+        """Warn once if the script trains without a loop whose state DistroML holds."""
+        if step > 1 and not self._listener.node.ranks and not self._has_said_not_held:
+            self._has_said_not_held = True
+            say(_NOT_HELD)
+
+    def warn(self) -> None:
+        """Have a state written soon, since the scheduler has announced an end. A signal's handler may call this."""
+        self._is_warned = True
+
+    def before_signal(self, *, may_step: bool) -> None:
+        """Begin to write the newest state, after a fresh snapshot if the ranks may still complete a step."""
+        self._is_closing = True
+        if not may_step:
+            self._listener.withdraw()
+        elif self._listener.ask(timing.patience_s(self._grace_s, self._cost), is_last=True):
+            return
+        self._writer.write()
+
+    def end(self, *, has_completed: bool) -> None:
+        """Write the newest state once the ranks have ended, and say how the same command would go on."""
+        self._is_closing = True
+        self._writer.write()
+        _despite_signals(self._writer.wait)
+        if has_completed and not self._listener.is_ending:
+            try:
+                self._lease.finish()
+            except DistroMLError as error:
+                say(f"the end of the run could not be recorded, so the same command would continue it. {error.detail}")  # fmt: skip
+        elif self._listener.node.ranks:
+            self._say_what_is_kept()
+
+    def close(self) -> None:
+        self._is_closing = True
+        self._listener.close()
+        self._lease.close()
+
+    def _written(self, written: Written) -> None:
+        is_first = self._cost is None
+        self._cost = Cost(written.size_bytes, self._waiting_s, written.writing_s)
+        if self._is_closing or self._listener.is_ending:
+            self._say_step(written.step)
+        elif is_first:
+            outlook = timing.outlook(self._cost, self._grace_s, has_deadline=self._left_s is not None)  # fmt: skip
+            say(f"the state of step {written.step} is in {self._folder.place}; {outlook}")
+
+    def _say_step(self, step: int) -> None:
+        if step != self._said_step:
+            self._said_step = step
+            say(f"the state of step {step} is in {self._folder.place}")
+
+    def _say_what_is_kept(self) -> None:
+        with suppress(DistroMLError):  # the writer has reported it
+            if states := self._folder.whole_states():
+                say(f"the same command continues from step {states[0].name.step}")
+            else:
+                say(f"{self._folder.place} has no whole state, so the same command starts over")
+
+    def _keep_time(self) -> None:
+        """Ask for a snapshot at each interval, before a deadline, and after a warning."""
+        self._grace_s = scheduler.kill_wait_s(self._environ) or self._grace_s
+        while not self._is_closing:
+            self._sleep(lambda: self._listener.is_training)
+            if self._await_turn() and not self._is_closing:
+                began_s = time.monotonic()
+                if self._listener.ask(timing.STALL_S):
+                    self._waiting_s = time.monotonic() - began_s
+                else:
+                    self._writer.write()
+                self._writer.wait()
+
+    def _await_turn(self) -> bool:
+        """Sleep until a state is due, and return whether it is up to this host to ask for it."""
+        leads = 0 in self._listener.node.ranks
+        due_s = time.monotonic() + timing.interval_s(self._every_s, self._cost)
+        ahead_s = self._seconds_until_last_write() if leads else None
+        if ahead_s is not None:
+            due_s = min(due_s, time.monotonic() + ahead_s)
+        self._sleep(lambda: self._is_warned or time.monotonic() >= due_s)
+        was_warned, self._is_warned = self._is_warned, False
+        return leads or was_warned or not self._listener.is_training
+
+    def _seconds_until_last_write(self) -> float | None:
+        self._left_s = left_s = scheduler.time_left_s(self._environ)
+        if left_s is None:
+            return None
+        ahead_s, was_near = left_s - timing.lead_s(self._cost), self._is_near_deadline
+        self._is_near_deadline = ahead_s <= timing.interval_s(self._every_s, self._cost)
+        return None if ahead_s <= 0 and was_near else max(0.0, ahead_s)
+
+    def _sleep(self, is_over: Callable[[], bool]) -> None:
+        while not (self._is_closing or is_over()):
+            time.sleep(TICK_S)
+
+
+def _despite_signals(wait: Callable[[], None]) -> None:
+    """Wait until a write has ended. Only a signal from the keyboard abandons it, since a scheduler may repeat its own."""
+    while True:
+        try:
+            return wait()
+        except Signalled as received:
+            if received.number in (signal.SIGINT, signal.SIGQUIT):
+                say("the write is abandoned, and the earlier state stays")
+                raise

@@ -1,0 +1,59 @@
+"""What the scheduler around a run says about its end."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from distroml.runtime.script.inside import deadline
+
+COMMAND_TIMEOUT_S: Final = 20.0
+_TIME_LEFT: Final = r"(?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)"
+
+
+def time_left_s(environ: Mapping[str, str]) -> float | None:
+    """Return the seconds until the earliest known deadline, if there is one."""
+    known = [_in_slurm(environ)]
+    with suppress(KeyError, OSError, ValueError):
+        known.append(float(Path(environ[deadline.VARIABLE]).read_text()) - time.time())
+    return min((left_s for left_s in known if left_s is not None), default=None)
+
+
+def kill_wait_s(environ: Mapping[str, str]) -> float | None:
+    """Return Slurm's time between SIGTERM and SIGKILL, if the run is in a Slurm job."""
+    text = _ask(environ, "scontrol", "show", "config") if "SLURM_JOB_ID" in environ else ""
+    match = re.search(r"^KillWait\s*=\s*(\d+)", text, re.MULTILINE)
+    return float(match[1]) if match else None
+
+
+def _in_slurm(environ: Mapping[str, str]) -> float | None:
+    """Ask Slurm, since a limit may be changed. The variable serves in containers without its commands."""
+    if not (job := environ.get("SLURM_JOB_ID")):
+        return None
+    text = _ask(environ, "squeue", "--noheader", "--format=%A %L", f"--jobs={job}")
+    if match := re.search(rf"^{re.escape(job)} {_TIME_LEFT}$", text, re.MULTILINE):
+        days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
+        return ((days * 24 + hours) * 60 + minutes) * 60.0 + seconds
+    end = environ.get("SLURM_JOB_END_TIME", "")
+    return int(end) - time.time() if end.isdecimal() and not text else None
+
+
+def _ask(environ: Mapping[str, str], *command: str) -> str:
+    # A user's default filters, such as SQUEUE_PARTITION, would hide the job.
+    plain = {name: text for name, text in environ.items() if not name.startswith("SQUEUE_")}
+    try:
+        return subprocess.check_output(
+            command,
+            env=plain,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            errors="replace",
+            timeout=COMMAND_TIMEOUT_S,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ""

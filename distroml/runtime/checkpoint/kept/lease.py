@@ -1,0 +1,184 @@
+"""Exclusive use of a state directory by one run, and the record of whether that run has finished.
+
+Each run takes the next number by creating a file, which only one can. Each of its hosts keeps rewriting another file.
+A new run takes over once none of those changes any more, so no clocks are compared.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.common.host.process_tree import state_of
+from distroml.errors import UNDECODABLE, Conflict, StoreError
+from distroml.runtime.checkpoint.kept.format import PACKS, STATES
+from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, exists
+
+RUNS: Final = "runs"
+HEARTBEAT_S: Final = 3.0
+EXPIRY_S: Final = 15.0
+"""How long a new run watches the files of another machine's run before it takes over."""
+_CLAIM: Final = re.compile(rf"{RUNS}/(\d+)\.json")
+_HOSTS: Final = f"{RUNS}/hosts"
+
+
+class Claim(Struct, frozen=True, kw_only=True):
+    """The file with which a run has taken its number."""
+
+    run: str
+    """The same on all hosts of the run."""
+    token: str
+    """A random text, which shows whether two hosts see the same directory."""
+
+
+class Heartbeat(Struct, frozen=True, kw_only=True):
+    """The file that one host of a run keeps rewriting."""
+
+    run: str
+    host: str
+    machine: str
+    """What the processes that can see ``pid`` have in common."""
+    pid: int
+    count: int
+
+
+class Lease:
+    """One host's share in a run's use of a state directory. ``close`` gives it up.
+
+    Args:
+        run: an identifier that all hosts of the run have, and no other run.
+        say: prints why taking the lease takes long.
+
+    Raises:
+        Conflict: another run uses the directory.
+        StoreError: the store has failed.
+    """
+
+    def __init__(self, store: CheckpointStore, run: str, say: Callable[[str], None]) -> None:
+        self._store, self._run, self._say = store, run, say
+        self._path, self._count = f"{_HOSTS}/{secrets.token_hex(8)}.json", 0
+        self._is_closed = threading.Event()
+        self._beat()  # before the claim, or a rival would take this run for dead
+        self._thread = threading.Thread(target=self._keep_beating, name="lease", daemon=True)
+        self._thread.start()
+        try:
+            self.number, self.token = self._take()
+        except BaseException:
+            self.close()
+            raise
+
+    def check(self) -> None:
+        """Raise ``Conflict`` if another run has taken over, as after a long suspension of this one."""
+        if exists(self._store, _claim_path(self.number + 1)):
+            raise Conflict("Another run has taken over the directory.")
+
+    def finish(self) -> None:
+        """Record that the run has finished."""
+        self.check()
+        self._store.put_if_absent(_finished_path(self.number), [b"This run has finished.\n"])
+
+    def close(self) -> None:
+        self._is_closed.set()
+        self._thread.join(EXPIRY_S)
+        with suppress(StoreError):  # it expires
+            self._store.delete(self._path)
+
+    def _take(self) -> tuple[int, str]:
+        store = self._store
+        while True:
+            number = _last_number(store)
+            claim = _claim(store, number) if number else None
+            if claim is not None and claim.run == self._run:
+                return number, claim.token
+            gone = self._await_end(claim.run) if claim else []
+            own = Claim(run=self._run, token=secrets.token_hex(16))
+            if store.put_if_absent(_claim_path(number + 1), [msgspec.json.encode(own)]).created:
+                for path in gone:
+                    store.delete(path)
+                for directory in (STATES, PACKS):
+                    store.remove_orphans(directory, time.time(), 0.0)
+                return number + 1, own.token
+
+    def _await_end(self, run: str) -> list[str]:
+        """Return the files of a run's hosts once all of them are known to be gone, or raise ``Conflict``."""
+        first = self._heartbeats(run)
+        elsewhere = {path for path, beat in first.items() if beat.machine != _machine()}
+        watched = elsewhere | {path for path in first if state_of(first[path].pid) not in ("", "Z")}
+        if watched:
+            self._say(f"waiting up to {EXPIRY_S:g} s to see whether an earlier run still uses --state-dir")  # fmt: skip
+        deadline_s = time.monotonic() + EXPIRY_S
+        while watched and time.monotonic() < deadline_s:
+            time.sleep(HEARTBEAT_S / 6)
+            now = self._heartbeats(run)
+            for path, beat in now.items():
+                if beat != first.get(path):
+                    raise Conflict(f"another run uses it, with pid {beat.pid} on {beat.host}.")
+            watched &= now.keys()
+        return list(first)
+
+    def _heartbeats(self, run: str) -> dict[str, Heartbeat]:
+        found = {}
+        for path in self._store.list(_HOSTS):
+            with suppress(MissingFile, *UNDECODABLE):
+                found[path] = msgspec.json.decode(self._store.read(path), type=Heartbeat)
+        return {path: beat for path, beat in found.items() if beat.run == run}
+
+    def _keep_beating(self) -> None:
+        while not self._is_closed.wait(HEARTBEAT_S):
+            with suppress(StoreError):  # the next write of a state reports it
+                self._beat()
+
+    def _beat(self) -> None:
+        self._count += 1
+        beat = Heartbeat(
+            run=self._run,
+            host=socket.gethostname(),
+            machine=_machine(),
+            pid=os.getpid(),
+            count=self._count,
+        )
+        self._store.put_latest(self._path, msgspec.json.encode(beat))
+
+
+def has_finished(store: CheckpointStore) -> bool:
+    """Return whether a run has finished in the directory."""
+    return any(path.endswith(".finished") for path in store.list(RUNS))
+
+
+def _last_number(store: CheckpointStore) -> int:
+    matches = filter(None, map(_CLAIM.fullmatch, store.list(RUNS)))
+    return max((int(match[1]) for match in matches), default=0)
+
+
+def _claim(store: CheckpointStore, number: int) -> Claim | None:
+    with suppress(*UNDECODABLE):  # without hard links, a crash can leave an empty file
+        return msgspec.json.decode(store.read(_claim_path(number)), type=Claim)
+    return None
+
+
+def _claim_path(number: int) -> str:
+    return f"{RUNS}/{number:04}.json"
+
+
+def _finished_path(number: int) -> str:
+    return f"{RUNS}/{number:04}.finished"
+
+
+def _machine() -> str:
+    """Return the kernel's boot id and this process's pid namespace."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return f"unknown {os.getpid()} {socket.gethostname()}"

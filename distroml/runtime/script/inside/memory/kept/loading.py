@@ -1,0 +1,106 @@
+"""Loading a kept state into the arenas, from where it is restored like any memory snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from operator import itemgetter
+from typing import TypeVar
+
+from distroml.errors import DistroMLError, StoreError
+from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
+from distroml.runtime.checkpoint.kept.format import State
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.memory.kept.wire import Terms
+from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.script.inside.memory.snapshots import Snapshots
+
+T = TypeVar("T")
+
+
+class Damaged(Exception):
+    """A kept state's files are not as they were written. All ranks raise it."""
+
+
+class Loader:
+    """One rank's access to the states of a state directory. All ranks make the same calls.
+
+    Each call raises ``DistroMLError`` on all ranks if the store fails, since the script would otherwise start over.
+    """
+
+    def __init__(
+        self, terms: Terms, snapshots: Snapshots, peers: Peers, say: Callable[[str], None]
+    ) -> None:
+        self._terms, self._snapshots, self._peers, self._say = terms, snapshots, peers, say
+        self._folder = StateFolder(terms.place)
+
+    def load_newest(self, steps: range) -> Label | None:
+        """Make the newest usable state the newest snapshot, and say why any newer one is passed over.
+
+        Args:
+            steps: those from which the script's loop can resume.
+        """
+        place = self._terms.place
+        if len(self._peers.agree({self._terms.token}, _union)) > 1:
+            self._say(f"the hosts do not share {place}, so no state there will be whole; name a shared folder or a bucket")  # fmt: skip
+        found = self._together(self._folder.states if self._peers.rank == 0 else list[State])
+        for state in self._peers.agree(found, itemgetter(0)):
+            try:
+                if not (reason := self._why_not(state, steps)):
+                    return self._load(state)
+            except Damaged as error:
+                reason = f"is damaged: {str(error).rstrip('.')}"
+            self._say(f"the state of step {state.name.step} in {place} {reason}")
+        return None
+
+    def _why_not(self, state: State, steps: range) -> str:
+        if state.missing:
+            return "was not written to its end"
+        if state.name.step < steps.start:
+            return "is older than the script's own save"
+        if state.name.step not in steps:
+            return "is not among the steps of this loop"
+        if state.rank_count == len(self._peers.ranks) or self._terms.accepts_changes:
+            return ""
+        reason = f"is of {state.rank_count} ranks, and not of {len(self._peers.ranks)}"
+        if state.name.run == self._terms.run:  # the run has lost or gained hosts
+            return reason
+        raise DistroMLError(
+            f"The state in {self._terms.place} {reason}. To continue from it anyway, add --accept-changes."
+        )
+
+    def _load(self, state: State) -> Label:
+        """Load a state, or raise ``Damaged``. Further ranks repeat the parts of the first ones."""
+        file = self._together(
+            partial(self._folder.open, state, self._peers.rank % state.rank_count)
+        )
+        sizes = {blob.digest: blob.size_bytes for blob in file.header.blobs}
+        sizes = {file.header.outline: sizes[file.header.outline]} | sizes
+        label = self._snapshots.adopt(
+            state.name.step,
+            sizes,
+            lambda targets: self._together(partial(self._folder.read_into, file, targets)),
+        )
+        if label is None:
+            raise Damaged("a tensor does not match its digest.")
+        return label
+
+    def _together(self, read: Callable[[], T]) -> T:
+        """Return the result of ``read``, or raise on all ranks if it fails on any."""
+        results, problem = [], (0, "")
+        try:
+            with log.unseen():
+                results.append(read())
+        except StoreError as error:
+            problem = 1 if isinstance(error, DAMAGE) else 2, error.detail
+        weight, text = self._peers.agree(problem, max)
+        if weight == 1:
+            raise Damaged(text)
+        if weight:
+            raise DistroMLError(f"DistroML cannot read the state in {self._terms.place}: {text}")
+        return results[0]
+
+
+def _union(sets: list[set[str]]) -> set[str]:
+    return set().union(*sets)

@@ -1,0 +1,84 @@
+"""Writing a node's part of a memory snapshot to a state directory, straight from the arenas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.kept import format
+from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
+from distroml.runtime.checkpoint.kept.format import Header, Origin, State, StateName
+from distroml.runtime.script.inside.memory import plans
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
+from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.storage.stores.interface import Buffer
+
+
+class Dropped(DistroMLError):
+    """The ranks have dropped a snapshot while it was being written, as they do when they restart."""
+
+
+class Destination(NamedTuple):
+    """Where and as what a run writes its states."""
+
+    folder: StateFolder
+    run: int
+    origin: Origin
+    check: Callable[[], None] = lambda: None
+    """Raises if this run may no longer write there."""
+
+    def name_of(self, label: Label) -> StateName:
+        return StateName(self.run, label.generation, label.serial, label.step)
+
+
+def labels_in(arenas: Sequence[Arena]) -> list[Label]:
+    """Return the snapshots of which a node has anything, newest first."""
+    for arena in arenas:
+        arena.reload()
+    return sorted({label for arena in arenas for label in arena.snapshots}, reverse=True)
+
+
+def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collection[int]) -> int:
+    """Write those of ``ranks`` whose blobs are all in the arenas, and return the size of these blobs.
+
+    Raises:
+        Dropped: the snapshot has gone.
+        DistroMLError: the store has failed, or ``to.check`` has raised.
+    """
+    labels_in(arenas)
+    holders = [arena for arena in arenas if label in arena.snapshots]
+    buffers = {key: arena.buffer(key) for arena in holders for key in arena.snapshots[label].blobs}
+    contents = plans.whole_ranks([arena.snapshots[label] for arena in holders], ranks)
+    name, earlier = to.name_of(label), to.folder.whole_states()[:1]
+    packs, rank_files = dict[str, list[Buffer]](), dict[str, list[Buffer]]()
+    for rank, (outline, sizes) in contents.items():
+        layout = format.lay_out(name, to.origin, outline, sizes, _header(to.folder, earlier, rank))
+        packs |= {path: [buffers[key] for key in keys] for path, keys in layout.new_packs.items()}
+        path = format.rank_path(name, rank, label.rank_count)
+        rank_files[path] = [format.encode(layout.header), *(buffers[key] for key in layout.small)]
+
+    def check() -> None:
+        # An arena frees a snapshot's extents only after its index has lost the snapshot.
+        if not all(arena.still_has(label) for arena in holders):
+            raise Dropped(f"The snapshot of step {label.step} is gone.")
+        to.check()
+
+    # Nodes with the same packs begin at different ones, and skip what the others have written.
+    paths = sorted(packs)
+    first = len(paths) * min(contents, default=0) // label.rank_count
+    to.folder.create({path: packs[path] for path in paths[first:] + paths[:first]}, check)
+    to.folder.create(rank_files, check)
+    return sum(
+        {key: size for _, sizes in contents.values() for key, size in sizes.items()}.values()
+    )
+
+
+def _header(folder: StateFolder, states: Sequence[State], rank: int) -> Header | None:
+    """Return the rank's header in the first of ``states``, unless a file that it names is known to be damaged."""
+    with suppress(*DAMAGE):
+        for state in states:
+            if rank < state.rank_count:
+                return folder.open(state, rank).header
+    return None
