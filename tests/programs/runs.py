@@ -39,6 +39,8 @@ def _prepare(program: Program, folder: Path) -> dict[str, str]:
         "HF_DATASETS_CACHE": f"{folder}.cache",
         "HF_HUB_DISABLE_TELEMETRY": "1",
         "PYTHONHASHSEED": "0",
+        # In a shared folder, the lock of an interrupted build would stop every later one.
+        "TORCH_EXTENSIONS_DIR": f"{folder}.extensions",
         **dict(program.variables),
     }
 

@@ -4,6 +4,7 @@ They refuse to shard without one. All else is their own code, with torch's FSDP 
 """
 
 import functools
+import importlib
 import os
 import runpy
 import sys
@@ -45,7 +46,17 @@ def for_torchtitan():
     torch.distributed.barrier = lambda *arguments, device_ids=None: barrier(*arguments)
 
 
+def for_deepspeed():
+    """Leave out the extension for inference on CPUs, which DeepSpeed does not load on an accelerator either.
+
+    Torch would compile it for minutes, under a lock file that a killed process leaves behind for all later runs.
+    """
+    importlib.import_module("deepspeed.comm.torch").build_shm_op = lambda: None
+
+
 (for_torchtitan if "torchtitan.train" in sys.argv else for_accelerate)()
+if any("deepspeed" in word for word in sys.argv):
+    for_deepspeed()
 if sys.argv[1] == "-m":
     del sys.argv[:2]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
