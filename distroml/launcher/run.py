@@ -28,7 +28,7 @@ from distroml.runtime.script.inside.injected.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
-    from distroml.client.types import JobView
+    from distroml.client.types import IncidentView, JobView
     from distroml.launcher.state.directory import StateDirectory
 
 CALL_TIMEOUT_S: Final = 2.0
@@ -174,6 +174,8 @@ class Run:
             number = signal.SIGKILL  # they may have been replaced, and must not save any more
         if state is not None:
             self._ranks.hold(number)
+            if job and job["status"] == "FAILED" and (incident := self._last_incident(job)):
+                state.note_failure(incident["cause"].get("error") or "", incident["highest_step"])
             with contextlib.suppress(Signalled):
                 state.before_signal(may_step=job is None and number != signal.SIGKILL)
         try:
@@ -184,12 +186,18 @@ class Run:
         if state is not None:
             state.end(has_completed=job is not None and job["status"] == "COMPLETED")
 
+    def _last_incident(self, job: JobView) -> IncidentView | None:
+        with contextlib.suppress(Unavailable, IndexError):
+            return self._client.incidents(job["job_id"])["incidents"][-1]
+        return None
+
     def _report_failure(self, job: JobView) -> None:
         """Print the cause of a job's failure, and write it to ``TORCHELASTIC_ERROR_FILE`` if that is set."""
         say(f"{self._line.script} {job['status']}: {job['reason']}")
-        if path := self._host.environ.get("TORCHELASTIC_ERROR_FILE"):
-            with contextlib.suppress(OSError, Unavailable, IndexError):
-                cause = self._client.incidents(job["job_id"])["incidents"][-1]["cause"]
+        path = self._host.environ.get("TORCHELASTIC_ERROR_FILE")
+        if path and (incident := self._last_incident(job)):
+            with contextlib.suppress(OSError):
+                cause = incident["cause"]
                 details = {
                     "py_callstack": cause.get("traceback") or "",
                     "timestamp": str(int(time.time())),

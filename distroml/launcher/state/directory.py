@@ -15,7 +15,7 @@ from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.signals import Signalled
-from distroml.launcher.state import admission, scheduler, timing
+from distroml.launcher.state import admission, failures, scheduler, timing
 from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
@@ -51,13 +51,14 @@ class StateDirectory:
         except Conflict as error:
             text = f"--state-dir {folder.place} cannot be used: {error.detail} End that run, or name another directory."
             raise Ended(FAILED_EXIT, text) from None
+        self._failure_before = lease.failure_before()
         self.has_state = admitted.state is not None
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
         self._waiting_s = 0.0
         self._left_s: float | None = None
-        self._is_near_deadline = False
+        self._is_near_deadline = self._is_suspect = False
         self._is_warned = self._is_closing = self._has_said_not_held = False
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=admission.arguments_of(line))
@@ -69,6 +70,7 @@ class StateDirectory:
             patience_s=timing.patience_s(self._grace_s, None),
             holds_signals=True,
             accepts_changes=line.extra.get("accept_changes", False),
+            failure=self._failure_before,
         )
         self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
         threading.Thread(target=self._keep_time, name="state-clock", daemon=True).start()
@@ -83,6 +85,16 @@ class StateDirectory:
         """Have a state written soon, since the scheduler has announced an end. A signal's handler may call this."""
         self._is_warned = True
 
+    def note_failure(self, error: str, step: int) -> None:
+        """Record that the run has failed after ``step``, before its ranks are shut down."""
+        if (resumed := self._listener.resumed) is None:
+            return
+        failure = failures.judge(self._failure_before, error, step, resumed)
+        # Its newest state would push out the one that the next run should try.
+        self._is_suspect = failure.suspect_step is not None
+        with suppress(DistroMLError):  # the next run would only try the same state once more
+            self._lease.fail(failure)
+
     def before_signal(self, *, may_step: bool) -> None:
         """Begin to write the newest state, after a fresh snapshot if the ranks may still complete a step."""
         self._is_closing = True
@@ -90,18 +102,20 @@ class StateDirectory:
             self._listener.withdraw()
         elif self._listener.ask(timing.patience_s(self._grace_s, self._cost), is_last=True):
             return
-        self._writer.write()
+        self._write_newest()
 
     def end(self, *, has_completed: bool) -> None:
         """Write the newest state once the ranks have ended, and say how the same command would go on."""
         self._is_closing = True
-        self._writer.write()
+        self._write_newest()
         _despite_signals(self._writer.wait)
         if has_completed and not self._listener.is_ending:
             try:
                 self._lease.finish()
             except DistroMLError as error:
                 say(f"the end of the run could not be recorded, so the same command would continue it. {error.detail}")  # fmt: skip
+        elif self._is_suspect:
+            say("the state may be the cause, so the same command goes back to an older one if there is any, unless you change the code")  # fmt: skip
         elif self._listener.node.ranks:
             self._say_what_is_kept()
 
@@ -109,6 +123,10 @@ class StateDirectory:
         self._is_closing = True
         self._listener.close()
         self._lease.close()
+
+    def _write_newest(self) -> None:
+        if not self._is_suspect:
+            self._writer.write()
 
     def _written(self, written: Written) -> None:
         is_first = self._cost is None

@@ -28,7 +28,15 @@ def expected(tmp_path_factory):
     @functools.cache
     def compute():
         output = subprocess.check_output(
-            [sys.executable, "-m", TORCHRUN, "--standalone", "--nproc-per-node=2", PROGRAM, "plain"],
+            [
+                sys.executable,
+                "-m",
+                TORCHRUN,
+                "--standalone",
+                "--nproc-per-node=2",
+                PROGRAM,
+                "plain",
+            ],
             cwd=tmp_path_factory.mktemp("torchrun"),
             env=os.environ | {"OMP_NUM_THREADS": "1"},
             text=True,

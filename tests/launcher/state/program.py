@@ -1,11 +1,13 @@
 """A DDP program without checkpoint code. The first argument names its kind of loop.
 
 It prints each update, and appends it to ``log.txt``, which it empties at its top. ``PAUSE`` is the length of a step,
-``FAIL`` the update before which rank 1 raises, ``HANG`` the one before which it sleeps, and ``WIDTH`` the model's size.
+``FAIL`` the update before which the last rank raises, ``HANG`` the one before which it sleeps, ``NAN`` the one that it
+spoils, and ``WIDTH`` the model's size.
 With ``HANDLER``, it stops after the step in which it gets SIGTERM or SIGUSR1.
 """
 
 import hashlib
+import math
 import os
 import signal
 import sys
@@ -33,8 +35,15 @@ class Trainer:
     def __init__(self):
         torch.manual_seed(dist.get_rank())
         width = int(setting("WIDTH", 128))
-        layers = nn.Linear(4, width), nn.BatchNorm1d(width), nn.Linear(width, width), nn.Dropout(0.1)
-        self.model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers, nn.Linear(width, 1)))
+        layers = (
+            nn.Linear(4, width),
+            nn.BatchNorm1d(width),
+            nn.Linear(width, width),
+            nn.Dropout(0.1),
+        )
+        self.model = nn.parallel.DistributedDataParallel(
+            nn.Sequential(*layers, nn.Linear(width, 1))
+        )
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
         count = 2 * BATCHES * dist.get_world_size()
         data = TensorDataset(torch.linspace(-1, 1, 4 * count).view(count, 4))
@@ -43,12 +52,15 @@ class Trainer:
         self.updates, self.stops = 0, False
         self.log = open("log.txt", "w") if dist.get_rank() == 0 else None  # noqa: SIM115
 
+    def strikes(self, name):
+        return self.updates == setting(name) and dist.get_rank() == dist.get_world_size() - 1
+
     def step(self, batch):
         self.updates += 1
-        time.sleep(setting("PAUSE") + 3600 * (self.updates == setting("HANG") * dist.get_rank()))
-        assert self.updates != setting("FAIL") * dist.get_rank(), "a bug"
+        time.sleep(3600 if self.strikes("HANG") else setting("PAUSE"))
+        assert not self.strikes("FAIL"), "a bug"
         self.optimizer.zero_grad()
-        self.model(batch[0]).square().mean().backward()
+        self.model(batch[0]).square().mean().mul(math.nan if self.strikes("NAN") else 1).backward()
         self.optimizer.step()
         if self.log:
             say(f"update {self.updates}.")

@@ -9,7 +9,7 @@ import pytest
 from tests.launcher.launches import until
 from tests.launcher.state.conftest import UPDATES, updates_in
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 ONCE_EACH = list(range(1, UPDATES + 1))
 
 
@@ -27,17 +27,16 @@ def test_a_signal_repeats_no_step_and_a_finished_run_stays_finished(chain, expec
     run.prints("update 11.")
     run.process.send_signal(signal.SIGINT if loop == "steps" else signal.SIGTERM)
     run.exits(1)
-    assert f"the same command continues from step {chain.updates[-1]}" in run.err or (
-        f"the same command continues from step {chain.updates[-1] - 1}" in run.err
-    )
+    assert f"the same command continues from step {chain.updates[-1]}" in run.err
     last = chain.finish(expected, loop)
     assert f"comes from {chain.state}" in last.err
-    assert len(chain.updates) <= UPDATES + 1
+    assert chain.updates == ONCE_EACH
 
     again = chain.start(loop)
     again.exits(0)
     assert not again.out
-    assert "has finished" in again.err and "To start afresh" in again.err
+    assert "has finished" in again.err
+    assert "To start afresh" in again.err
     assert not again.leftovers()
 
 

@@ -1,4 +1,4 @@
-"""Exclusive use of a state directory by one run, and the record of whether that run has finished.
+"""Exclusive use of a state directory by one run, and the record of how that run has ended.
 
 Each run takes the next number by creating a file, which only one can. Each of its hosts keeps rewriting another file.
 A new run takes over once none of those changes any more, so no clocks are compared.
@@ -53,6 +53,19 @@ class Heartbeat(Struct, frozen=True, kw_only=True):
     count: int
 
 
+class Failure(Struct, frozen=True, kw_only=True):
+    """The file that a failed run leaves for the next."""
+
+    error: str
+    step: int
+    code: str
+    """A digest of the user's code."""
+    suspect_step: int | None = None
+    """The step of the state that may have caused the error."""
+    is_unusable: bool = False
+    """Whether that state could not be loaded at all."""
+
+
 class Lease:
     """One host's share in a run's use of a state directory. ``close`` gives it up.
 
@@ -87,6 +100,18 @@ class Lease:
         """Record that the run has finished."""
         self.check()
         self._store.put_if_absent(_finished_path(self.number), [b"This run has finished.\n"])
+
+    def fail(self, failure: Failure) -> None:
+        """Record that the run has failed."""
+        self.check()
+        self._store.put_if_absent(_failed_path(self.number), [msgspec.json.encode(failure)])
+
+    def failure_before(self) -> Failure | None:
+        """Return how the run before this one has failed, if it has."""
+        with suppress(MissingFile, *UNDECODABLE):
+            data = self._store.read(_failed_path(self.number - 1))
+            return msgspec.json.decode(data, type=Failure)
+        return None
 
     def close(self) -> None:
         self._is_closed.set()
@@ -173,6 +198,10 @@ def _claim_path(number: int) -> str:
 
 def _finished_path(number: int) -> str:
     return f"{RUNS}/{number:04}.finished"
+
+
+def _failed_path(number: int) -> str:
+    return f"{RUNS}/{number:04}.failed"
 
 
 def _machine() -> str:

@@ -17,6 +17,7 @@ from distroml.model.layout.script_facts import Recovery
 from distroml.model.levels import Feature
 from distroml.model.reports import (
     GIVEN_UP,
+    GIVES_WAY,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
     STORE_OUTDATED,
@@ -202,7 +203,8 @@ def _is_external(evidence: Evidence) -> bool:
     end = evidence.fact.program_end
     code = _SHELL_OFFSET - end.exit_code if end.exit_code > _SHELL_OFFSET else end.exit_code
     was_killed = code < 0 and signal_name(code) in _KILLS
-    return was_killed or evidence.of_device or end.error in (STORE_OUTDATED, NO_SAVE_YET)
+    is_ours = end.error in (STORE_OUTDATED, NO_SAVE_YET) or GIVES_WAY in end.error
+    return was_killed or evidence.of_device or is_ours
 
 
 def has_saved(turn: Turn, run: RunView) -> bool:

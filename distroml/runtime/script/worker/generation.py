@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.reports import (
+    AGAIN,
     GIVEN_UP,
+    GIVES_WAY,
     HOST_LEAVES,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
@@ -239,7 +241,7 @@ class Membership:
             list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
         failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
         self._context.keeper.seat = partial(
-            seat_of, join, self._context.plan.spec, offers[0].store, failed_at_start=failed_at_start
+            seat_of, join, self._context.plan.spec, offers[0].store, offers
         )
         offers, script_join = self._survival.decide(offers)
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
@@ -309,7 +311,7 @@ class Membership:
         program = manager.start(
             join, variables, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
         )
-        manager.last_start = LastStart(manager.last_start.error)
+        manager.last_start = LastStart(manager.last_start.error, step=manager.last_start.step)
         observer.begin(program)
         self._observer, self._last_observer = observer, None
         manager.folder.watch(join, program.pid)
@@ -515,10 +517,12 @@ class Membership:
         self._kill()
         if exit_code > 0:
             by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
-            if by_itself and not reason and not device_error_in(end.error):
+            if by_itself and not (reason or device_error_in(end.error) or GIVES_WAY in end.error):
                 self._note_failure(error)
                 if self._manager.launcher and self._manager.last_start.lacked_save:
                     end = replace(end, error=NO_SAVE_YET)
+                elif self._manager.last_start.is_again and self._can_go_further_back(program):
+                    end = replace(end, error=AGAIN + error)  # or the job would end for it
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
             self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
         elif self._may_end_the_job(exit_code):
@@ -529,6 +533,10 @@ class Membership:
         if self._context.orders.should_stop(self._join.generation):
             return self._finish(observer, None, stopped=True)
         return Departure("its script failed", end)
+
+    def _can_go_further_back(self, program: Program) -> bool:
+        """Return whether the script restarts from memory, and also has a save of its own."""
+        return program.snapshot_interval is not None and bool(self.progress.saves)
 
     def _may_end_the_job(self, exit_code: int) -> bool:
         """Return whether this failure may be final, so that files should be committed before reporting it.
@@ -556,6 +564,10 @@ class Membership:
             error=kind,
             failed_at_start=at_start and kind != manager.last_start.error,
             lacked_save=may_lack and lacked_save(error, folder),
+            step=self.progress.step,
+            is_again=kind == manager.last_start.error
+            and self.progress.step <= manager.last_start.step,
+            has_raised=True,
         )
 
     def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:

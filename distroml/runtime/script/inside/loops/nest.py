@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from torch.distributed.algorithms.join import Join
 
 from distroml.errors import DistroMLError
+from distroml.model.reports import GIVES_WAY
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.loops import sites, starting
@@ -346,9 +347,7 @@ class Nest:
         """Give up a snapshot for which epochs have been skipped already."""
         self._way = None
         self._training.give_up("")
-        raise DistroMLError(
-            f"DistroML cannot resume from its snapshot: {reason}. The next start uses the script's own save."
-        )
+        raise DistroMLError(f"DistroML cannot resume from its snapshot: {reason}. {GIVES_WAY}")
 
 
 def _fail_unless_failed() -> None:

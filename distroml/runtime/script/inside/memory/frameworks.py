@@ -12,6 +12,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.errors import DistroMLError
+from distroml.model.reports import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.injected.imports import wrap
@@ -59,7 +60,7 @@ class FromMemory:
 
     def restart(self, reason: str) -> NoReturn:
         self._give_up(reason)
-        raise DistroMLError(f"{reason}. The next start uses the script's own save.")
+        raise DistroMLError(f"{reason}. {GIVES_WAY}")
 
     def leave(self, reason: str) -> None:
         self._is_active = False

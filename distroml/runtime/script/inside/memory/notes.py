@@ -12,6 +12,13 @@ from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 
 
+class Suspect(msgspec.Struct, frozen=True):
+    """The kept states that gave way: those of ``step`` or later, from before a generation of this run."""
+
+    step: int
+    generation: int
+
+
 class Notes(msgspec.Struct):
     """The metadata of a memory snapshot. Every rank writes it, so it survives whatever the snapshot does."""
 
@@ -22,6 +29,11 @@ class Notes(msgspec.Struct):
     """The results of ``steps.decide`` in order, by preceding step boundary (0 before the first)."""
     is_outdated: bool = False
     """Whether a later snapshot was due and could not be taken, so that the script's own save may be much newer."""
+    resumed_step: int | None = None
+    """The step of the snapshot that the last start has selected."""
+    is_from_store: bool = False
+    """Whether that was a kept state, from which no step has been made yet."""
+    suspect: Suspect | None = None
 
 
 def merged(found: Sequence[Notes], generation: int) -> Notes:
@@ -35,6 +47,10 @@ def merged(found: Sequence[Notes], generation: int) -> Notes:
         if rank_notes.generation == newest >= generation:
             notes.attempts = max(notes.attempts, rank_notes.attempts)
             notes.is_outdated |= rank_notes.is_outdated
+            notes.is_from_store |= rank_notes.is_from_store
+            notes.suspect = notes.suspect or rank_notes.suspect
+            if rank_notes.resumed_step is not None:
+                notes.resumed_step = rank_notes.resumed_step
             for top, decisions in rank_notes.decisions.items():
                 notes.decisions[top] = max(decisions, notes.decisions.get(top, []), key=len)
     return notes

@@ -44,6 +44,12 @@ class Seat(Struct, frozen=True, kw_only=True):
     """The backup rank of each rank, which stores a copy of the blobs that only one failure domain has."""
     failed_at_start: bool = False
     """Whether a script of the generation before failed by itself, and before its first step."""
+    has_raised: bool = False
+    """Whether one failed by itself at any point."""
+    failed_again: bool = False
+    """Whether one failed with the error of the failure before, and at no later step."""
+    has_save: bool = False
+    """Whether the script is known to have made a save of its own."""
 
 
 class Label(NamedTuple):

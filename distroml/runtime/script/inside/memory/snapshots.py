@@ -58,6 +58,10 @@ class TooLittleMemory(DistroMLError):
         )
 
 
+class NotFinite(DistroMLError):
+    """Some rank has more weights with NaN or infinity than at the snapshot before. All ranks raise it."""
+
+
 class Draft(NamedTuple):
     """A rank's state whose digests are under way."""
 
@@ -105,6 +109,8 @@ class Snapshots:
         self._pinned: list[Label] = []
         """The snapshots that stay while another process writes them to a state directory."""
         self._released: Label | None = None
+        self._not_finite: int | None = None
+        """How many weights had NaN or infinity at the last snapshot. A mask may have them from the start."""
         self._serial = 0
         self.attempted: Attempt | None = None
         """The snapshot that ``take`` has last begun."""
@@ -188,11 +194,10 @@ class Snapshots:
         own = plans.sizes_in(pieces)
         read({digest: arena.allocate(digest, size) for digest, size in own.items()})
         is_damaged = digests_of([_view(arena, digest) for digest in own]) != list(own)
-        is_damaged, _, piece_count = peers.agree((is_damaged, (), len(pieces)), _verdict)
-        if is_damaged:
+        if peers.agree(is_damaged, any):
             return None
         self._serial += 1
-        seat = self._seat
+        seat, piece_count = self._seat, peers.agree(len(pieces), sum)
         self._label = Label(seat.generation, self._serial, step, len(seat.nodes), piece_count)
         arena.record(self._label, Holding(set(own), pieces))
         peers.barrier()
@@ -223,7 +228,8 @@ class Snapshots:
         given = captured.tensors
         order = sorted(range(len(given)), key=lambda index: given[index].nbytes < ROW_BYTES)
         tensors = [given[index] for index in order]
-        self.copies.begin(tensors)
+        trained = (at for at in range(captured.parameter_count) if at not in captured.frozen)
+        self.copies.begin(tensors, [given[at] for at in trained])
         sizes = [tensor.nbytes for tensor in tensors]
         weights = [tensor.nbytes for tensor in given[: captured.parameter_count]]
         return Draft(step, tensors, order, sizes, weights, captured.frozen, captured.outline)
@@ -235,6 +241,7 @@ class Snapshots:
 
         Raises:
             TooLittleMemory: a node has too little free memory. Nothing was copied, and the previous snapshot stays.
+            NotFinite: the weights have been spoiled, with the same consequences.
         """
         self.wait()
         tensors, sizes = (draft.tensors, draft.sizes) if draft else ([], [])
@@ -315,6 +322,7 @@ class Snapshots:
 
         Raises:
             TooLittleMemory: a node has no room for the plan.
+            NotFinite: the weights have been spoiled.
             CollectiveBroken: one of the script's own collectives has failed, so its state may be garbage.
         """
         # The digests have arrived, so all earlier collectives have ended. An abort ends one without a result.
@@ -353,9 +361,14 @@ class Snapshots:
         if self._usual is not None:
             self._usual |= missed
         shortage = self._peers.team.ask(needed, _shortage)
-        is_missed, shortage, piece_count = self._peers.agree(
-            (bool(missed), shortage, len(own.pieces)), _verdict
+        not_finite = self.copies.not_finite()
+        is_spoiled = self._not_finite is not None and not_finite > self._not_finite
+        is_missed, is_spoiled, shortage, piece_count = self._peers.agree(
+            (bool(missed), is_spoiled, shortage, len(own.pieces)), _verdict
         )
+        if is_spoiled:
+            raise NotFinite("Its weights are no longer finite.")
+        self._not_finite = not_finite
         if shortage:
             raise TooLittleMemory(*shortage)
         seat = self._seat
@@ -390,8 +403,8 @@ class Snapshots:
 
     def _finish_routine(self, draft: Draft) -> None:
         digests, plan = self.copies.digests.result(), None
-        # The next snapshot reports a shortage, if it lasts.
-        with suppress(TooLittleMemory):
+        # The next snapshot reports the problem, if it lasts.
+        with suppress(TooLittleMemory, NotFinite):
             plan = self._plan(draft, digests, (self._usual or set()) - self.copies.torn(digests))
         if plan is None:
             self.has_failed = True
@@ -488,7 +501,7 @@ def _room_bytes() -> int:
 
 
 def _verdict(
-    verdicts: list[tuple[bool, tuple[int, ...], int]],
-) -> tuple[bool, tuple[int, ...], int]:
-    misses, shortages, piece_counts = zip(*verdicts, strict=True)
-    return any(misses), max(shortages), sum(piece_counts)
+    verdicts: list[tuple[bool, bool, tuple[int, ...], int]],
+) -> tuple[bool, bool, tuple[int, ...], int]:
+    misses, spoiled, shortages, piece_counts = zip(*verdicts, strict=True)
+    return any(misses), any(spoiled), max(shortages), sum(piece_counts)

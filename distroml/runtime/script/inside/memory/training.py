@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
+from distroml.model.reports import GIVES_WAY
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
@@ -21,11 +22,12 @@ from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.files.background import BackgroundSaves
 from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.memory.kept import keeping
+from distroml.runtime.script.inside.memory.kept.keeping import Keeping
 from distroml.runtime.script.inside.memory.kept.loading import Loader
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
-from distroml.runtime.script.inside.memory.snapshots import Snapshots, TooLittleMemory
+from distroml.runtime.script.inside.memory.snapshots import NotFinite, Snapshots, TooLittleMemory
 from distroml.runtime.script.inside.memory.state.tensors import State, position_in
 from distroml.runtime.script.inside.memory.verification.records import Records
 from distroml.runtime.script.inside.memory.verification.verifier import Verifier
@@ -194,26 +196,34 @@ class Training:
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
         """Select the newest snapshot for ``resume`` if its step is between ``first`` and ``last``.
 
-        It is dropped if it is outside that range, or if earlier starts made no progress from it.
+        It gives way to a kept state or to the script's own if it is outside that range, or if earlier starts have
+        failed from it.
         """
         label, had_any = self._snapshots.recover()
-        reason = "no snapshot in memory is whole for these ranks"
-        if label is not None:
-            is_first = self.seat.rank == self._snapshots.network.team[0]
-            found = notes.read(self._directory) if is_first else []
-            known = notes.merged(self._peers.agree(found, notes.newest), label.generation)
-            if not first <= label.step <= last:
-                reason = f"the snapshot of step {label.step} is not among the steps of this loop"
-            elif known.attempts >= (1 if self.seat.failed_at_start else MAX_ATTEMPTS):
-                reason = f"an earlier start made no step from the snapshot of step {label.step}"
-            else:
-                self.label, self.notes.decisions = label, known.decisions
-                self.notes.attempts, self.notes.is_outdated = known.attempts + 1, known.is_outdated
-        if self.label is None and self._keeping is not None:
-            loader = Loader(self._keeping.terms, self._snapshots, self._peers, self.say)
-            if label := loader.load_newest(range(first, last + 1)):
-                self.label, self.source, self.is_from_store = label, self._keeping.terms.place, True
-                self.notes.attempts, self.notes.is_outdated = 1, True
+        is_first = self.seat.rank == self._snapshots.network.team[0]
+        found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
+        known = notes.merged(found, label.generation if label else 0)
+        loader = self._keeping and Loader(
+            self._keeping.terms, self._snapshots, self._peers, self.say
+        )
+        self.notes.suspect = known.suspect
+        if known.attempts and known.resumed_step is None and label is not None:
+            known.resumed_step = label.step  # the start that took it has given up
+        if reason := self._why_suspect(known, loader):
+            assert known.resumed_step is not None
+            self.notes.suspect = notes.Suspect(known.resumed_step, self.seat.generation)
+            known.attempts = 0
+        elif label is None or known.is_from_store:
+            reason = "no snapshot in memory is whole for these ranks"
+        elif not first <= label.step <= last:
+            reason = f"the snapshot of step {label.step} is not among the steps of this loop"
+        else:
+            self.label, self.notes.decisions = label, known.decisions
+            self.notes.is_outdated = known.is_outdated
+        if self._keeping and loader:
+            self._consider_kept_states(self._keeping, loader, range(first, last + 1))
+        if self.label is not None:
+            self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
         if self.label is None and had_any:
             self._go_without(reason)
         elif self.label is None and self._files:
@@ -225,6 +235,8 @@ class Training:
         """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop"."""
         assert self.label is not None
         step, self.label = self.label.step, None
+        self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
+        self.write_notes()
         self._go_without(f"the snapshot of step {step} {reason}")
 
     def position(self) -> Any:
@@ -305,7 +317,7 @@ class Training:
         if self._files:
             self._files.stepped(completed)
         if self.notes.attempts:
-            self.notes.attempts = 0
+            self.notes.attempts, self.notes.is_from_store = 0, False
             self.write_notes()
 
     def end(self) -> None:
@@ -338,6 +350,28 @@ class Training:
         """Print a line for all ranks."""
         if self.seat.rank == 0:
             say(f"distroml: {text}")
+
+    def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> str:
+        """Return why the snapshot that the last start selected must give way, with all later ones, if it must."""
+        step, seat = known.resumed_step, self.seat
+        if step is None:
+            return ""
+        if known.attempts >= (1 if seat.failed_at_start else MAX_ATTEMPTS):
+            return f"an earlier start made no step from the snapshot of step {step}"
+        # Most such errors are bugs, for which training is not worth beginning again.
+        if seat.failed_again and (seat.has_save or (loader and loader.has_older(step))):
+            return f"the snapshot of step {step} has led to the same error again"
+        return ""
+
+    def _consider_kept_states(self, keeper: Keeping, loader: Loader, steps: range) -> None:
+        """Select a kept state unless memory has a snapshot, which is kept too if an error has ended its start."""
+        code = ""
+        if self.label is None and (label := loader.load_newest(steps, self.notes.suspect, code)):
+            self.label, self.source, self.is_from_store = label, keeper.terms.place, True
+            self.notes.is_outdated = self.notes.is_from_store = True
+        elif self.label is not None and self.seat.has_raised:
+            keeper.have_written()
+        keeper.announce_start(self.label and self.label.step, code)
 
     def _go_without(self, reason: str) -> None:
         self.say(f"{reason}, so the script goes on from its own state")
@@ -431,6 +465,11 @@ class Training:
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
             is_taken = self._snapshots.take(None if log.is_at_risk(_SOURCE) else draft)
+        except NotFinite:
+            report(
+                "its weights are no longer finite; a restart goes back to the last ones that were"
+            )
+            return False
         except TooLittleMemory as error:
             if not self._pace.retry_steps:  # once, although the figures change
                 report(f"{error}; free memory, or spread the job over more nodes")
@@ -443,7 +482,7 @@ class Training:
     def _restore(self) -> None:
         """Load the selected snapshot, together with all other ranks.
 
-        If any rank fails, all drop the snapshot and raise, so that the next start uses the script's own checkpoint.
+        If any rank fails, all drop the snapshot and raise, so that the next start goes further back.
         """
         problems = []
         try:
@@ -452,8 +491,11 @@ class Training:
             problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
         for rank, problem in self._peers.agree(problems, _first):
             self._snapshots.clear()
+            self.notes.attempts = MAX_ATTEMPTS
+            self.write_notes()
+            self._peers.barrier()
             raise DistroMLError(
-                f"DistroML cannot load its snapshot on rank {rank} ({problem}). The next start uses the script's own save."
+                f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"
             )
 
 

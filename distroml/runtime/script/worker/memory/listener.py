@@ -39,6 +39,8 @@ class Listener:
         self._training: dict[socket.socket, bool] = {}
         self._answers = 0
         self.node = Node(0, frozenset(), [])
+        self.resumed: wire.Resumed | None = None
+        """Where the first ranks of this node began."""
         self.is_ending = False
         """Whether the ranks have last answered that a signal is about to end them."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -116,6 +118,8 @@ class Listener:
                 close(files)  # a mapping has a descriptor of its own
                 self._training[connection] = self.is_ending = False
                 wire.send(connection, self._terms)
+            case wire.Resumed():
+                self.resumed = self.resumed or message
             case wire.Training(is_training):
                 self._training[connection] = is_training
             case wire.Pinned(label, is_last):

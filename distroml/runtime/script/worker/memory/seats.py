@@ -8,10 +8,11 @@ from distroml.model.layout.placement import layout_of_shards
 from distroml.model.nodes.locations import dividing_tiers
 from distroml.runtime.control.messages import Join
 from distroml.runtime.script.inside.memory.plans import Seat
+from distroml.runtime.script.worker.processes.addresses import Offer
 from distroml.spec import JobSpec
 
 
-def seat_of(join: Join, spec: JobSpec, store: str, *, failed_at_start: bool = False) -> Seat:
+def seat_of(join: Join, spec: JobSpec, store: str, offers: Sequence[Offer] = ()) -> Seat:
     """Return a rank's identity and topology, including which rank backs up each rank's memory snapshot.
 
     Ranks are paired as for a sharded adapter. Failure domains are those of the outermost tier that separates every
@@ -36,7 +37,10 @@ def seat_of(join: Join, spec: JobSpec, store: str, *, failed_at_start: bool = Fa
         nodes=_numbered(nodes),
         domains=_numbered(next(apart, nodes)),
         buddies=buddies,
-        failed_at_start=failed_at_start,
+        failed_at_start=any(offer.last_start.failed_at_start for offer in offers),
+        has_raised=any(offer.last_start.has_raised for offer in offers),
+        failed_again=any(offer.last_start.is_again for offer in offers),
+        has_save=any(offer.saves for offer in offers),
     )
 
 

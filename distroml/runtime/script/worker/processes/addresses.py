@@ -30,6 +30,12 @@ class LastStart(Struct, frozen=True, array_like=True):
     """Whether the script was told to resume, had no known checkpoint, and failed on a missing file."""
     given_up: str = ""
     """The reason why a recovery in place failed, which forces all scripts to restart."""
+    step: int = 0
+    """The step after which ``error`` occurred."""
+    is_again: bool = False
+    """Whether the script failed with the error of the failure before, and at no later step."""
+    has_raised: bool = False
+    """Whether the script itself caused the end of that generation."""
 
 
 class Offer(Struct, frozen=True, array_like=True):

@@ -63,6 +63,13 @@ class Keeping:
             threading.Thread(target=self._limit_waits, name="distroml-signals", daemon=True).start()
             shield_loaders(terms.patience_s)
 
+    def announce_start(self, step: int | None, code: str) -> None:
+        self._send(wire.Resumed(step, code))
+
+    def have_written(self) -> None:
+        """Hand the newest snapshot to the writer, although it has not asked."""
+        self._send(wire.Pinned(self._snapshots.pin(), False))
+
     def begin(self) -> None:
         """Announce that step boundaries will follow, at which signals then take effect."""
         if self._is_broken:

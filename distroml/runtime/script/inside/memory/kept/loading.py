@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from operator import itemgetter
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.memory.kept.wire import Terms
 from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.notes import Suspect
 from distroml.runtime.script.inside.memory.plans import Label
 from distroml.runtime.script.inside.memory.snapshots import Snapshots
 
@@ -35,24 +36,46 @@ class Loader:
         self._terms, self._snapshots, self._peers, self._say = terms, snapshots, peers, say
         self._folder = StateFolder(terms.place)
 
-    def load_newest(self, steps: range) -> Label | None:
+    def has_older(self, step: int) -> bool:
+        """Return whether there is a whole state from before ``step``."""
+        return any(not state.missing and state.name.step < step for state in self._states)
+
+    def load_newest(self, steps: range, suspect: Suspect | None, code: str) -> Label | None:
         """Make the newest usable state the newest snapshot, and say why any newer one is passed over.
 
         Args:
             steps: those from which the script's loop can resume.
+            suspect: the states that have given way in this run.
+            code: a digest of the user's code.
         """
-        place = self._terms.place
-        if len(self._peers.agree({self._terms.token}, _union)) > 1:
-            self._say(f"the hosts do not share {place}, so no state there will be whole; name a shared folder or a bucket")  # fmt: skip
-        found = self._together(self._folder.states if self._peers.rank == 0 else list[State])
-        for state in self._peers.agree(found, itemgetter(0)):
+        suspect = suspect or self._suspect_of_last_run(steps, code)
+        for state in self._states:
+            name = state.name
             try:
-                if not (reason := self._why_not(state, steps)):
+                is_earlier = suspect and (name.run, name.generation) < (self._terms.run, suspect.generation)  # fmt: skip
+                if suspect and is_earlier and name.step >= suspect.step:
+                    reason = "gives way, since the script has failed from it before"
+                elif not (reason := self._why_not(state, steps)):
                     return self._load(state)
             except Damaged as error:
                 reason = f"is damaged: {str(error).rstrip('.')}"
-            self._say(f"the state of step {state.name.step} in {place} {reason}")
+            self._say(f"the state of step {name.step} in {self._terms.place} {reason}")
         return None
+
+    @cached_property
+    def _states(self) -> list[State]:
+        if len(self._peers.agree({self._terms.token}, _union)) > 1:
+            self._say(f"the hosts do not share {self._terms.place}, so no state there will be whole; name a shared folder or a bucket")  # fmt: skip
+        found = self._together(self._folder.states if self._peers.rank == 0 else list[State])
+        return self._peers.agree(found, itemgetter(0))
+
+    def _suspect_of_last_run(self, steps: range, code: str) -> Suspect | None:
+        """Return the states that the last run's failure speaks against, if the script has something to fall back to."""
+        failure, code = self._peers.agree((self._terms.failure, code), itemgetter(0))
+        if failure is None or failure.suspect_step is None or failure.code != code:
+            return None
+        is_needed = failure.is_unusable or steps.start or self.has_older(failure.suspect_step)
+        return Suspect(failure.suspect_step, 0) if is_needed else None
 
     def _why_not(self, state: State, steps: range) -> str:
         if state.missing:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.runtime.checkpoint.kept.lease import Failure
 from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.plans import Label
 
@@ -38,6 +39,15 @@ class Pinned(Struct, frozen=True, tag=True):
     is_last: bool
 
 
+class Resumed(Struct, frozen=True, tag=True):
+    """Where a start begins."""
+
+    step: int | None
+    """The step of the snapshot that it has selected, if any."""
+    code: str
+    """A digest of the user's code."""
+
+
 class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """The writer's answer to ``Hello``."""
 
@@ -53,6 +63,8 @@ class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """Whether signals may reach the ranks without a request before them."""
     accepts_changes: bool = False
     """Whether the user has confirmed that the run differs from the one that kept the state."""
+    failure: Failure | None = None
+    """How the run before this one has failed, if it has."""
 
 
 class Request(Struct, frozen=True, tag=True):
@@ -72,7 +84,7 @@ class Released(Struct, frozen=True, tag=True):
     label: Label
 
 
-FromRank = Hello | Training | Pinned
+FromRank = Hello | Resumed | Training | Pinned
 FromWriter = Terms | Request | Withdrawn | Released
 
 

@@ -32,6 +32,7 @@ from distroml.runtime.script.inside.memory.staging.trial import Trial
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 POLL_S: Final = 0.002
+_CHECKED: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 
 
 class Copies:
@@ -43,6 +44,7 @@ class Copies:
     def __init__(self, arena: Arena) -> None:
         self._streams, self._pinning = SideStreams(), Pinning(arena)
         self.digests, self._checks, self._tried = (Digests(self._streams) for _ in range(3))
+        self._counts, self._device_count = Digests(self._streams, is_quiet=True), 0
         self.stalled_s = 0.0
         """How long the previous snapshot held up the script's work on the device."""
         self._late: set[int] | None = None
@@ -64,8 +66,8 @@ class Copies:
         """Forget what was learned about the slots, because they now stand for other tensors."""
         self._late = self._trial = None
 
-    def begin(self, tensors: Sequence[Tensor]) -> None:
-        """Start the digests of a snapshot's tensors."""
+    def begin(self, tensors: Sequence[Tensor], weights: Sequence[Tensor] = ()) -> None:
+        """Start the digests of a snapshot's tensors, and the search for NaN and infinity in the trained ones."""
         self.stalled_s = sum(
             max(began[device].elapsed_time(ended[device]) for device in began) / 1000
             for began, ended in self._stalls
@@ -77,7 +79,14 @@ class Copies:
         self._streams.add(tensors)
         self._streams.before_reading(tensors)
         self._began = self._streams.mark()
+        counts = _count_not_finite(weights)
+        self._counts.start(counts)  # first, so that they have arrived when the digests have
+        self._device_count = len(counts)
         self.digests.start(tensors)
+
+    def not_finite(self) -> int:
+        """Return the number of weights with NaN or infinity, once the digests are ready."""
+        return sum(self._counts.contents(index).cast("q")[0] for index in range(self._device_count))
 
     def try_out(self, tensors: Sequence[Tensor], digests: Sequence[Digest]) -> None:
         """Learn at the next update which of these slots may be late, unless that is known."""
@@ -173,3 +182,13 @@ class Copies:
             for event in self._done.values():
                 event.synchronize()
             self._done, self._is_awaited = {}, True
+
+
+def _count_not_finite(weights: Sequence[Tensor]) -> list[Tensor]:
+    """Return for each device how many of its ``weights`` have a sum that is not finite, without waiting for it."""
+    sums: dict[torch.device, list[Tensor]] = {}
+    for weight in weights:
+        if weight.dtype in _CHECKED:
+            wide = torch.float32 if weight.dtype == torch.float16 else None
+            sums.setdefault(weight.device, []).append(weight.detach().sum(dtype=wide))
+    return [torch.stack(found).isfinite().logical_not().sum() for found in sums.values()]
