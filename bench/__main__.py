@@ -42,7 +42,7 @@ BENCHMARKS = {
     "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "frameworks": "an unmodified Trainer script with --in-place: from a killed rank to the next step, beside torchrun; a calm step",
-    "steps": "a script's own loop, over epochs and batches and with a 135 M model under FSDP2: a calm step, memory and a kill, beside torchrun",
+    "steps": "a script's own loop, over epochs and batches and with a 135 M model under FSDP2: a calm step, memory, a kill and a signal with --state-dir",
     "health": "checks for corruption and slow ranks: their cost, how soon they name a faulty node, and false alarms",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",

@@ -55,6 +55,9 @@ class Torchrun:
                 return event
         raise Broken(f"torchrun ended: {self.said()}")
 
+    def terminate(self) -> None:
+        self._process.terminate()
+
     async def finish(self) -> None:
         """Wait for torchrun to exit.
 

@@ -76,16 +76,17 @@ def _train_one_epoch(
 ) -> None:
     meter, first = Meter(), epoch * args.batches + 1
     for step, (inputs, labels) in distroml.batches(enumerate(meter.log_every(loader), first)):
-        _note(args.begins, step)
+        note(args.begins, step)
         loss = nn.functional.cross_entropy(model(inputs), labels)
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         meter.losses.append(loss.item())
-        _note(args.stamps, step)
+        note(args.stamps, step)
 
 
-def _note(path: str, step: int) -> None:
+def note(path: str, step: int) -> None:
+    """Append this rank's stamp of a step to a file."""
     # With ``open``, DistroML would follow the file as one of the script's logs, and the clock would cost time.
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(file, f"[{dist.get_rank()}, {os.getpid()}, {step}, {time.monotonic()}]\n".encode())

@@ -19,6 +19,7 @@ from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
 from bench.real.timing import VICTIM_RANK, Run
+from bench.steps import state
 from bench.table import Aim, Row, alone, compare
 from distroml.local_cluster import LocalCluster
 
@@ -27,6 +28,7 @@ RANKS = 2
 WARM_UP_STEPS = 4
 """The untimed initial steps. The job chooses its memory snapshot interval at the third snapshot."""
 SHARE_AIM, STEP_AIM = Aim("ours", "<=", 0.03), Aim("ratio", ">=", 0.971)
+STATE_AIM = Aim("ratio", ">=", 0.667)
 OURS, TORCHRUN = "distroml.launcher", "torch.distributed.run"
 BATCHES = 100
 """The length of an epoch of ``epochs_script``."""
@@ -157,6 +159,18 @@ async def epochs(bench: Bench[Scale]) -> list[Row]:
     ]
 
 
+async def kept_state(bench: Bench[Scale]) -> list[Row]:
+    """Compare the time from a signal to a whole state in ``--state-dir`` with writing as many bytes."""
+    ours, plain = list[float](), list[float]()
+    for number in range(bench.scale.rounds):
+        seconds, size_bytes = await state.signal_to_disk(bench.directory / f"state-{number}", RANKS)
+        ours.append(seconds)
+        plain.append(state.write_with_fsync_s(bench.directory / "plain", size_bytes))
+        bench.say(f"{size_bytes / 1e9:.2f} GB; ours: {seconds:.2f} s; plain: {plain[-1]:.2f} s")
+    what, peer = "from SIGTERM to the state on disk, 135 M parameters", "write and fsync"
+    return [compare(what, "s", "lower", ours=ours, peer_name=peer, peer=plain, aim=STATE_AIM)]
+
+
 async def _pace(launcher: str, place: Path, epochs: int) -> Pace:
     """Time whole epochs of ``epochs_script``, after the first."""
     launch, first, last = Launch(place), BATCHES, (1 + epochs) * BATCHES
@@ -190,7 +204,12 @@ async def _by_us(cluster: LocalCluster, place: Path, *, every: str) -> AsyncIter
 
 
 OPTIONS = frozenset({"rounds"})
-PARTS: dict[str, Part[Scale]] = {"every-step": every_step, "interval": interval, "epochs": epochs}
+PARTS: dict[str, Part[Scale]] = {
+    "every-step": every_step,
+    "interval": interval,
+    "epochs": epochs,
+    "state": kept_state,
+}
 
 
 async def run(

@@ -12,6 +12,8 @@ import pytest
 from tests.deployments.slurm_site import Site
 from tests.deployments.tools import ROOT, program
 from tests.launcher.rendezvous.copies import kill_tree
+from tests.launcher.state.conftest import PROGRAM, UPDATES, results_in, updates_in
+from tests.launcher.state.conftest import expected as undisturbed  # noqa: F401
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -321,3 +323,28 @@ def test_distroml_run_outlives_the_first_host_in_the_batch_script_of_the_manual(
     assert site.output(job).count("has finished") == 4
     assert re.findall(r"srun: error: (\w+): task", site.output(job)) == ["n1"]
     site.until("the end of all processes", lambda: not site.job_processes())
+
+
+def test_a_script_without_checkpoint_code_trains_through_three_time_limits(site, undisturbed):  # noqa: F811
+    manual = (ROOT / "docs/guides/run/state.md").read_text()
+    script = re.search(r"```bash\n(#!.*?)```", manual, re.DOTALL)[1]
+    script = script.replace("--nproc-per-node 8", "--nproc-per-node 1")
+    (site.home / "chain.sbatch").write_text(script.replace("train.py", f"{PROGRAM} marked"))
+    outputs = []
+    for hosts, pause_s in (
+        ("n[1-2]", 7),
+        ("n[3-4]", 7),
+        ("n[2-3]", 7),
+        ("n[1,4]", 0),
+        ("n[1-2]", 0),
+    ):
+        options = "--parsable", f"--nodelist={hosts}", "--gpus-per-node=1", f"--time={1 if pause_s else 9}"  # fmt: skip
+        job = site.call("sbatch", *options, "chain.sbatch", PAUSE=str(pause_s), OMP_NUM_THREADS="1").strip()  # fmt: skip
+        site.exit_code(job)
+        site.until("the end of all processes", lambda: not site.job_processes())
+        outputs.append(site.output(job))
+        assert site.field(job, "JobState") == ("TIMEOUT" if pause_s else "COMPLETED"), outputs[-1]
+    assert all(map(updates_in, outputs[:4])), outputs
+    assert updates_in(*outputs) == list(range(1, UPDATES + 1)), outputs
+    assert results_in(outputs[3]) == undisturbed()
+    assert "has finished, so nothing is started" in outputs[4]
