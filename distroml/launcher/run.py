@@ -135,8 +135,9 @@ class Run:
         while (job := self._poll(job_id)) is None or job["finished_at"] is None:
             self._node.check()
             self._cluster.check(self._client, job)
-            if self._state is not None and job and job["generation"] == 1 and self._ranks.running():
-                self._state.note_step(job["step"])
+            if self._state is not None and job is not None:
+                is_first_start = job["generation"] == 1 and bool(self._ranks.running())
+                self._state.note_step(job["step"], is_first_start=is_first_start)
             # This also forgets the pids of ended scripts before they can be reused.
             others = set(self._ranks.running()) - self._suspension.pids
             suspended = [pid for pid in sorted(others) if state_of(pid) == "T"]
@@ -176,8 +177,10 @@ class Run:
             self._ranks.hold(number)
             if job and job["status"] == "FAILED" and (incident := self._last_incident(job)):
                 state.note_failure(incident["cause"].get("error") or "", incident["highest_step"])
-            with contextlib.suppress(Signalled):
+            try:
                 state.before_signal(may_step=job is None and number != signal.SIGKILL)
+            except Signalled:
+                state.before_signal(may_step=False)
         try:
             self._ranks.shut_down(number, timeout_s)
         except Signalled:  # like torchrun: a second signal sends SIGTERM, and a third exits

@@ -52,7 +52,8 @@ def greeting_for(
         )
         for rank in range(host.ranks)
     ]
-    inherited = {name: value for name, value in host.environ.items() if name != KEY_VARIABLE}
+    hidden = KEY_VARIABLE, wire.SOCKET_VARIABLE  # the second may be that of a run around this one
+    inherited = {name: value for name, value in host.environ.items() if name not in hidden}
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
     environment = with_defaults(defaults | cluster.variables, inherited)

@@ -48,7 +48,8 @@ def admit(line: Line) -> Admitted:
         _refuse_unless_accepted(line, state, change)
     if has_finished and not (state and line.extra.get("accept_changes")):
         raise Ended(
-            0, f"the run in --state-dir {given} has finished, so nothing is started. {AFRESH}"
+            0,
+            f"the run in --state-dir {given} has finished, so nothing is started. To train on from its last state, add --accept-changes. {AFRESH}",
         )
     return Admitted(folder, state)
 

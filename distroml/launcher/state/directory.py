@@ -56,7 +56,8 @@ class StateDirectory:
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
-        self._waiting_s = 0.0
+        self._step, self._waiting_s = 0, 0.0
+        self._stepped_s = self._written_s = time.monotonic()
         self._left_s: float | None = None
         self._is_near_deadline = self._is_suspect = False
         self._is_warned = self._is_closing = self._has_said_not_held = False
@@ -75,9 +76,12 @@ class StateDirectory:
         self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
         threading.Thread(target=self._keep_time, name="state-clock", daemon=True).start()
 
-    def note_step(self, step: int) -> None:
-        """Warn once if the script trains without a loop whose state DistroML holds."""
-        if step > 1 and not self._listener.node.ranks and not self._has_said_not_held:
+    def note_step(self, step: int, *, is_first_start: bool) -> None:
+        """Follow the job's progress, and warn once if it trains without a loop whose state DistroML holds."""
+        if step != self._step:
+            self._step, self._stepped_s = step, time.monotonic()
+        is_held = self._listener.node.ranks or self._has_said_not_held
+        if step > 1 and is_first_start and not is_held:
             self._has_said_not_held = True
             say(_NOT_HELD)
 
@@ -129,7 +133,7 @@ class StateDirectory:
             self._writer.write()
 
     def _written(self, written: Written) -> None:
-        is_first = self._cost is None
+        is_first, self._written_s = self._cost is None, time.monotonic()
         self._cost = Cost(written.size_bytes, self._waiting_s, written.writing_s)
         if self._is_closing or self._listener.is_ending:
             self._say_step(written.step)
@@ -152,26 +156,38 @@ class StateDirectory:
     def _keep_time(self) -> None:
         """Ask for a snapshot at each interval, before a deadline, and after a warning."""
         self._grace_s = scheduler.kill_wait_s(self._environ) or self._grace_s
+        self._sleep(lambda: self._listener.is_training)
+        self._stepped_s = time.monotonic()
         while not self._is_closing:
-            self._sleep(lambda: self._listener.is_training)
-            if self._await_turn() and not self._is_closing:
-                began_s = time.monotonic()
-                if self._listener.ask(timing.STALL_S):
-                    self._waiting_s = time.monotonic() - began_s
-                else:
-                    self._writer.write()
-                self._writer.wait()
+            self._await_turn()
+            began_s = time.monotonic()
+            if self._is_closing:
+                return
+            if not self._is_stalled() and self._listener.ask(timing.STALL_S):
+                self._waiting_s = time.monotonic() - began_s
+            else:
+                self._writer.write()
+            self._writer.wait()
 
-    def _await_turn(self) -> bool:
-        """Sleep until a state is due, and return whether it is up to this host to ask for it."""
-        leads = 0 in self._listener.node.ranks
-        due_s = time.monotonic() + timing.interval_s(self._every_s, self._cost)
-        ahead_s = self._seconds_until_last_write() if leads else None
-        if ahead_s is not None:
-            due_s = min(due_s, time.monotonic() + ahead_s)
-        self._sleep(lambda: self._is_warned or time.monotonic() >= due_s)
-        was_warned, self._is_warned = self._is_warned, False
-        return leads or was_warned or not self._listener.is_training
+    def _await_turn(self) -> None:
+        """Sleep until this host has to act. Without steps no request is answered, so then each host acts by itself."""
+        began_s = time.monotonic()
+        ahead_s = self._seconds_until_last_write() if self._leads() else None
+
+        def is_turn() -> bool:
+            now_s, interval_s = time.monotonic(), timing.interval_s(self._every_s, self._cost)
+            is_due = now_s >= max(began_s, self._written_s) + interval_s
+            is_last = ahead_s is not None and now_s >= began_s + ahead_s
+            return self._is_warned or is_last or (is_due and (self._leads() or self._is_stalled()))
+
+        self._sleep(is_turn)
+        self._is_warned = False
+
+    def _leads(self) -> bool:
+        return 0 in self._listener.node.ranks
+
+    def _is_stalled(self) -> bool:
+        return time.monotonic() - self._stepped_s >= timing.STALL_S
 
     def _seconds_until_last_write(self) -> float | None:
         self._left_s = left_s = scheduler.time_left_s(self._environ)

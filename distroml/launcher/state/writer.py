@@ -80,9 +80,10 @@ class Writer:
 
     def _keep(self, node: Node, label: Label) -> bool:
         """Write a snapshot, and return False if an older one is worth trying."""
-        to, name, began_s = self._to, self._to.name_of(label), time.monotonic()
+        resumed, name, began_s = self.listener.resumed, self._to.name_of(label), time.monotonic()
+        to = self._to._replace(resumed_step=resumed.step if resumed else None)
         try:
-            if any(state.name.step == label.step for state in to.folder.whole_states()):
+            if any(state.name.step == label.step for state in to.sound_states()):
                 return True
             size_bytes = writing.write(to, node.arenas, label, node.ranks)
             writing_s = time.monotonic() - began_s

@@ -72,7 +72,7 @@ class StateFolder:
         """Durably create the files that do not exist yet, in about their order.
 
         Args:
-            check: is called between writing a file and giving it its name, and may raise to prevent that.
+            check: is called before each file is written, and again before it gets its name. It may raise.
         """
         _in_parallel(lambda path: self._create(path, files[path], check), list(files))
 
@@ -115,6 +115,7 @@ class StateFolder:
         store, size_bytes = self.store, sum(map(len, parts))
         if exists(store, path):
             return
+        check()
         if isinstance(store, StagingStore):
             with store.stage(path, size_bytes) as staged:
                 offset = 0

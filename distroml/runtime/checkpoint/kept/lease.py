@@ -93,6 +93,8 @@ class Lease:
 
     def check(self) -> None:
         """Raise ``Conflict`` if another run has taken over, as after a long suspension of this one."""
+        if self._is_closed.is_set():
+            raise Conflict("This host has given up the directory.")
         if exists(self._store, _claim_path(self.number + 1)):
             raise Conflict("Another run has taken over the directory.")
 
@@ -177,8 +179,8 @@ class Lease:
 
 
 def has_finished(store: CheckpointStore) -> bool:
-    """Return whether a run has finished in the directory."""
-    return any(path.endswith(".finished") for path in store.list(RUNS))
+    """Return whether the last run in the directory has finished."""
+    return exists(store, _finished_path(_last_number(store)))
 
 
 def _last_number(store: CheckpointStore) -> int:

@@ -28,6 +28,7 @@ def take(tmp_path, monkeypatch):
 def freeze(held):
     held._is_closed.set()
     held._thread.join()
+    held._is_closed.clear()
 
 
 def test_the_hosts_of_a_run_share_it_until_the_last_has_left(take):

@@ -29,6 +29,15 @@ class Destination(NamedTuple):
     check: Callable[[], None] = lambda: None
     """Raises if this run may no longer write there."""
 
+    resumed_step: int | None = None
+    """The step of the state that this run has loaded, and thereby verified."""
+
+    def sound_states(self) -> list[State]:
+        """Return the whole states that this run has written or loaded, newest first. Any other may be damaged."""
+        whole = self.folder.whole_states()
+        loaded = [state for state in whole if state.name.step == self.resumed_step]
+        return [state for state in whole if state.name.run == self.run or state in loaded[:1]]
+
     def name_of(self, label: Label) -> StateName:
         return StateName(self.run, label.generation, label.serial, label.step)
 
@@ -51,7 +60,7 @@ def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collect
     holders = [arena for arena in arenas if label in arena.snapshots]
     buffers = {key: arena.buffer(key) for arena in holders for key in arena.snapshots[label].blobs}
     contents = plans.whole_ranks([arena.snapshots[label] for arena in holders], ranks)
-    name, earlier = to.name_of(label), to.folder.whole_states()[:1]
+    name, earlier = to.name_of(label), to.sound_states()[:1]
     packs, rank_files = dict[str, list[Buffer]](), dict[str, list[Buffer]]()
     for rank, (outline, sizes) in contents.items():
         layout = format.lay_out(name, to.origin, outline, sizes, _header(to.folder, earlier, rank))
@@ -76,7 +85,7 @@ def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collect
 
 
 def _header(folder: StateFolder, states: Sequence[State], rank: int) -> Header | None:
-    """Return the rank's header in the first of ``states``, unless a file that it names is known to be damaged."""
+    """Return the rank's header in the first of ``states``, if it has one that can be read."""
     with suppress(*DAMAGE):
         for state in states:
             if rank < state.rank_count:
