@@ -105,10 +105,10 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
 
     Its ``script`` is only for display, since each host has its own arguments, which may contain secrets.
     """
-    if line.extra.get("in_place") and ranks * line.nnodes[1] == 1:
+    if is_alone_in_place(line, ranks) and "state_dir" not in line.given:
         raise InvalidSpec(
             f"{line.given['in_place']} needs two ranks or more, since a new rank gets its state from a survivor. "
-            "Leave it out, or raise --nproc-per-node."
+            "Leave it out, raise --nproc-per-node, or add --state-dir."
         )
     stem = line.script if line.module else Path(line.script).stem
     name = "-".join(re.findall("[A-Za-z0-9]+", stem[:MAX_NAME_CHARACTERS]))
@@ -119,7 +119,7 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
         if line.no_python
         else shlex.join(["python", *["-m"][: line.module], shown]),
         "resources": {"workers": ranks},
-        "in_place": line.extra.get("in_place", False),
+        "in_place": line.extra.get("in_place", False) and not is_alone_in_place(line, ranks),
         "standby": not line.extra.get("no_standby", False),
         "on_restart": line.extra.get("on_restart", ""),
         "hang_limit_s": duration_s(line, "hang_limit"),
@@ -128,6 +128,11 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
         document["max_restarts"] = min(line.max_restarts, MAX_RESTARTS)
         document["standby"] &= line.max_restarts > 0
     return document
+
+
+def is_alone_in_place(line: Line, ranks: int) -> bool:
+    """Return whether ``--in-place`` is given for one rank. Its job then restarts from memory, as with a script's own loop."""
+    return bool(line.extra.get("in_place")) and ranks * line.nnodes[1] == 1
 
 
 def duration_s(line: Line, dest: str) -> float | None:

@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from string import Template
 
 from distroml.errors import InvalidSpec
+from distroml.launcher import options
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
 from distroml.runtime.accelerators.interfaces import with_defaults
-from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, LAUNCHER, RUN_ID
+from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, IN_PLACE, LAUNCHER, RUN_ID
 from distroml.runtime.script.inside.memory.kept import wire
 from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
@@ -39,6 +40,8 @@ def greeting_for(
     }
     if "state_dir" in line.given:
         common[wire.SOCKET_VARIABLE] = str(host.directory / wire.SOCKET)
+    if options.is_alone_in_place(line, host.ranks):
+        common[IN_PLACE] = "1"
     if port := _endpoint_port(line):
         common[ENDPOINT_PORT] = str(port)
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to

@@ -180,9 +180,9 @@ def snapshot_taken(every: int, rereading_s: float) -> None:
         rank.snapshot_taken(every, rereading_s)
 
 
-def is_at_risk(but_for: str) -> bool:
+def is_at_risk(*but_for: str) -> bool:
     """Return whether an ``at_risk`` report of any other source is still active."""
-    return (rank := _rank()) is not None and rank.is_at_risk(but_for)
+    return (rank := _rank()) is not None and rank.is_at_risk(*but_for)
 
 
 def unseen() -> AbstractContextManager[None]:

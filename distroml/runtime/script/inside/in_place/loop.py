@@ -23,6 +23,7 @@ from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.state.snapshot import Note, Snapshots, State, why_lost
 from distroml.runtime.script.inside.shared.snapshots import pickling
 from distroml.runtime.script.inside.shared.snapshots.digests import checksum_of
+from distroml.runtime.script.inside.shared.variables.changes import Changes
 from distroml.runtime.training import torch_compat
 
 THOROUGH_EVERY = 100
@@ -65,7 +66,11 @@ class Loop:
         self.is_steered = self.sends_first_weights = False
         self.reason = ""
         """The reason why recovery in place was disabled, or an empty string."""
+        self.on_fall_back: Callable[[str], None] = lambda reason: None
+        """A callback that gets the reason, in any thread."""
         self._snapshots: Snapshots | None = None
+        self._late: list[str] = []
+        """The changes of variables that were detected late, until a ``Note`` reports them."""
         self._notes: list[Note] = []
         self.has_ended = False
         """Whether the script has finished its training."""
@@ -102,6 +107,7 @@ class Loop:
             snapshots, self._snapshots = self._snapshots, None
             self.reason, self._notes = reason, []
             log.fall_back(reason)
+            self.on_fall_back(reason)
             log.count_steps(None)
             self.member.leave()
             if snapshots is not None:
@@ -140,6 +146,17 @@ class Loop:
             self._say_limits(snapshots)
             if snapshots.size_bytes >= own_memory.WORTH_RELEASING_BYTES:
                 own_memory.trim_heap()  # return the memory that model-loading threads freed; steps never reuse it
+
+    def allow_reading(self) -> None:
+        """Let DistroML itself read the optimizer's state, just before ``pass_top``. The step may have had no update."""
+        if self._snapshots is not None:
+            self._snapshots.trained.allow_reading()
+
+    def note_changes(self, changes: Changes) -> None:
+        """Take note of what a scan of the script's variables has found, since the next scan will not find it again."""
+        self._late += changes.late
+        if self._changed_here is not None:
+            self._changed_here.update(changes.found)
 
     def end(self) -> None:
         """Mark the end of training, and schedule a comparison of all weights across ranks."""
@@ -300,12 +317,11 @@ class Loop:
             )
 
     def _scan(self, snapshots: Snapshots, *, is_thorough: bool) -> list[str]:
-        changes = snapshots.scan(is_thorough=is_thorough)
+        self.note_changes(snapshots.scan(is_thorough=is_thorough))
         if not is_thorough:
             self._changed_here = None
-        elif self._changed_here is not None:
-            self._changed_here.update(changes.found)
-        return changes.late
+        late, self._late = self._late, []
+        return late
 
     def _report_last_step(self, holdings: Holdings) -> None:
         """Report whether a replacement process could verifiably replay the previous step."""

@@ -27,6 +27,7 @@ from distroml.runtime.control.messages import Progress
 from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
+from distroml.runtime.script.inside.in_place.collectives.journal import OPENING
 from distroml.runtime.script.inside.in_place.collectives.transport import Transport
 from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings, Part
 from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainGroups
@@ -79,6 +80,11 @@ class Member:
         """Whether this process replaces a lost rank and is still replaying collectives from the journal."""
         self.has_recovered = False
         """Whether a recovery has taken place, which leaves torch's own process groups unusable."""
+        self.last_recovery = self.group, OPENING
+        """The group of the last recovery, and a step boundary before which all ranks learn of it.
+
+        No newcomer replays that boundary, so all ranks can begin there to exchange messages that no journal has.
+        """
         self.plain_groups = PlainGroups()
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
@@ -295,6 +301,8 @@ class Member:
             self._restart("all survivors were lost before a new process had their state")
         source = "scratch"
         if isinstance(decision, Resume):
+            # A rank may have come to the boundary after its last one, but cannot pass it during the rendezvous.
+            self.last_recovery = group, max(standing.step_boundary for standing, _ in rows) + 2
             if self._is_new:
                 with self._changed:
                     self.has_recovered = self.is_behind = True

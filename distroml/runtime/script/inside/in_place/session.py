@@ -35,6 +35,8 @@ class Session:
     Before ``connect``, it only records why recovery in place was disabled, if it was.
     """
 
+    keeps_survivors = True
+
     def __init__(self) -> None:
         self.member: Member | None = None
         self.loop: Loop | None = None
@@ -42,6 +44,8 @@ class Session:
         self.wrappers: WeakKeyDictionary[DistributedDataParallel, object] = WeakKeyDictionary()
         """The process group of each DDP object's reducer."""
         self.is_between_steps = True
+        self.saves = 0
+        """The number of saves that all ranks have announced."""
         self._has_begun = False
         self._reason, self._pid = "", 0
         self._channels: dict[str, Channel] = {}
@@ -70,6 +74,11 @@ class Session:
     @property
     def has_recovered(self) -> bool:
         return self.member is not None and self.member.has_recovered
+
+    def timeouts_s(self) -> list[float]:
+        """Return the timeouts of the script's process groups."""
+        given = (channel.timeout_s for channel in list(self._channels.values()))
+        return [timeout_s for timeout_s in given if timeout_s is not None]
 
     def connect(self, address: str, timeout_s: float) -> None:
         """Rendezvous with the other ranks through the worker at ``address``.
@@ -109,6 +118,9 @@ class Session:
         if (loop := self.active_loop) is not None:
             loop.is_steered = True
         return self.resume_point()
+
+    def before_last_step(self) -> None:
+        """Do nothing: each step boundary has a snapshot."""
 
     def end_of_training(self) -> None:
         if (loop := self.active_loop) is not None:
@@ -155,14 +167,20 @@ class Session:
             self._channels[name] = Channel(self.loop, name, ranks or all_ranks)
         return self._channels[name]
 
+    def end_step(self) -> None:
+        """Complete the step's collectives, so that the state can be read at the boundary that follows."""
+        for channel in list(self._channels.values()):
+            channel.drain()
+        if self.loop is not None:
+            self.loop.allow_reading()
+
     def top_of_step(self, step: int, state: State, position: Any) -> None:
         if self.loop is None or os.getpid() != self._pid:
             return
         loop = self.loop
         is_first, self._has_begun = not self._has_begun, True
         if not loop.reason:
-            for channel in list(self._channels.values()):
-                channel.drain()
+            self.end_step()
             with self._keeping_logs(state, is_joining=loop.is_joining):
                 loop.pass_top(step, state, position)
             self._updates, self.is_between_steps = 0, True
@@ -203,6 +221,7 @@ class Session:
 
     def before_save(self) -> None:
         if os.getpid() == self._pid:
+            self.saves += 1
             if (loop := self.active_loop) is not None:
                 loop.note_weights()
             self.meet(Kind.AGREEMENT)

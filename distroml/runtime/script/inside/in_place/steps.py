@@ -1,7 +1,8 @@
 """The recovery API for framework integrations. It is harmless in scripts that do not recover in place.
 
 By default, surviving processes continue and a newcomer catches up. After ``restart_from_memory``, a failure restarts
-every process from a memory snapshot instead.
+every process from a memory snapshot instead. If the script's state is kept, ``before_training`` adds snapshots that outlive
+all processes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ __all__ = [
     "ResumePoint",
     "State",
     "Stateful",
+    "before_last_step",
     "before_save",
+    "before_training",
     "check_for_saves",
     "decide",
     "end_of_training",
@@ -37,6 +40,7 @@ __all__ = [
     "is_replaying",
     "leave",
     "offer",
+    "own_save",
     "restart",
     "restart_from_memory",
     "restarts_from_memory",
@@ -52,8 +56,10 @@ T = TypeVar("T")
 class Recovery(Protocol):
     """A recovery mechanism. Each member implements this module's function of the same name."""
 
-    is_between_steps: bool
+    keeps_survivors: bool
 
+    @property
+    def is_between_steps(self) -> bool: ...
     @property
     def is_active(self) -> bool: ...
     def fall_back(self, reason: str) -> None: ...
@@ -62,6 +68,7 @@ class Recovery(Protocol):
     def resume_point(self) -> ResumePoint | None: ...
     def steer(self) -> ResumePoint | None: ...
     def top_of_step(self, step: int, state: State, position: Any) -> None: ...
+    def before_last_step(self) -> None: ...
     def end_of_training(self) -> None: ...
     def before_save(self) -> None: ...
     def check_for_saves(self) -> None: ...
@@ -72,12 +79,46 @@ class Recovery(Protocol):
 alone.why_unguarded = lambda: session.reason
 _recovery: Recovery = session
 _from_memory: Callable[[], Recovery] | None = None
+_for_kept_state: Callable[[], Recovery | None] | None = None
+_own_save: Callable[[], int] = int
 
 
-def offer(make: Callable[[], Recovery]) -> None:
-    """Register the factory of the ``Recovery`` that ``restart_from_memory`` switches to."""
-    global _from_memory
-    _from_memory = make
+def offer(
+    from_memory: Callable[[], Recovery], for_kept_state: Callable[[], Recovery | None]
+) -> None:
+    """Register the factories of the recoveries that ``restart_from_memory`` and ``before_training`` switch to.
+
+    The second returns None if the script's state is not kept.
+    """
+    global _from_memory, _for_kept_state
+    _from_memory, _for_kept_state = from_memory, for_kept_state
+
+
+def before_training(own_save: Callable[[], int] = int) -> None:
+    """Announce a framework's loop, before asking for its ``resume_point``. All ranks must call this.
+
+    Args:
+        own_save: returns the step of the checkpoint that the script has asked to resume from, or 0.
+    """
+    global _own_save
+    _own_save = own_save
+    _consider_kept_state()
+
+
+def own_save() -> int:
+    """Return the step of the checkpoint that the script has asked to resume from, or 0 if none can be read."""
+    try:
+        return _own_save()
+    except Exception:  # the framework reports a missing or damaged one, if it comes to loading it
+        return 0
+
+
+def _consider_kept_state() -> None:
+    global _recovery
+    if _recovery is session and _for_kept_state is not None:
+        _recovery = _for_kept_state() or session
+        if restarts_from_memory():
+            session.fall_back("it has only one rank")
 
 
 def restart_from_memory(what: str) -> None:
@@ -95,12 +136,14 @@ def restart_from_memory(what: str) -> None:
 
 
 def restarts_from_memory() -> bool:
-    """Return whether ``restart_from_memory`` has taken effect."""
-    return _recovery is not session
+    """Return whether a failure restarts all ranks from a memory snapshot."""
+    return not _recovery.keeps_survivors
 
 
 def leave(reason: str) -> None:
     """Disable this recovery because the script's own loop provides one."""
+    global _for_kept_state
+    _for_kept_state = None
     _recovery.leave(reason)
 
 
@@ -114,6 +157,7 @@ def fall_back(reason: str) -> None:
 
     If it is called before ``init_process_group``, torch's own process groups are used.
     """
+    _consider_kept_state()  # a single rank has no session that would report the reason
     _recovery.fall_back(reason)
 
 
@@ -149,6 +193,14 @@ def top_of_step(step: int, state: State, position: Any = None) -> None:
         position: a small, comparable value that ``resume_point`` returns along with the step.
     """
     _recovery.top_of_step(step, state, position)
+
+
+def before_last_step() -> None:
+    """Announce that the next step boundary is the last one, so that a failure after the training loses only a step.
+
+    All ranks must call this, or none.
+    """
+    _recovery.before_last_step()
 
 
 def end_of_training() -> None:

@@ -326,8 +326,8 @@ class Rank:
     def _oldest_risk(self) -> tuple[str, str]:
         return next(iter(self._risks.copy().values()), ("", ""))  # other threads may report too
 
-    def is_at_risk(self, but_for: str) -> bool:
-        return bool(self._risks.copy().keys() - {but_for})
+    def is_at_risk(self, *but_for: str) -> bool:
+        return bool(self._risks.copy().keys() - {*but_for})
 
     def begins_loop(self) -> None:
         """Report the start of a training loop that recovers from memory snapshots. A standby process blocks here."""

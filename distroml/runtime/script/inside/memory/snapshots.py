@@ -25,7 +25,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.memory import placement, plans
 from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.network.peers import Network, Peers
+from distroml.runtime.script.inside.memory.network.peers import Meeting, Network, Peers
 from distroml.runtime.script.inside.memory.placement import Transfers
 from distroml.runtime.script.inside.memory.plans import (
     Attempt,
@@ -98,9 +98,9 @@ class Snapshots:
         directory: contains the sockets of the node's workers.
     """
 
-    def __init__(self, directory: Path, seat: Seat) -> None:
+    def __init__(self, directory: Path, seat: Seat, meeting: Meeting | None = None) -> None:
         self._directory, self._seat = directory, seat
-        self.network = Network(seat)
+        self.network = Network(seat, meeting)
         self._peers = Peers(self.network)
         self._thread = ThreadPoolExecutor(1, "distroml-snapshots")
         self._mirroring: Future[None] | None = None
@@ -298,6 +298,15 @@ class Snapshots:
         self._arena.clear()
         self._label = self._layout = None
         self._pinned = []
+
+    def close(self) -> None:
+        """End the connections and the background thread, and let go of the arenas, which stay as they are."""
+        self.network.links.abort("the ranks connect anew")
+        self._thread.shutdown()
+        self.network.links.close()
+        self.copies.release()
+        for arena in (self._arena, *self._beside):
+            arena.close()
 
     def _still_pinned(self) -> list[Label]:
         return [label for label in self._pinned if not self._released or label > self._released]

@@ -24,7 +24,7 @@ from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.memory.kept import keeping
 from distroml.runtime.script.inside.memory.kept.keeping import Keeping
 from distroml.runtime.script.inside.memory.kept.loading import Loader
-from distroml.runtime.script.inside.memory.network.peers import Peers
+from distroml.runtime.script.inside.memory.network.peers import Meeting, Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
 from distroml.runtime.script.inside.memory.snapshots import NotFinite, Snapshots, TooLittleMemory
@@ -53,11 +53,16 @@ _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
 
 
-def begin(every: int | None, obstacle: str = "") -> Training | None:
+def begin(
+    every: int | None,
+    obstacle: str = "",
+    make: Callable[[Path, Seat, int | None], Training] | None = None,
+) -> Training | None:
     """Connect to the other ranks and return a ``Training``, or report why not and return None.
 
     Args:
         obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
+        make: the constructor of a subclass.
 
     Raises:
         DistroMLError: the interval in the environment is invalid.
@@ -67,14 +72,16 @@ def begin(every: int | None, obstacle: str = "") -> Training | None:
     for descriptor in files:
         os.close(descriptor)
     earlier = list(_begun)
-    _begun.append(None)
     if reason := _why_not_protected(seat, is_first=not earlier) or obstacle:
+        _begun.append(None)
         for training in filter(None, earlier):
             training.give_up(reason)
         report(reason)
         return None
     assert seat is not None
-    training = _begun[-1] = Training(directory, seat, every or interval_in_environment())
+    _begun.append(
+        training := (make or Training)(directory, seat, every or interval_in_environment())
+    )
     return training
 
 
@@ -101,6 +108,34 @@ def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
     return "" if is_first else _SECOND_LOOP
 
 
+class Reports:
+    """What a ``Training`` tells its worker, and learns from it."""
+
+    def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
+        log.count_steps(completed)
+        log.loop_resumes(completed())
+
+    def stepped(self, step: int) -> None:
+        log.loop_stepped(step)
+
+    def ended(self) -> None:
+        log.count_steps(None)
+        log.loop_ended()
+
+    def snapshot_taken(self, every: int, rereading_s: float) -> None:
+        log.snapshot_taken(every, rereading_s)
+
+    def await_saves(self) -> None:
+        log.await_saves()
+
+    def is_at_risk(self) -> bool:
+        """Return whether some part of the state has reported that a snapshot would lack it."""
+        return log.is_at_risk(_SOURCE)
+
+    def obstacle(self, why: str) -> None:
+        report(why)
+
+
 class Training:
     """One rank's controller for taking memory snapshots and resuming from them.
 
@@ -109,9 +144,11 @@ class Training:
 
     _state: State
 
-    def __init__(self, directory: Path, seat: Seat, every: int | None) -> None:
-        self.seat, self._directory = seat, directory
-        self._snapshots = Snapshots(directory, seat)
+    def __init__(
+        self, directory: Path, seat: Seat, every: int | None, meeting: Meeting | None = None
+    ) -> None:
+        self.seat, self._directory, self._reports = seat, directory, Reports()
+        self._snapshots = Snapshots(directory, seat, meeting)
         self._pace = Pace(every)
         self.label: Label | None = None
         """The snapshot to resume from, between ``recover`` and ``resume``."""
@@ -256,8 +293,7 @@ class Training:
                 self._files.roll_back(saved, self._step, is_from_store=self.is_from_store)
             self.say(f"the state of step {label.step} comes from {self.source}")
         self.verifier.begin_steps(is_resumed=label is not None)
-        log.count_steps(lambda: self._step)
-        log.loop_resumes(self._step)
+        self._reports.begins(lambda: self._step, is_resumed=label is not None)
         if label is not None:
             self._snapshot(position)  # the loss of a node has left parts without a copy
         wait = torch.compiler.disable(self._before_update)
@@ -313,7 +349,7 @@ class Training:
         """Report a step without taking a snapshot."""
         self._step = completed
         self._snapshots.copies.join()  # the step may have had no update
-        log.loop_stepped(completed)
+        self._reports.stepped(completed)
         if self._files:
             self._files.stepped(completed)
         if self.notes.attempts:
@@ -324,8 +360,7 @@ class Training:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
         self._remove_hooks()
         self.verifier.end()
-        log.count_steps(None)
-        log.loop_ended()
+        self._reports.ended()
         self._snapshots.copies.join()
         self._await_mirror()
         self._end_keeping()
@@ -334,14 +369,27 @@ class Training:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
         self._has_given_up = True
         self.verifier.end()
-        self.notes.attempts = MAX_ATTEMPTS  # other ranks may still hold a whole snapshot
-        self.write_notes()
+        self.distrust()  # other ranks may still hold a whole snapshot
         self._await_mirror()
         self._snapshots.clear()
         if self._files:
             self._files.stop()
         report(why)
         self._end_keeping()
+
+    def distrust(self) -> None:
+        """Keep the next start from resuming where this one has."""
+        self.notes.attempts = MAX_ATTEMPTS
+        self.write_notes()
+
+    def close(self) -> None:
+        """Disconnect, so that the process can ``begin`` again with other ranks. The snapshots stay in the arenas."""
+        _begun.remove(self)
+        self._remove_hooks()
+        self.verifier.end()
+        self._snapshots.close()
+        if self._keeping is not None:
+            self._keeping.close()
 
     def write_notes(self) -> None:
         notes.write(self._directory, self.seat.rank, self.notes)
@@ -430,7 +478,7 @@ class Training:
     def _snapshot(self, position: object) -> None:
         if self._pace.is_set:
             self._background.wait()
-        log.await_saves()  # a restart from this snapshot would not write them again
+        self._reports.await_saves()  # a restart from this snapshot would not write them again
         snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
         sending_s, began_s = snapshots.sending_s, time.monotonic()
@@ -451,7 +499,7 @@ class Training:
         if is_taken:
             self.snapshot_count += 1
             promised = pace.every if pace.is_strict else max(2, pace.every)
-            log.snapshot_taken(promised, self.rereading_s)
+            self._reports.snapshot_taken(promised, self.rereading_s)
         pace.count_from(self._step)
 
     def _take(self, position: object) -> bool:
@@ -464,19 +512,19 @@ class Training:
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
-            is_taken = self._snapshots.take(None if log.is_at_risk(_SOURCE) else draft)
+            is_taken = self._snapshots.take(None if self._reports.is_at_risk() else draft)
         except NotFinite:
-            report(
+            self._reports.obstacle(
                 "its weights are no longer finite; a restart goes back to the last ones that were"
             )
             return False
         except TooLittleMemory as error:
             if not self._pace.retry_steps:  # once, although the figures change
-                report(f"{error}; free memory, or spread the job over more nodes")
+                self._reports.obstacle(f"{error}; free memory, or spread the job over more nodes")
             self._pace.retry_steps = 2 * self._pace.retry_steps or 1
             return False
         self._pace.retry_steps = 0
-        report(problem)
+        self._reports.obstacle(problem)
         return is_taken
 
     def _restore(self) -> None:
@@ -491,8 +539,7 @@ class Training:
             problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
         for rank, problem in self._peers.agree(problems, _first):
             self._snapshots.clear()
-            self.notes.attempts = MAX_ATTEMPTS
-            self.write_notes()
+            self.distrust()
             self._peers.barrier()
             raise DistroMLError(
                 f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"

@@ -55,7 +55,8 @@ class Keeping:
         self._is_late = False
         """Whether a signal may have reached the script before the snapshot that was meant to precede it."""
         self._quiet_until_s: float | None = None
-        self._signalled: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._signalled: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        """True for each signal that is held, and False at the end."""
         self._signals = Signals(self._on_signal)
         self._requests = Requests(snapshots.network, self._on_break)
         threading.Thread(target=self._listen, name="distroml-keeping", daemon=True).start()
@@ -110,17 +111,23 @@ class Keeping:
         finally:
             self._send(wire.Training(False))
 
+    def close(self) -> None:
+        """Hang up on the writer, which keeps its hold on the arenas."""
+        self._on_break()
+        self._signalled.put(False)
+        with self._connection, suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RDWR)  # wakes the thread that listens
+
     def _on_signal(self) -> None:
         self._requests.ask(is_last=True)
-        self._signalled.put(None)
+        self._signalled.put(True)
 
     def _on_break(self) -> None:
         self._is_broken = True
         self.end()
 
     def _limit_waits(self) -> None:
-        while True:
-            self._signalled.get()
+        while self._signalled.get():
             time.sleep(self.terms.patience_s)
             if self._quiet_until_s is None:
                 self._withdraw()

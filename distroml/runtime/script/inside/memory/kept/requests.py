@@ -74,14 +74,12 @@ class Requests:
         self._work.put(self._break)
 
     def _work_off(self) -> None:
-        while True:
+        while not self._is_broken:
             work = self._work.get()
             with self._changed:
-                if not self._is_broken:
-                    work()
-                    self._changed.notify_all()
-            if self._is_broken:
-                self._on_break()
+                work()
+                self._changed.notify_all()
+        self._on_break()
 
     def _call(self, peer: int, method: Callable[..., None], *arguments: object) -> None:
         self._network.links.post(_CHANNEL, peer, [pickle.dumps((method.__name__, *arguments))])

@@ -7,6 +7,7 @@ handler must not run first either, or the snapshot would hold the script's decis
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import re
 import signal
@@ -62,6 +63,7 @@ class Signals:
             is_ours = present is self._holders.get(number) and self._is_holding
             if not (is_ours or present in (None, signal.SIG_IGN) or number in self._native):
                 holder = present if isinstance(present, _Holder) else _Holder(self, present)
+                holder.signals = self  # it may be from before a recovery in place
                 signal.signal(number, holder)
                 self._holders[number] = holder
         self._is_holding = True
@@ -93,6 +95,7 @@ class Signals:
                 os.kill(self._pid, number)
 
 
+@functools.cache
 def shield_loaders(patience_s: float) -> None:
     """Let the workers of data loaders outlast a signal to all processes, since their rank needs them for its step."""
 

@@ -61,6 +61,8 @@ class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """How long a signal may wait for the end of a step."""
     holds_signals: bool = False
     """Whether signals may reach the ranks without a request before them."""
+    only_on_request: bool = False
+    """Whether ranks that recover in place take no snapshot before a ``Request``, since they need none themselves."""
     accepts_changes: bool = False
     """Whether the user has confirmed that the run differs from the one that kept the state."""
     failure: Failure | None = None

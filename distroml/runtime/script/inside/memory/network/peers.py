@@ -10,13 +10,13 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import torch.distributed as c10d
 
 from distroml.runtime.accelerators.interfaces import addresses_by_interface
 from distroml.runtime.script.inside.memory.network.interfaces import named_interfaces
-from distroml.runtime.script.inside.memory.network.links import Links
+from distroml.runtime.script.inside.memory.network.links import Card, Links
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.shared.timeouts import Watchdog, timed_out
 from distroml.runtime.training import torch_compat
@@ -37,10 +37,20 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
+class Meeting(Protocol):
+    """Ranks that are connected by other means than torch's store and process groups."""
+
+    def cards(self, links: Links) -> dict[int, Card]:
+        """Return the cards of all ranks."""
+
+    def timeouts_s(self) -> list[float]:
+        """Return the timeouts that the script has given its process groups."""
+
+
 class Network:
     """A rank's links to the others, and the time limit of its waits. All ranks create it together."""
 
-    def __init__(self, seat: Seat) -> None:
+    def __init__(self, seat: Seat, meeting: Meeting | None = None) -> None:
         self.rank, self.ranks = seat.rank, range(len(seat.nodes))
         self.team = [rank for rank in self.ranks if seat.nodes[rank] == seat.nodes[seat.rank]]
         """The ranks of this node."""
@@ -51,14 +61,18 @@ class Network:
         self._watchdog = Watchdog()
         hosts = _hosts(seat.host, self.team.index(seat.rank)) if len(self.ranks) > 1 else []
         self.links = Links(seat.rank, hosts)
-        if hosts:
+        self._meeting = meeting
+        if meeting is not None:
+            self.links.cards = meeting.cards(self.links)
+        elif hosts:
             self._meet(seat)
 
     def in_time(self) -> AbstractContextManager[None]:
         """Abort the links if the block outlasts the timeout of the script's process groups."""
         choose = min if self.is_dispensable else max
+        given_s = self._meeting.timeouts_s() if self._meeting else torch_compat.group_timeouts_s()
         # Without a process group, the ranks would never wait for each other.
-        timeout_s = choose(torch_compat.group_timeouts_s(), default=SLOWEST_TIMEOUT_S)
+        timeout_s = choose(given_s, default=SLOWEST_TIMEOUT_S)
         return self._watchdog.limit(
             timeout_s + self.busy_bytes / SLOWEST_BYTES_PER_S,
             lambda: self.links.abort(timed_out(timeout_s, "a memory snapshot")),

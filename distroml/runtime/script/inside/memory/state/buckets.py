@@ -7,11 +7,15 @@ recorded, and replayed to a new wrapper in a backward pass of zeros.
 from __future__ import annotations
 
 from functools import partial
+from weakref import WeakSet
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.training import torch_compat
+
+fixed: WeakSet[DistributedDataParallel] = WeakSet()
+"""The wrappers to which recovery in place has given a layout that never changes."""
 
 
 class Buckets:
@@ -23,7 +27,7 @@ class Buckets:
             parameter for parameter in wrapper.module.parameters() if parameter.requires_grad
         ]
         self._order: dict[int, None] = {}
-        regroups = not (wrapper.find_unused_parameters or wrapper.static_graph)
+        regroups = not (wrapper.find_unused_parameters or wrapper.static_graph or wrapper in fixed)
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(partial(self._note, index))
             for index, parameter in enumerate(self._parameters if regroups else ())

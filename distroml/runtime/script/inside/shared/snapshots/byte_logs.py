@@ -65,6 +65,10 @@ class ByteLog:
         for part in parts:
             self.append(part)
 
+    def __getstate__(self) -> dict[str, Any]:
+        # What this process has sent to its holders means nothing to a restart.
+        return vars(self) | {"is_refused": False, "versions": deque(maxlen=KEPT_VERSIONS)}
+
     @classmethod
     def continuing(cls, version: Version, name: str, need: Need) -> ByteLog:
         """Return a log that continues from a version of a lost rank's log."""

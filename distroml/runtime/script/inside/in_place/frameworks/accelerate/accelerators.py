@@ -84,6 +84,7 @@ class _Support:
         elif not prepared[0]._optimizers:
             steps.fall_back("its optimizer was not given to accelerator.prepare")
         self._has_loop = True
+        steps.before_training()
         return Loop(prepared[0], numbers, frame) if steps.is_active() else numbers
 
     def backward(self, call: Call) -> None:

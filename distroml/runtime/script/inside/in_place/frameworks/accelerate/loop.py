@@ -141,6 +141,9 @@ class Loop:
                 steps.top_of_step(self._step, self._state, Position(self._epoch, taken, count))
             elif count != 0 and not epoch.has_ended and steps.is_between_steps():
                 steps.check_for_saves()
+                accumulated = self._accelerator.gradient_accumulation_steps
+                if count and self._epoch == self._numbers[-1] and taken + accumulated >= count:
+                    steps.before_last_step()
                 steps.top_of_step(self._step, self._state, Position(self._epoch, taken, count))
             step = self._step
             try:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import importlib
+import pickletools
+import zipfile
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from distroml.runtime.script.inside.in_place import steps
@@ -16,6 +20,10 @@ from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.shared.patching import replaced
 from distroml.runtime.script.inside.shared.probing import Need
 
+_IN_FOLDERS = ("meta.pt", "*/*model_states.pt")
+"""The files with the progress in the checkpoints of FSDP and of DeepSpeed."""
+_MEMOS = ("BINPUT", "LONG_BINPUT", "MEMOIZE")
+
 
 def hooks(package: str) -> dict[Need, Hook]:
     connector = f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector"
@@ -25,6 +33,28 @@ def hooks(package: str) -> dict[Need, Hook]:
         Need(f"{package}.trainer.call:_call_setup_hook", ("trainer",)): _set_up,
         Need(f"{callback}.file_exists", ("filepath", "trainer"), ("_fs",)): _file_exists,
     }
+
+
+def step_of(checkpoint: Any) -> int:
+    """Return the step of a checkpoint, or 0 for None. No tensor is read, and no code in its pickle runs."""
+    if not checkpoint:
+        return 0
+    files, path = importlib.import_module("fsspec").core.url_to_fs(str(checkpoint))
+    if files.isdir(path):
+        path = next(found for pattern in _IN_FOLDERS for found in files.glob(f"{path}/{pattern}"))
+    with files.open(path, "rb") as file, zipfile.ZipFile(file) as archive:
+        name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
+        with archive.open(name) as pickled:
+            codes = pickletools.genops(pickled)
+            values = (value for code, value, _ in codes if code.name not in _MEMOS)
+            return next(_following("global_step", values), 0)
+
+
+def _following(key: str, values: Iterator[object]) -> Iterator[int]:
+    """Yield the numbers that come right after ``key``."""
+    for value in values:
+        if value == key and isinstance(number := next(values, None), int):
+            yield number
 
 
 def _set_up(call: Call) -> None:
@@ -43,7 +73,24 @@ def _set_up(call: Call) -> None:
                 stack.callback(vars(callback.parser).pop, "save", None)
                 if steps.restarts_from_memory():  # all ranks skip the broadcast
                     stack.enter_context(replaced(callback, "overwrite", True))
+                else:
+                    wrap(callback, "setup", partial(_finding_no_config, callback, call["trainer"]))
+                    stack.callback(vars(callback).pop, "setup", None)
         call()
+
+
+def _finding_no_config(
+    callback: Any, trainer: Any, set_up: Callable[..., None], /, *arguments: Any, **named: Any
+) -> None:
+    """Run the callback's setup with its broadcast of whether the file exists, but as if it did not."""
+    broadcast = trainer.strategy.broadcast
+
+    def denying(value: object, *more: Any, **options: Any) -> object:
+        is_existence = value is True and not callback.already_saved
+        return broadcast(False if is_existence else value, *more, **options)
+
+    with replaced(trainer.strategy, "broadcast", denying):
+        set_up(*arguments, **named)
 
 
 def _resume_start(call: Call) -> None:

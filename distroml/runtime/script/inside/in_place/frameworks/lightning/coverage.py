@@ -16,7 +16,8 @@ def why_not_trainer(trainer: Any) -> str | None:
     This can be called before the process group exists.
     """
     strategy = trainer.strategy
-    if not (is_a(strategy, "DDPStrategy") or sharding_of(trainer)):
+    is_alone = trainer.world_size == 1 and is_a(strategy, "SingleDeviceStrategy")
+    if not (is_alone or is_a(strategy, "DDPStrategy") or sharding_of(trainer)):
         return f"its strategy is {type(strategy).__name__}; use ddp, fsdp or deepspeed"
     if is_a(strategy, "DDPStrategy") and strategy._start_method != "popen":
         return f"its strategy starts processes by {strategy._start_method}; use ddp"

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import sys
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, NamedTuple
 
 from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.in_place.frameworks.lightning.checkpoints import step_of
 from distroml.runtime.script.inside.in_place.frameworks.lightning.coverage import (
     sharding_of,
     why_not_trainer,
@@ -41,7 +43,7 @@ def hooks(package: str) -> dict[Need, Hook]:
     connector = f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector"
     epoch_loop = f"{loops}.training_epoch_loop:_TrainingEpochLoop"
     return {
-        Need(f"{trainer}._run"): fit.run,
+        Need(f"{trainer}._run", ("ckpt_path",)): fit.run,
         Need(f"{trainer}._Trainer__setup_profiler"): fit.after_meeting,
         Need(f"{connector}._restore_modules_and_callbacks"): fit.restore,
         Need(f"{trainer}._run_sanity_check"): fit.check_sanity,
@@ -69,9 +71,12 @@ class _Fit:
     def run(self, call: Call) -> None:
         trainer = call.instance
         is_fit = trainer.state.fn == "fit"
+        if is_fit:
+            steps.before_training(partial(step_of, call["ckpt_path"]))
+        is_covered = trainer.world_size > 1 or (is_fit and steps.restarts_from_memory())
         if is_fit and self._has_begun:
             steps.fall_back("it calls fit() a second time")
-        elif trainer.world_size > 1 and (reason := why_not_trainer(trainer)):
+        elif is_covered and (reason := why_not_trainer(trainer)):
             steps.fall_back(reason)
         elif strategy := sharding_of(trainer):
             steps.restart_from_memory(strategy)
@@ -132,6 +137,8 @@ class _Fit:
                 position = Position(
                     epochs.completed, epochs.processed, loop.batch_progress.current.ready
                 )
+                if _is_last_step(loop):
+                    steps.before_last_step()
                 steps.top_of_step(loop.global_step, self._state, position)
         call()
 
@@ -155,6 +162,14 @@ def _state_of(trainer: Any, own: FitState) -> steps.State:
         shared=left,
         wrappers=[trainer.strategy.model],
     )
+
+
+def _is_last_step(loop: Any) -> bool:
+    trainer = loop.trainer
+    left = trainer.num_training_batches - loop.batch_progress.current.ready
+    ends_epoch = left <= trainer.accumulate_grad_batches
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return bool(loop.global_step + 1 == trainer.max_steps or (ends_epoch and is_last_epoch))
 
 
 def _is_top(loop: Any) -> bool:

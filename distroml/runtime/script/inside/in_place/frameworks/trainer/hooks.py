@@ -87,6 +87,9 @@ class Hooks:
         elif split := coverage.sharding_of(call.instance):
             steps.restart_from_memory(split)
         self._has_trained = True
+        steps.before_training(
+            functools.partial(saves.step_of, call.instance, call["resume_from_checkpoint"])
+        )
         if steps.resume_point() is None:
             call()
         else:

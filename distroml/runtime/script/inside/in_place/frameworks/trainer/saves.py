@@ -7,6 +7,7 @@ rotated out.
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,6 +30,15 @@ _LAST_CHECKPOINT = Need("transformers.trainer_utils:get_last_checkpoint")
 def needs() -> list[Need]:
     """Return the functions that ``repeating`` relies on."""
     return [*_WRITERS, _LAST_CHECKPOINT, _rotation()]
+
+
+def step_of(trainer: Any, checkpoint: Any) -> int:
+    """Return the step from which the Trainer would resume, given the ``resume_from_checkpoint`` of ``train``."""
+    if checkpoint is True:
+        checkpoint = _LAST_CHECKPOINT.find()(trainer.args.output_dir)
+    if not checkpoint:
+        return 0
+    return int(json.loads(Path(checkpoint, "trainer_state.json").read_bytes())["global_step"])
 
 
 def _rotation() -> Need:

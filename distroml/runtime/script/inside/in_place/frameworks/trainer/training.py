@@ -118,6 +118,8 @@ class Training:
         elif not self._epoch.has_ended:
             if is_first or step % SHARE_EVERY == 0:
                 self._held.history.share()
+            if step + 1 == self.trainer.state.max_steps:
+                steps.before_last_step()
             steps.top_of_step(step, self._state, self._position)
         samples, *_ = call()
         self._position = self._position._replace(
@@ -130,7 +132,8 @@ class Training:
         repeats = self.trainer.state.global_step <= self._repeats_until
         with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
             call()
-        torch.distributed.barrier()  # each rank writes a file, and a save is kept only when it is whole
+        if torch.distributed.is_initialized():
+            torch.distributed.barrier()  # each rank writes a file, and a save is kept only when it is whole
 
     def end(self, call: Call) -> None:
         self._epoch = None

@@ -104,6 +104,10 @@ class Keeper:
         if self._live is not None:
             self._live.end_step()
 
+    def allow_reading(self) -> None:
+        if self._live is not None:
+            self._live.allow_reading()
+
     def end_training(self) -> None:
         if self._live is not None:
             self._live.end_training()

@@ -143,6 +143,10 @@ class LiveSnapshots:
             self._live = (self._live & self._kept.keys()) | {top}
             self._hooks.watch_state()
 
+    def allow_reading(self) -> None:
+        """Stop watching for uses of the optimizer's state, since the step is over."""
+        self._hooks.unwatch_state()
+
     def end_step(self) -> None:
         """Check that nothing but the update has changed the state since the last step boundary."""
         step = self._step

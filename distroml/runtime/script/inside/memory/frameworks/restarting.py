@@ -1,4 +1,4 @@
-"""Recovery from memory for a framework's sharded training, behind the API of ``in_place.steps``."""
+"""Recovery from memory for a framework's training that has no survivors: a sharded one, or that of a single rank."""
 
 from __future__ import annotations
 
@@ -16,16 +16,11 @@ from distroml.model.reports import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.memory.frameworks import parts
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.training import Training, begin, report
-from distroml.runtime.script.inside.shared.variables.changes import Scanning
 
 T = TypeVar("T")
-
-
-def install() -> None:
-    """Register recovery from memory with the framework integrations."""
-    steps.offer(FromMemory)
 
 
 class FromMemory:
@@ -34,6 +29,7 @@ class FromMemory:
     The ranks connect in the first call that needs all of them.
     """
 
+    keeps_survivors = False
     _peers: Peers
     """A separate group for the broadcasts of ``decide``."""
 
@@ -45,7 +41,7 @@ class FromMemory:
         self._top = self._decided = 0
         """The number of step boundaries passed across all restarts, and of decisions since the last one."""
         self._snapshot_top = 0
-        self._is_steered = self._has_saved = self._has_ended = False
+        self._is_steered = self._is_due = self._has_ended = False
         wrap(torch.autograd, "backward", self._backward)
         register_optimizer_step_post_hook(self._updated)
 
@@ -84,8 +80,8 @@ class FromMemory:
             self._begin(training, state, steps.ResumePoint(step, position))
             return
         self._top += 1
-        count, is_due, self._has_saved = training.snapshot_count, self._has_saved, False
-        training.after(step, (self._top, position), is_due=is_due)
+        count, is_due, self._is_due = training.snapshot_count, self._is_due, False
+        training.after(step, self._place(training, position), is_due=is_due)
         if training.snapshot_count > count:
             # The previous snapshot stays until this one has been replicated.
             decisions, oldest, self._snapshot_top = (
@@ -97,18 +93,21 @@ class FromMemory:
                 for top in [boundary for boundary in decisions if 0 < boundary < oldest]:
                     del decisions[top]
 
+    def before_last_step(self) -> None:
+        self._is_due |= self._training is not None and self._training.keeps_state
+
     def end_of_training(self) -> None:
         if self._training is not None and self._state is not None and self.is_active:
             self._has_ended = True
             self._training.end()
 
     def before_save(self) -> None:
-        self._has_saved = True
+        self._is_due = True
 
     def check_for_saves(self) -> None:
         if self._training is not None and self._state is not None and self.is_active:
             with self._training.unless_late():
-                self._has_saved |= self._peers.agree(log.has_saved(), any)
+                self._is_due |= self._peers.agree(log.has_saved(), any)
 
     def weights_loaded(self) -> None:
         """Do nothing: all ranks of a restart load the same files."""
@@ -135,11 +134,10 @@ class FromMemory:
                 self._is_active = False
                 return None
             self._peers = training.connect("decisions")
-            training.verifier.watch_loaders()
-            training.recover()
-            if training.label is not None:
-                self._snapshot_top, position = training.position()
-                self._goal = steps.ResumePoint(training.label.step, position)
+            if (place := parts.recover(training)) and training.label:
+                self._snapshot_top = place.top
+                self._goal = steps.ResumePoint(training.label.step, place.position)
+                training.notes.decisions.setdefault(0, place.decisions)
         return self._training if self.is_active else None
 
     def _begin(self, training: Training, state: steps.State, here: steps.ResumePoint) -> None:
@@ -147,21 +145,16 @@ class FromMemory:
             self.restart(f"the restart has come to {here}, not to {self._goal}")
         self._state, self._goal, self._is_steered = state, None, False
         self._top = self._snapshot_top or 1
-        models = [*state.wrappers, *state.models]
         try:
-            training.protect(
-                {f"model {index}": model for index, model in enumerate(dict.fromkeys(models))},
-                {
-                    f"optimizer {index}": optimizer
-                    for index, optimizer in enumerate(state.optimizers)
-                },
-                _Parts(state),
-            )
+            training.protect(*parts.trained_in(state), parts.Parts(state))
         except Exception as error:  # the script's objects may raise anything
             reason = f"its state cannot be copied ({type(error).__name__}: {error})"
             (self._give_up if training.label is None else self.restart)(reason)
             return
-        training.resume(here.step, (self._top, here.position))
+        training.resume(here.step, self._place(training, here.position))
+
+    def _place(self, training: Training, position: Any) -> tuple[Any, ...]:
+        return tuple(parts.Place(self._top, position, training.notes.decisions.get(0, [])))
 
     def _give_up(self, reason: str) -> None:
         if self.is_active:
@@ -178,20 +171,3 @@ class FromMemory:
 
     def _updated(self, *_: object) -> None:
         self.is_between_steps = True
-
-
-class _Parts:
-    """A framework's state other than models and optimizers."""
-
-    def __init__(self, state: steps.State) -> None:
-        self._parts = [*state.shared.values(), *state.own.values()]
-
-    def state_dict(self) -> list[Any]:
-        for part in self._parts:
-            if isinstance(part, Scanning):
-                part.scan(is_thorough=True)
-        return [part.state_dict() for part in self._parts]
-
-    def load_state_dict(self, states: list[Any]) -> None:
-        for part, state in zip(self._parts, states, strict=True):
-            part.load_state_dict(state)

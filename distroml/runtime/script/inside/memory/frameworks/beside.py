@@ -1,0 +1,145 @@
+"""A ``Training`` for one generation of ranks that recover in place. The loss of a rank ends it, but not the script."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.in_place.collectives.peers import Peers
+from distroml.runtime.script.inside.in_place.session import session
+from distroml.runtime.script.inside.memory.files.keeper import Files, Saved
+from distroml.runtime.script.inside.memory.network.links import Card, Links
+from distroml.runtime.script.inside.memory.plans import Seat
+from distroml.runtime.script.inside.memory.state.tensors import State
+from distroml.runtime.script.inside.memory.training import Reports, Training
+from distroml.runtime.script.inside.shared import timeouts
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+MAX_WARNINGS: Final = 4
+_RISKS_TO_SURVIVORS: Final = ("replicas", "collectives")
+"""The sources of ``log.at_risk`` that leave a snapshot complete."""
+
+
+class QuietReports(Reports):
+    """Leaves the reports on steps and protection to the session, and warns only of what the state directory lacks."""
+
+    def __init__(self) -> None:
+        self._said: set[str] = set()
+
+    def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
+        if is_resumed:
+            log.loop_resumes(completed())
+
+    def stepped(self, step: int) -> None:
+        """Do nothing: the session counts the steps that no failure can undo."""
+
+    def ended(self) -> None:
+        """Do nothing: the session protects the script until its exit."""
+
+    def snapshot_taken(self, every: int, rereading_s: float) -> None:
+        """Do nothing: a failure loses no step, whatever the interval."""
+
+    def await_saves(self) -> None:
+        log.keep_saves()
+
+    def is_at_risk(self) -> bool:
+        if is_at_risk := log.is_at_risk(*_RISKS_TO_SURVIVORS):
+            self.obstacle("a part of it cannot be copied")
+        return is_at_risk
+
+    def obstacle(self, why: str) -> None:
+        if why and why not in self._said and len(self._said) < MAX_WARNINGS:
+            self._said.add(why)
+            say(f"distroml: the script's newer state is not kept: {why}")
+
+
+class _Generation:
+    """The ``network.peers.Meeting`` of the ranks of ``group``. Their links end with it, so none waits for a lost rank."""
+
+    def __init__(self, group: RankGroup) -> None:
+        self._group = group
+
+    def cards(self, links: Links) -> dict[int, Card]:
+        group = self._group
+        group.accompany(lambda: links.abort(group.broken or ""))
+        rows = Peers(group.sub(group.ranks, "snapshots")).gather(pickle.dumps(links.card))
+        return dict(enumerate(map(pickle.loads, rows)))
+
+    def timeouts_s(self) -> list[float]:
+        return session.timeouts_s()
+
+
+class _SetupFiles(Files):
+    """Rewinds the logs and undoes a restart's setup. An undo log of training would lack what newcomers have done."""
+
+    def capture(self) -> Saved:
+        saved = super().capture()
+        self._recorder.begin_interval(None)
+        return saved
+
+    def roll_back(self, saved: Saved, step: int, *, is_from_store: bool = False) -> None:
+        super().roll_back(saved, step, is_from_store=True)
+
+
+class Beside(Training):
+    """The snapshots that the ranks of ``group`` take for a state directory.
+
+    After a recovery, they all make a new one, and call ``take_over`` in place of ``recover``.
+    """
+
+    def __init__(
+        self, group: RankGroup, reports: Reports, directory: Path, seat: Seat, every: int | None
+    ) -> None:
+        super().__init__(directory, seat, every, _Generation(group))
+        self._reports = reports
+        if recorder := log.undo_log(seat.generation):
+            self._files = _SetupFiles(recorder, self.agree)
+
+    @property
+    def is_on_request(self) -> bool:
+        """Whether no snapshot is taken unless the writer asks for one."""
+        return self._keeping is None or self._keeping.terms.only_on_request
+
+    def hold(self, state: State) -> None:
+        """Do what ``protect`` does, with a ``State`` that is as old as the script's loop."""
+        self._state = state
+
+    def take_over(self) -> None:
+        """Find the last generation's snapshot, which stays until this one has a newer."""
+        self._snapshots.recover()
+        self.verifier.watch_loaders()
+        self.verifier.recover(None)
+        self.write_notes()
+
+    def resume(self, step: int, position: object = None) -> int:
+        step = super().resume(step, position)
+        if self.is_on_request and self.is_from_store:
+            self._snapshots.clear()
+        return step
+
+    def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
+        if self.is_on_request:
+            self._pace.due_step, is_due = log.LAST_STEP, False
+        super().after(completed, position, is_due=is_due)
+
+    def abort(self, reason: str) -> None:
+        """Make all ranks take no more snapshots. The last one stays. Any thread may call this."""
+        self._snapshots.network.links.abort(reason)
+
+    @contextmanager
+    def unless_late(self) -> Iterator[None]:
+        """Skip the rest of the block, and all later snapshots, if a rank is late or lost."""
+        try:
+            yield
+        except CollectiveBroken as error:
+            self._has_given_up = True
+            self.verifier.end()
+            self.abort(str(error))
+            if timeouts.is_timeout(str(error)):
+                self._reports.obstacle("a rank has not come within the script's timeout")

@@ -1,0 +1,137 @@
+"""A framework's script under ``--in-place`` and ``--state-dir`` keeps its survivors, and its state beyond the run."""
+
+import functools
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.launcher.launches import TIMEOUT_S, TORCHRUN
+from tests.launcher.state.conftest import results_in, updates_in
+from tests.launcher.state.test_endings import signal_all
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.slow]
+ONCE_EACH = list(range(1, 25))
+
+
+def program_of(framework):
+    return Path(__file__).with_name(f"with_{framework}.py")
+
+
+@pytest.fixture(scope="session")
+def under_torchrun(tmp_path_factory):
+    """Return the results of an undisturbed run."""
+
+    @functools.cache
+    def run(framework, ranks, **variables):
+        words = ["--standalone", f"--nproc-per-node={ranks}", program_of(framework)]
+        output = subprocess.check_output(
+            [sys.executable, "-m", TORCHRUN, *words],
+            cwd=tmp_path_factory.mktemp("torchrun"),
+            env=os.environ | {"OMP_NUM_THREADS": "1"} | variables,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+        assert len(results_in(output)) == ranks
+        return results_in(output)
+
+    return run
+
+
+class Runs:
+    """Runs of one framework's program that share a state directory and a working directory."""
+
+    def __init__(self, launch, under_torchrun, folder, framework, ranks=2, **variables):
+        self._launch, self._variables, self.work = launch, variables, folder / "work"
+        self._expected = functools.partial(under_torchrun, framework, ranks, **variables)
+        self._line = f"--no-standby --in-place --state-dir {folder / 'state'} --nproc-per-node {ranks} {program_of(framework)}"
+        self.work.mkdir()
+
+    def start(self, options="", **settings):
+        # Without a request, there is a snapshot only after the first step and then rarely.
+        variables = {
+            "DISTROML_SNAPSHOT_EVERY": 7,
+            "OMP_NUM_THREADS": 1,
+            **self._variables,
+            **settings,
+        }
+        environment = {name: str(value) for name, value in variables.items()}
+        return self._launch(f"{options} {self._line}", "", env=environment, cwd=self.work)
+
+    def finish(self, **settings):
+        """Run the command once more, and check that it ends like an undisturbed run."""
+        run = self.start(**settings)
+        run.exits(0)
+        assert results_in(run.out) == self._expected(), run.err
+        assert [*map(int, (self.work / "log.txt").read_text().split())] == ONCE_EACH
+        return run
+
+
+@pytest.fixture
+def runs_of(launch, under_torchrun, tmp_path):
+    return functools.partial(Runs, launch, under_torchrun, tmp_path)
+
+
+def first_update_of(run):
+    return updates_in(run.out)[0]
+
+
+def signalled(run, after, send):
+    """Signal a run after an update, and return the step that it has kept."""
+    run.prints(f"update {after}.")
+    send(run)
+    run.exits(1)
+    kept = int(re.search(r"continues from step (\d+)", run.err)[1])
+    assert kept >= after, run.err
+    return kept
+
+
+@pytest.mark.integration
+def test_survivors_outlast_a_kill_before_and_after_a_signal(runs_of):
+    runs = runs_of("trainer", WIDTH="640")  # large enough for live snapshots
+    first = runs.start(KILL="1:4", PAUSE=0.2)
+    kept = signalled(first, 10, lambda run: signal_all(run, signal.SIGTERM))
+    assert updates_in(first.out) == ONCE_EACH[:kept]
+    last = runs.finish(KILL="1:20")
+    assert updates_in(last.out) == ONCE_EACH[kept:]
+    for run in (first, last):
+        assert "rank 1 recovers in place" in run.err
+        assert "copies all weights" not in run.err
+        assert "would lose steps" not in run.err
+
+
+@pytest.mark.parametrize(
+    ("ranks", "variables", "number", "exception"),
+    [
+        (2, {}, signal.SIGTERM, "SIGTERMException"),
+        (1, {}, signal.SIGINT, "KeyboardInterrupt"),
+        (2, {"FSDP": "1"}, signal.SIGTERM, "SIGTERMException"),
+    ],
+    ids=["ddp", "alone", "fsdp2"],
+)
+def test_lightning_handles_the_signal_and_goes_on_in_the_same_folder(
+    runs_of, ranks, variables, number, exception
+):
+    runs = runs_of("lightning", ranks, **variables)
+    first = runs.start(PAUSE=0.2)
+    kept = signalled(first, 10, lambda run: run.process.send_signal(number))
+    assert f"Lightning handles {exception}" in first.out, first.err
+    assert first_update_of(runs.finish()) == kept + 1
+    assert [folder.name for folder in runs.work.glob("logs/*/*")] == ["version_0"]
+    assert [path.name for path in runs.work.rglob("*.ckpt")] == ["epoch=2-step=24.ckpt"]
+
+
+def test_an_error_in_a_step_keeps_the_last_snapshot(runs_of):
+    runs = runs_of("accelerate")
+    runs.start(FAIL=12).exits(1)
+    assert first_update_of(runs.finish()) == 9
+
+
+def test_an_error_after_the_training_of_one_rank_repeats_one_step(runs_of):
+    runs = runs_of("trainer", 1)
+    runs.start(FAIL="end").exits(1)
+    assert updates_in(runs.finish().out) == [24]

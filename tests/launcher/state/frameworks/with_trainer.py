@@ -1,0 +1,34 @@
+"""A Trainer script with dropout, accumulation and three epochs. It saves only if ``SAVE`` gives an interval."""
+
+import os
+
+import torch
+from habits import finished, updated
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+
+
+class Habits(TrainerCallback):
+    def on_step_end(self, args, state, control, **more):
+        updated(state.global_step)
+
+
+ranks, width = int(os.environ["WORLD_SIZE"]), int(os.environ.get("WIDTH", "8"))
+torch.manual_seed(0)
+data = [{"input_ids": row, "labels": row} for row in torch.randint(32, (32 * ranks, 8))]
+model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=8, n_embd=width, n_layer=1, n_head=2))
+arguments = TrainingArguments(
+    "out",
+    num_train_epochs=3,
+    per_device_train_batch_size=2,
+    gradient_accumulation_steps=2,
+    learning_rate=0.01,
+    logging_steps=5,
+    save_strategy="steps" if "SAVE" in os.environ else "no",
+    save_steps=int(os.environ.get("SAVE", "1")),
+    use_cpu=True,
+    disable_tqdm=True,
+    report_to=[],
+)
+trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Habits()])
+trainer.train(resume_from_checkpoint=os.environ.get("RESUME"))
+finished(model)
