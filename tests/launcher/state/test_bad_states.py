@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from tests.launcher.launches import until
 from tests.launcher.state.conftest import updates_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -13,7 +12,8 @@ ONE = "--nproc-per-node 1"
 
 
 def steps_in(chain):
-    return sorted(int(path.name.rpartition("-")[2]) for path in chain.state.glob("states/*"))
+    files = chain.state.glob("states/*/rank-00000-*")
+    return sorted(int(file.parent.name.rpartition("-")[2]) for file in files)
 
 
 def keep_two(chain, **settings):
@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_the_earlier_state_whole_and_says_so(chain):
         run.exits(1)
         assert "No space left on device" in run.err
         assert "still has the whole state of step 8" in run.err
-        assert len(list(chain.state.glob("packs/*"))) == 1
+        assert not list(chain.state.glob("packs/*-step-16/*"))
         last = chain.start(options=ONE, WIDTH=512)
         last.exits(0)
         assert updates_in(last.out)[0] == 9
@@ -81,14 +81,13 @@ def test_a_full_disk_leaves_the_earlier_state_whole_and_says_so(chain):
 
 
 def test_two_runs_cannot_share_a_directory_and_changes_need_a_confirmation(chain):
-    first = chain.start(options=ONE, HANG=11)
+    first = chain.start(options=f"{ONE} --shutdown-timeout 2", HANG=11)
     first.prints("update 10.")
     second = chain.start(options=ONE)
     second.exits(1)
     assert f"another run uses it, with pid {first.process.pid}" in second.err
     first.process.send_signal(signal.SIGINT)
-    until(lambda: steps_in(chain))
-    first.process.kill()
+    first.exits(1)
 
     for loop, options, named in (
         ("marked --lr 3", ONE, "'--lr 3' is new"),
