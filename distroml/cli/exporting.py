@@ -1,4 +1,4 @@
-"""Helpers for ``checkpoint export`` in a framework's own format.
+"""Helpers for ``checkpoint export`` in a framework's own format, or from a state directory.
 
 They select the exporter and stage its output, so that an incomplete export never appears at the destination.
 """
@@ -6,16 +6,22 @@ They select the exporter and stage its output, so that an incomplete export neve
 from __future__ import annotations
 
 import importlib
+import re
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from distroml.common.files import sync_directory, sync_file
 from distroml.errors import InvalidRequest
 from distroml.spec.frameworks.exports import EXPORTERS, FOLDER, Export
 
+if TYPE_CHECKING:
+    from distroml.runtime.checkpoint.kept.export import Exported
+
+KEPT_EXPORTER: Final = "distroml.runtime.checkpoint.kept.export"
+"""The module that reads a state directory. Like a framework's exporter, it runs here, since no node has that state."""
 MARK: Final = ".distroml-export"
 """The marker file in every exported folder. ``--force`` replaces a non-empty folder only if it has one."""
 
@@ -47,6 +53,35 @@ def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[
             field="--output",
         ) from None
     return export
+
+
+def export_kept(
+    place: str, step: int | None, into: Path, tell: Callable[[str], None]
+) -> list[Exported]:
+    """Call ``export`` of ``KEPT_EXPORTER``."""
+    exported: list[Exported] = importlib.import_module(KEPT_EXPORTER).export(
+        place, step, into, tell
+    )
+    return exported
+
+
+def paths_for(models: Sequence[str], output: Path) -> list[Path]:
+    """Return a file for each model: ``output`` for the first, and one with its name beside it for each other one."""
+    paths = [output]
+    for name in models[1:]:
+        word = "-".join(re.findall(r"\w+", name))
+        while (path := output.with_suffix(f".{word}{output.suffix}")) in paths:
+            word += "_"
+        paths.append(path)
+    return paths
+
+
+def check_files(paths: Sequence[Path], *, force: bool) -> None:
+    """Raise ``InvalidRequest`` if one of the paths is a folder, or without ``force`` a file."""
+    for path in paths:
+        if path.is_dir():
+            raise InvalidRequest(f"{path} is a folder; name a file.", field="--output")
+        check_replaceable(path, force=force)
 
 
 def check_replaceable(output: Path, *, force: bool) -> None:

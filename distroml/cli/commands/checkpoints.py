@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
@@ -219,7 +220,13 @@ def now(
 
 @checkpoint.command(sort_key=4)
 def export(
-    job_id: JobReference,
+    job_id: Annotated[
+        str,
+        Parameter(
+            name="ID",
+            help="job id, a unique prefix of one, a name, or a --state-dir of distroml-run",
+        ),
+    ],
     /,
     step: Step = None,
     *,
@@ -249,7 +256,15 @@ def export(
         raise InvalidRequest(f"{option} is for a folder, not for plain weights.", field=option)
     if all and not is_plain:
         raise InvalidRequest(f"--all is for {SAFETENSORS} and {TORCH}.", field="--all")
+    is_kept = _is_state_directory(job_id)
+    if is_kept and (all or not is_plain):
+        raise InvalidRequest(
+            f"A state directory gives only its models' weights, as FILE{SAFETENSORS} or FILE{TORCH}.",
+            field="--all" if all else "--output",
+        )
     try:
+        if is_kept:
+            return _export_kept(ctx, job_id, step, output, force=force)
         if is_plain:
             result = _export_weights(ctx, job_id, step, output, everything=all, force=force)
         else:
@@ -260,6 +275,38 @@ def export(
         result,
         f"Wrote {output}: step {result['step']} of job {result['job_id']}, {size(result['size_bytes'])}.",
     )
+    return 0
+
+
+def _is_state_directory(reference: str) -> bool:
+    """Return whether the user has named a folder or a bucket, and not a job, whose name has no slash."""
+    return "/" in reference or any(Path(reference).glob("states/*-step-*/rank-*"))
+
+
+def _export_kept(ctx: Ctx, place: str, step: int | None, output: Path, *, force: bool) -> int:
+    """Export each model of a kept state as one file, and print a summary."""
+    from distroml.cli import exporting
+
+    exporting.check_files([output], force=force)
+    rows: list[Json] = []
+    with exporting.drafting(output) as (weights, first), ExitStack() as others:
+        models = exporting.export_kept(place, step, weights.parent, note)
+        paths = exporting.paths_for([model.name for model in models], output)
+        exporting.check_files(paths, force=force)
+        for model, path in zip(models, paths, strict=True):
+            draft = first if path == output else others.enter_context(exporting.drafting(path))[1]
+            if output.suffix == TORCH:
+                _convert(model.path, draft)
+                model.path.unlink()
+            else:
+                model.path.rename(draft)
+            count = draft.stat().st_size
+            rows.append({"model": model.name, "file": str(path), "size_bytes": count, "left_out": model.left_out})  # fmt: skip
+    at = models[0].step
+    ctx.show(
+        {"state_dir": place, "step": at, "models": rows},
+        *(f"Wrote {row['file']}: '{row['model']}' at step {at}, {size(row['size_bytes'])}." for row in rows),
+    )  # fmt: skip
     return 0
 
 
@@ -320,7 +367,8 @@ def _convert(source: Path, target: Path) -> None:
     """Convert a safetensors file to ``torch.save``'s format."""
     try:
         tensors = importlib.import_module("safetensors.torch").load_file(source)
-        importlib.import_module("torch").save(tensors, target)
+        with target.open("wb") as file:  # with a path, torch hides the reason for a failure
+            importlib.import_module("torch").save(tensors, file)
     except ImportError as error:
         raise InvalidRequest(
             f"Writing {TORCH} needs torch and safetensors on this machine ({error}); write {SAFETENSORS} instead.",

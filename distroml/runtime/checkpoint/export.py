@@ -8,7 +8,7 @@ tensors.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -22,6 +22,7 @@ from distroml.runtime.checkpoint.format.manifest import (
     VALUES_PREFIX,
     Manifest,
 )
+from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.format.shard_file import (
     ALIGNMENT,
     ITEM_BYTES,
@@ -29,7 +30,6 @@ from distroml.runtime.checkpoint.format.shard_file import (
     SHARDED_FORMAT,
     size_of,
 )
-from distroml.runtime.checkpoint.format.whole_tensors import WholeTensor
 from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
 from distroml.runtime.storage.stores.interface import CheckpointStore
 
@@ -58,11 +58,17 @@ def write_plain(
     """
     manifest = read_manifest(store, checkpoint)
     chosen = plain_names(manifest, everything=everything, values=values)
-    header, offsets = layout(manifest, chosen, values=values)
+    wholes = {
+        chosen[whole.name]: whole for whole in manifest.whole_tensors() if whole.name in chosen
+    }
+    metadata = {"job": manifest.job_id, "step": str(manifest.step), "epoch": str(manifest.epoch)}
+    if values:
+        metadata["values"] = msgspec.json.encode(manifest.values).decode()
+    forms = {name: (whole.dtype, whole.shape) for name, whole in wholes.items()}
+    header, offsets = header_of(forms, metadata)
     wanted = {
-        record.name: (len(header) + offsets[whole.name], region)
-        for whole in manifest.whole_tensors()
-        if whole.name in offsets
+        record.name: (len(header) + offsets[name], region)
+        for name, whole in wholes.items()
         for record, region in whole.parts
     }
     with target.open("xb") as file:
@@ -73,11 +79,8 @@ def write_plain(
             if tensor.name not in wanted:
                 continue
             offset, region = wanted[tensor.name]
-            data, item_bytes = tensor.data, ITEM_BYTES[tensor.dtype]
-            for begin, length in region.runs():
-                checkpoint_time()
-                _write_at(file.fileno(), data[: length * item_bytes], offset + begin * item_bytes)
-                data = data[length * item_bytes :]
+            item_bytes = ITEM_BYTES[tensor.dtype]
+            write_region(file.fileno(), tensor.data, offset, region, item_bytes, checkpoint_time)
         return file.seek(0, os.SEEK_END)
 
 
@@ -106,39 +109,39 @@ def plain_names(manifest: Manifest, *, everything: bool, values: bool = False) -
     return names
 
 
-def layout(
-    manifest: Manifest, names: dict[str, str], *, values: bool = False
+def header_of(
+    forms: Mapping[str, tuple[str, tuple[int, ...]]], metadata: Mapping[str, str]
 ) -> tuple[bytes, dict[str, int]]:
-    """Return the file's header and each exported tensor's offset from the end of the header.
+    """Return the header of a file with tensors of these dtypes and shapes, and each one's offset from its end.
 
     Larger element types come first, so that each tensor lies at a multiple of its element size.
     """
-
-    def order(tensor: WholeTensor) -> tuple[int, str]:
-        return -ITEM_BYTES[tensor.dtype], names[tensor.name]
-
     offsets: dict[str, int] = {}
-    entries: dict[str, object] = {
-        "__metadata__": {
-            "format": "pt",
-            "job": manifest.job_id,
-            "step": str(manifest.step),
-            "epoch": str(manifest.epoch),
-            **({"values": msgspec.json.encode(manifest.values).decode()} if values else {}),
-        }
-    }
+    entries: dict[str, object] = {"__metadata__": {"format": "pt", **metadata}}
     at = 0
-    for tensor in sorted((t for t in manifest.whole_tensors() if t.name in names), key=order):
-        end = at + size_of(tensor.dtype, tensor.shape)
-        entries[names[tensor.name]] = {
-            "dtype": tensor.dtype,
-            "shape": tensor.shape,
-            "data_offsets": (at, end),
-        }
-        offsets[tensor.name], at = at, end
+    for name in sorted(forms, key=lambda name: (-ITEM_BYTES[forms[name][0]], name)):
+        dtype, shape = forms[name]
+        end = at + size_of(dtype, shape)
+        entries[name] = {"dtype": dtype, "shape": shape, "data_offsets": (at, end)}
+        offsets[name], at = at, end
     body = msgspec.json.encode(entries)
     body += b" " * (-len(body) % ALIGNMENT)
     return LENGTH.pack(len(body)) + body, offsets
+
+
+def write_region(
+    descriptor: int,
+    data: memoryview,
+    offset: int,
+    region: Region,
+    item_bytes: int,
+    checkpoint_time: Callable[[], None] = lambda: None,
+) -> None:
+    """Write the bytes of a region to their places in the tensor that begins at ``offset`` of a file."""
+    for begin, length in region.runs():
+        checkpoint_time()
+        _write_at(descriptor, data[: length * item_bytes], offset + begin * item_bytes)
+        data = data[length * item_bytes :]
 
 
 def _write_at(descriptor: int, data: memoryview, offset: int) -> None:

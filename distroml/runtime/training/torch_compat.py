@@ -54,6 +54,7 @@ class Part(Enum):
     CALLBACKS = "distroml.elastic and fsdp"
     GPUS = "exchanges between GPUs"
     FSDP1 = "snapshots of scripts with FSDP1"
+    FSDP1_EXPORT = "the export of FSDP1's weights from a state directory"
     IN_PLACE = "recovery in place"
     """In-place recovery. If its APIs are missing, scripts restart instead."""
     SCRIPTS = "some hooks of standby processes"
@@ -260,6 +261,10 @@ MODULE_VERSIONS: Final = _attribute(
     Part.TRAINING, "state_dict._metadata", lambda: nn.Module().state_dict()
 )
 """The attribute of a ``state_dict`` by which modules recognize their older formats."""
+EXTRA_STATE: Final[str] = (
+    _optional("torch.nn.modules.module:_EXTRA_STATE_KEY_SUFFIX") or "extra state"
+)
+"""The key of a module's ``get_extra_state`` in a ``state_dict``, for messages."""
 BatchNorm: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_BatchNorm")
 NormBase: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_NormBase")
 """The base class of all layers that can have running statistics."""
@@ -667,11 +672,30 @@ rebuild_buckets = _method(Part.IN_PLACE, "torch.distributed:Reducer._rebuild_buc
 # --- FSDP1 ---------------------------------------------------------------------------------------------------------
 
 _FSDP1 = "torch.distributed.fsdp"
-_LOCAL_SHARD = _attribute(
-    Part.FSDP1,
-    "FlatParameter._local_shard",
-    lambda: SimpleNamespace(**resolve_name(f"{_FSDP1}:FlatParameter").__annotations__),
+
+
+def _flat_parameter() -> object:
+    return SimpleNamespace(**resolve_name(f"{_FSDP1}:FlatParameter").__annotations__)
+
+
+_LOCAL_SHARD = _attribute(Part.FSDP1, "FlatParameter._local_shard", _flat_parameter)
+_flat_members = attrgetter(
+    _attribute(Part.FSDP1_EXPORT, "FlatParameter._param_infos", _flat_parameter),
+    _attribute(Part.FSDP1_EXPORT, "FlatParameter._shapes", _flat_parameter),
+    _attribute(Part.FSDP1_EXPORT, "FlatParameter._strides", _flat_parameter),
+    _attribute(Part.FSDP1_EXPORT, "FlatParameter._param_extensions", _flat_parameter),
+    _attribute(Part.FSDP1_EXPORT, "FlatParameter._shard_param_infos", _flat_parameter),
 )
+_TIED = _attribute(Part.FSDP1_EXPORT, "FlatParameter._shared_param_infos", _flat_parameter)
+FSDP1_WRAPPED: Final = (
+    _attribute(
+        Part.FSDP1_EXPORT,
+        "FullyShardedDataParallel._fsdp_wrapped_module",
+        lambda: _stub_of(resolve_name(f"{_FSDP1}:FullyShardedDataParallel")),
+    )
+    + "."
+)
+"""The name component that a wrapper of FSDP1 adds, except in a ``state_dict``."""
 _flattened_flag = _late(Part.FSDP1, f"{_FSDP1}._common_utils:FSDP_FLATTENED")
 
 
@@ -682,6 +706,16 @@ def flat_shard(module: Any) -> Tensor | None:
     require(Part.FSDP1)
     (flat,) = module.params
     return getattr(flat, _LOCAL_SHARD, flat.data)  # it has none before its first forward pass
+
+
+def flattened_by(wrapper: Any) -> tuple[Iterable[tuple[Any, ...]], Iterable[Any]]:
+    """Return torch's records of the parameters in a wrapper's ``flat_shard``, and of their further names if they are tied.
+
+    A parameter has its name and module, its shape, its strides, its extension, and its place in the shard.
+    """
+    require(Part.FSDP1_EXPORT)
+    (flat,) = wrapper.params
+    return zip(*_flat_members(flat), strict=True), getattr(flat, _TIED)
 
 
 def is_of_fsdp(owner: Any, name: str) -> bool:

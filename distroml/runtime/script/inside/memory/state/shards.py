@@ -3,24 +3,85 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, Final
+from math import prod
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.script.inside.shared.snapshots.models import ModelState
 from distroml.runtime.training import torch_compat
 
 _COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 
 
+class FlatShard(NamedTuple):
+    """This rank's run of elements of a flattened parameter."""
+
+    shape: tuple[int, ...]
+    begin: int
+    numel: int
+    local: Tensor
+    """The flat tensor that has the run."""
+    offset: int
+    """Where the run begins in ``local``."""
+    problem: str = ""
+    """Why the elements cannot be put together again."""
+
+    def places(self) -> list[tuple[Region, Region]]:
+        """Return the run's place in the flattened parameter and in ``local``, or raise ``DistroMLError``."""
+        if self.problem:
+            raise DistroMLError(self.problem)
+        within = Region((self.local.numel(),), (self.offset,), (self.numel,))
+        return [(Region((prod(self.shape),), (self.begin,), (self.numel,)), within)]
+
+
 def state_dict_of(model: nn.Module) -> dict[str, Any]:
     """Return a model's ``state_dict``, or nothing if that would gather the shards of all ranks."""
-    is_hidden = any(hasattr(parameter, "ds_tensor") for parameter in model.parameters()) or any(
+    return {} if is_hidden(model) else dict(model.state_dict())
+
+
+def is_hidden(model: nn.Module) -> bool:
+    """Return whether FSDP1 or ZeRO-3 shards a model."""
+    return any(hasattr(parameter, "ds_tensor") for parameter in model.parameters()) or any(
         torch_compat.flat_shard(module) is not None for module in model.modules()
     )
-    return {} if is_hidden else dict(model.state_dict())
+
+
+def flattened_in(model: nn.Module) -> dict[nn.Module, dict[str, FlatShard]]:
+    """Return the parameters that FSDP1 has flattened, by their module and their name in it."""
+    found: dict[nn.Module, dict[str, FlatShard]] = {}
+    for wrapper in model.modules():
+        if (local := torch_compat.flat_shard(wrapper)) is None:
+            continue
+        members, tied = torch_compat.flattened_by(wrapper)
+        for (name, module, _), shape, strides, extension, place in members:
+            is_row_major = torch.empty_strided(shape, strides, device="meta").is_contiguous()
+            problem = "" if is_row_major else "was not contiguous when FSDP1 flattened it"
+            found.setdefault(module, {})[name] = FlatShard(
+                tuple(shape),
+                place.intra_param_start_idx or 0,
+                place.numel_in_shard or 0,
+                local,
+                place.offset_in_shard or 0,
+                problem if extension is None else "is a DTensor that FSDP1 has flattened",
+            )
+        for name, module, _, first_name, first_module, _ in tied:
+            found.setdefault(module, {})[name] = found[first_module][first_name]
+    return found
+
+
+def partition_of(parameter: Any) -> FlatShard | None:
+    """Return this rank's partition of a parameter of ZeRO-3, or None for any other parameter."""
+    if (local := getattr(parameter, "ds_tensor", None)) is None:
+        return None
+    begin = torch.distributed.get_rank(parameter.ds_process_group) * local.numel()
+    numel = max(0, min(local.numel(), parameter.ds_numel - begin))
+    problem = "is quantized by ZeRO++" if hasattr(local, "ds_quant_scale") else ""
+    return FlatShard(tuple(parameter.ds_shape), begin, numel, local, 0, problem)
 
 
 def own_parameters(state: ModelState) -> dict[str, Tensor]:

@@ -13,11 +13,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.kept import weights
 from distroml.runtime.script.inside.memory.plans import Digest
 from distroml.runtime.script.inside.memory.staging.digests import digests_now
 from distroml.runtime.script.inside.memory.state import shards
 from distroml.runtime.script.inside.memory.state.buckets import Buckets
 from distroml.runtime.script.inside.memory.state.device import OwnDevice
+from distroml.runtime.script.inside.memory.state.weights import Table, Weights
 from distroml.runtime.script.inside.shared.snapshots import addresses, pickling
 from distroml.runtime.script.inside.shared.snapshots.models import ModelState, check_same_names
 from distroml.runtime.script.inside.shared.snapshots.optimizers import (
@@ -112,6 +114,7 @@ class State:
         self._randomness = Randomness(self.device.other_generators)
         self._originals = addresses.Originals(self._roots() | self._buffers())
         self._layout: list[tuple[str, bool]] = []
+        self._table = Table(self._modules, self._optimizers)
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -137,9 +140,10 @@ class State:
 
         If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
         """
-        state, dicts = self._read()
+        now = self._read()
+        state = now.state
         self._layout = _layout_of(state.parameters)
-        apart, models, gradients, optimizers = self._take_apart(state, dicts)
+        apart, models, gradients, optimizers = self._take_apart(now)
         trained_count = len(apart.tensors)
         others = apart.dumps(self._other_parts(state))
         for tensor in apart.tensors:
@@ -165,7 +169,11 @@ class State:
             if not parameter.requires_grad
         }
         frozen = {at for at, tensor in enumerate(apart.tensors) if tensor.data_ptr() in constant}
-        return Captured(apart.tensors, len(state.parameters), frozen, partial(_pickled, outline))
+        sources = [*range(len(state.parameters)), *map(apart.number_of, now.other_sources())]
+        forms = self._layout, [outline.tensors[at] for at in sources]
+        table = self._table.of(now, [apart.tensors[at] for at in sources], forms)
+        encode = partial(_encoded, outline, table, sources)
+        return Captured(apart.tensors, len(state.parameters), frozen, encode)
 
     @_on_own_device
     def restore(self, digest: Digest, find: _Find) -> None:
@@ -180,7 +188,7 @@ class State:
             else find(blob).view(dtype).view(shape)
             for blob, dtype, shape in outline.tensors
         ]
-        state, _ = self._read()
+        state = self._read().state
         apart = pickling.Apart(stored, _meshes_of(state))
         with self._originals.kept(self._roots, outline.replaced) as targets:
             # First, since it has collectives, and what follows may fail on one rank alone.
@@ -218,33 +226,20 @@ class State:
     def _buffers(self) -> dict[str, Any]:
         return {addresses.BUFFERS: ModelState(self._modules, ()).buffers}
 
-    def _read(self) -> tuple[ModelState, dict[str, dict[str, Any]]]:
+    def _read(self) -> Weights:
         """Return this rank's part of the models, and the ``state_dict`` of each."""
         # First, since it makes FSDP2 put its shards back where a forward pass has left whole weights.
         dicts = {name: shards.state_dict_of(module) for name, module in self._modules.items()}
         state = ModelState(self._modules, self._optimizers)
         state.parameters = shards.own_parameters(state)
-        return state, dicts
+        return Weights(state, dicts)
 
-    def _take_apart(
-        self, state: ModelState, dicts: dict[str, dict[str, Any]]
-    ) -> tuple[pickling.Apart, bytes, bytes, bytes]:
+    def _take_apart(self, now: Weights) -> tuple[pickling.Apart, bytes, bytes, bytes]:
         """Return the tensors of the models, gradients and optimizers, and one pickle each for their remaining state."""
-        apart = pickling.Apart([*map(local_of, state.parameters.values())], _meshes_of(state))
-        listed = {
-            tensor.data_ptr() for tensor in (*apart.tensors, *map(local_of, state.buffers.values()))
-        }
-        extras = {
-            name: {
-                key: value
-                for key, value in values.items()
-                if not (isinstance(value, Tensor) and local_of(value).data_ptr() in listed)
-            }
-            for name, values in dicts.items()
-        }
+        apart = pickling.Apart([*now.parameters], _meshes_of(now.state))
         return (
             apart,
-            apart.dumps((extras, self._groups(state))),
+            apart.dumps((now.extras, self._groups(now.state))),
             apart.dumps([parameter.grad for parameter in self._with_gradients()]),
             apart.dumps(states_of(self._optimizers)),
         )
@@ -278,7 +273,7 @@ class State:
 
         This catches a ``load_state_dict`` that ignores or changes its input.
         """
-        apart, *_ = self._take_apart(*self._read())
+        apart, *_ = self._take_apart(self._read())
         if set(digests_now(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
@@ -309,9 +304,14 @@ class State:
         self._randomness.load_state_dict(saved["generators"])  # last, since loading draws numbers
 
 
-def _pickled(outline: _Outline, digests: Sequence[Digest]) -> bytearray:
+def _encoded(
+    outline: _Outline, table: bytes, sources: Sequence[int], digests: Sequence[Digest]
+) -> bytearray:
+    """Return the outline's blob: its pickle, and behind it the table for an export, which unpickling ignores."""
     tensors = [(digest, *form[1:]) for digest, form in zip(digests, outline.tensors, strict=True)]
-    return bytearray(pickle.dumps((*outline._replace(tensors=tensors),)))
+    blob = bytearray(pickle.dumps((*outline._replace(tensors=tensors),)))
+    weights.append(blob, table, [digests[at] for at in sources])
+    return blob
 
 
 def _outline(digest: Digest, find: _Find) -> _Outline:

@@ -96,6 +96,11 @@ class Apart:
         """Pickle a value, and append its tensors to the list without copying them."""
         return dumps(value, self._refer)
 
+    def number_of(self, tensor: Tensor) -> int:
+        """Return the index in the list of a tensor that was pickled."""
+        key: Any = self._keys[id(tensor)][1]
+        return int(key[0])
+
     def loads(self, data: bytes) -> Any:
         """Return the value with new tensors, on the devices and with the strides that they had."""
         return loads(data, self._find)
