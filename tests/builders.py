@@ -11,6 +11,8 @@ from distroml.consensus import machine
 from distroml.consensus.state import ClusterState
 from distroml.model import Cause, Checkpoint, FailureKind, Generation, Member, NodeStatus, levels
 from distroml.model import commands as c
+from distroml.model.commands.checkpoints import CommitState
+from distroml.model.jobs.saved import StatePart
 from distroml.spec import JobSpec, Resources
 
 
@@ -137,6 +139,27 @@ def imports(job_id: str, *steps: int, digest: str = "ab" * 32) -> c.ImportCheckp
     return c.ImportCheckpoints(
         job_id=job_id, run_id=f"run-{job_id}", spec=JobSpec(), checkpoints=found
     )
+
+
+def commit_state(
+    node: str,
+    rank: int,
+    *,
+    rank_count: int = 2,
+    step: int = 5,
+    job_id: str = "job-1",
+    generation: int = 1,
+) -> CommitState:
+    part = StatePart(
+        node=node,
+        tree=f"{node}-{step}",
+        generation=generation,
+        serial=step,
+        step=step,
+        rank_count=rank_count,
+        ranks=(rank,),
+    )
+    return CommitState(job_id=job_id, generation=generation, part=part)
 
 
 def running(log: Log, job_id: str = "job-1", **fields: Any) -> Log:

@@ -71,12 +71,19 @@ class CheckpointSummary(TypedDict):
 Loss = Literal["everything", "no_step", "steps_since_save"]
 
 
+class StateWrite(TypedDict):
+    fits: bool
+    is_estimate: bool
+    reason: str
+
+
 class Protection(TypedDict):
     loses: Loss
     save_step: int | None
     reason: str
     advice: str
     may_change_result: NotRequired[bool]
+    state_write: NotRequired[StateWrite | None]
 
 
 class PlatformView(TypedDict):

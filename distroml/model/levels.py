@@ -63,7 +63,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
     "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
     18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
-    "and the saves of a script without steps count as progress",
+    "the saves of a script without steps count as progress, and a script's state is stored before a planned change",
 }
 
 
@@ -173,6 +173,8 @@ class Feature:
     """At the limit of nodes, a drained node that still runs is forgotten only if no node that is gone can be."""
     SAVES_AS_PROGRESS: Final = 18
     """A script that reports no steps has made progress if it has saved."""
+    KEPT_STATES: Final = 18
+    """A script's memory snapshot is stored with its job before its ranks leave."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -240,6 +242,8 @@ COMMANDS: Final[dict[str, int]] = {
     "NotePool": 14,
     "RecordAnomaly": 15,
     "NoteUnstored": 17,
+    "CommitState": 18,
+    "DropStates": 18,
     "RecordLooseFiles": 17,
     "RecordLooseCopy": 17,
     "CopyLooseFiles": 17,
@@ -390,6 +394,8 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.dropped_leftovers": 17,
     "JobHealth.faulty_gpus": 17,
     "FailGeneration.has_saved": 18,
+    "KeptFolder.states": 18,
+    "KeptFolder.states_since": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

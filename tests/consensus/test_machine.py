@@ -27,7 +27,7 @@ from distroml.model import (
 )
 from distroml.model import commands as c
 from distroml.model.commands import loose_files
-from distroml.model.commands.checkpoints import NoteUnstored
+from distroml.model.commands.checkpoints import DropStates, NoteUnstored
 from distroml.model.commands.cluster import LocateNode, RemoveNode
 from distroml.model.commands.images import PinImage
 from distroml.model.commands.voters import AddVoter, RemoveVoter
@@ -38,6 +38,7 @@ from tests.builders import (
     Log,
     checkpoint,
     commit,
+    commit_state,
     drain,
     fail,
     form,
@@ -982,6 +983,10 @@ COMMANDS = st.one_of(
         since=_GENERATION,
         problem=st.just("away"),
     ),
+    st.builds(
+        commit_state, st.sampled_from("ab"), st.integers(0, 1), job_id=_JOB, generation=_GENERATION
+    ),
+    st.builds(DropStates, job_id=_JOB, generation=_GENERATION),
     st.builds(commit_folder, _JOB, _GENERATION, _GENERATION, st.sampled_from("ab")),
     st.builds(lambda j: c.RemoveJob(job_id=j), _JOB),
     st.builds(c.ExecInJob, job_id=_JOB, rank=st.integers(0, 2), by=st.none()),

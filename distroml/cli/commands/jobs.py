@@ -141,6 +141,8 @@ def _protection(job: types.JobView) -> Iterator[tuple[str, object]]:
         yield "  because", protection["reason"]
         if protection["advice"]:
             yield "  advice", protection["advice"]
+        if write := protection.get("state_write"):
+            yield "  state", write["reason"]
 
 
 def _health(job: types.JobView) -> Iterator[tuple[str, object]]:

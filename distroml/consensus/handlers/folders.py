@@ -1,4 +1,4 @@
-"""Handlers for nodes' commits of a run's working directory, and for reports of failed commits."""
+"""Handlers for nodes' commits of a run's working directory and kept state, and for reports of failed commits."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ from distroml.consensus.handlers.change import (
     with_reason,
 )
 from distroml.consensus.state import ClusterState
-from distroml.model import Job, JobStatus, KeptFolder
+from distroml.model import ASSIGNED, Job, JobStatus, KeptFolder
 from distroml.model import commands as c
-from distroml.model.commands.checkpoints import NoteUnstored
+from distroml.model.commands.checkpoints import CommitState, DropStates, NoteUnstored
 from distroml.model.jobs.job import Ending
-from distroml.model.jobs.saved import Unstored, UnstoredKind
+from distroml.model.jobs.saved import Unstored, UnstoredKind, whole_state
 from distroml.model.levels import Feature
 
 MAX_SET_ASIDE: Final = 256
 """The maximum number of trees of displaced files per job. Any more stay on their node."""
+MAX_PARTIAL_STATES: Final = 2
+"""How many states that lack ranks a job keeps. Nodes that were stopped within a snapshot store two."""
 
 
 def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolder) -> Change:
@@ -51,6 +53,8 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
             base=command.base,
             node_count=command.node_count,
             set_aside=folder.set_aside,
+            states=folder.states,
+            states_since=folder.states_since,
         )
     if folder.has_commit(part.node, command.since, part.sequence):
         return Change(state, job_id=job.job_id)
@@ -67,6 +71,40 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
     job = replace(job, folder=folder, unstored=unstored)
     state = with_job(state, job)
     return Change(with_dependents_updated(state, job) if settled else state, job_id=job.job_id)
+
+
+def _commit_state(state: ClusterState, context: Context, command: CommitState) -> Change:
+    job = current_job(state, command.job_id, command.generation, *ASSIGNED, JobStatus.RECOVERING)
+    folder, new = job.folder or KeptFolder(), command.part
+    if job.spec.script is None:
+        raise Refused("wrong-status", f"job '{job.job_id}' has no script")
+    if not folder.states_since <= new.generation <= command.generation:
+        raise Refused(
+            "stale-generation",
+            f"job '{job.job_id}' has no use for a state of generation {new.generation}",
+        )
+    parts = [old for old in folder.states if (old.node, old.snapshot) != (new.node, new.snapshot)]
+    parts.append(new)
+    whole = [part.snapshot for part in whole_state(parts)[:1]]
+    newer = sorted({part.snapshot for part in parts if [part.snapshot] > whole})
+    staying = (*whole, *newer[-MAX_PARTIAL_STATES:])
+    states = tuple(part for part in parts if part.snapshot in staying)
+    job = replace(job, folder=replace(folder, states=states, index=context.index))
+    return Change(with_job(state, job), job_id=job.job_id)
+
+
+def _drop_states(state: ClusterState, context: Context, command: DropStates) -> Change:
+    job = current_job(state, command.job_id, command.generation, *ASSIGNED)
+    folder, since = job.folder or KeptFolder(), command.generation
+    states = tuple(part for part in folder.states if part.generation >= since)
+    folder = replace(folder, states=states, states_since=since, index=context.index)
+    return Change(with_job(state, replace(job, folder=folder)), job_id=job.job_id)
+
+
+def folder_at_the_end(job: Job, status: JobStatus) -> KeptFolder | None:
+    """Return a finishing job's folder, which keeps its state unless the script has done all its work."""
+    is_done = status is JobStatus.COMPLETED and not job.limited
+    return replace(job.folder, states=()) if job.folder and is_done else job.folder
 
 
 def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored) -> Change:
@@ -125,4 +163,9 @@ def postponed(
     return with_reason(state, job, context, reason, ending=ending)
 
 
-HANDLERS: Final[Handlers] = {c.CommitFolder: _commit_folder, NoteUnstored: _note_unstored}
+HANDLERS: Final[Handlers] = {
+    c.CommitFolder: _commit_folder,
+    CommitState: _commit_state,
+    DropStates: _drop_states,
+    NoteUnstored: _note_unstored,
+}

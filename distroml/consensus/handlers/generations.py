@@ -23,7 +23,7 @@ from distroml.consensus.handlers.change import (
     with_reason,
     with_status,
 )
-from distroml.consensus.handlers.folders import postponed
+from distroml.consensus.handlers.folders import folder_at_the_end, postponed
 from distroml.consensus.handlers.gpu_health import with_suspects
 from distroml.consensus.handlers.host_failures import (
     after_completion,
@@ -384,6 +384,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         outgoing=None,
         stopped=state.level >= Feature.STOPPED_JOBS and command.status is S.CANCELLED,
         result=result,
+        folder=folder_at_the_end(job, command.status),
         incidents=_with_incident(job, context, command, command.reason),
     )
     if command.status is S.COMPLETED:

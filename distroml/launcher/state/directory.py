@@ -19,9 +19,11 @@ from distroml.launcher.state import admission, failures, scheduler, timing
 from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
+from distroml.model.layout.script_facts import Writing
 from distroml.runtime.checkpoint.kept.format import Origin
 from distroml.runtime.checkpoint.kept.lease import Lease
 from distroml.runtime.script.inside.memory.kept import wire
+from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.listener import Listener
 from distroml.runtime.script.worker.memory.writing import Destination
 from distroml.spec.frameworks.torchrun import Line
@@ -56,6 +58,7 @@ class StateDirectory:
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
+        self._directory = host.directory
         self._step, self._waiting_s = 0, 0.0
         self._stepped_s = self._written_s = time.monotonic()
         self._left_s: float | None = None
@@ -135,6 +138,8 @@ class StateDirectory:
     def _written(self, written: Written) -> None:
         is_first, self._written_s = self._cost is None, time.monotonic()
         self._cost = Cost(written.size_bytes, self._waiting_s, written.writing_s)
+        cost = Writing(size_bytes=written.size_bytes, took_s=self._cost.total_s, grace_s=self._grace_s, step=written.step)  # fmt: skip
+        costs.announce(self._directory, cost)
         if self._is_closing or self._listener.is_ending:
             self._say_step(written.step)
         elif is_first:

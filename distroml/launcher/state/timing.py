@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from distroml.common.text.sizes import size
+from distroml.model.layout.state_writes import measured
 
 FIRST_S: Final = 30.0
 """The training before the first write, which shows whether the directory works and how fast it is."""
@@ -50,11 +50,11 @@ def patience_s(grace_s: float, cost: Cost | None) -> float:
 
 def outlook(cost: Cost, grace_s: float, *, has_deadline: bool) -> str:
     """Say whether a state can be written between a signal and the kill that follows it."""
-    took = f"{size(cost.size_bytes)} took {cost.total_s:.1f} s"
+    took = measured(cost.size_bytes, cost.total_s, grace_s)
     if cost.total_s <= grace_s:
-        return f"{took}, which fits into the grace period of {grace_s:g} s"
+        return took
     ahead = "; the time limit is known, so it is written ahead of that" * has_deadline
     return (
-        f"{took}, which does not fit into the grace period of {grace_s:g} s, so a signal may lose the steps since the "
+        f"{took}, so a signal may lose the steps since the "
         f"last write{ahead}. Use a faster --state-dir, or have the scheduler send SIGUSR1 earlier"
     )

@@ -8,7 +8,7 @@ from distroml.model import (
     SetAside,
 )
 from distroml.model.commands.base import Command, Write
-from distroml.model.jobs.saved import UnstoredKind
+from distroml.model.jobs.saved import StatePart, UnstoredKind
 from distroml.spec import JobSpec
 
 
@@ -94,6 +94,21 @@ class CommitFolder(Command, frozen=True, gc=False, kw_only=True):
     set_aside: tuple[SetAside, ...] = ()
 
 
+class CommitState(Command, frozen=True, gc=False, kw_only=True):
+    """Commit one node's part of a script's kept state, once it is durable. A whole state replaces the older ones."""
+
+    job_id: str
+    generation: int
+    part: StatePart
+
+
+class DropStates(Command, frozen=True, gc=False, kw_only=True):
+    """Delete the kept states from before ``generation``, in which the script has made a save of its own."""
+
+    job_id: str
+    generation: int
+
+
 class NoteUnstored(Command, frozen=True, gc=False, kw_only=True):
     """Record that some output of a generation is not stored; see ``Unstored``."""
 
@@ -120,5 +135,7 @@ CheckpointCommand = (
     | RemoveCheckpoint
     | ImportCheckpoints
     | CommitFolder
+    | CommitState
+    | DropStates
     | NoteUnstored
 )

@@ -12,6 +12,8 @@ from distroml.spec import Checkpointing
 STORE_WAIT_S = 6 * 3600.0
 """How long a run that has done its work waits for its result to be stored. Then it fails, which frees its slots."""
 MAX_PROBLEM_BYTES = 400
+KEPT_STATE = ".kept-state"
+"""The directory below which the tree of a ``StatePart`` has its files. It tells such a tree from a working directory."""
 
 
 class CheckpointStatus(StrEnum):
@@ -162,6 +164,37 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
         return tuple(dict.fromkeys(filter(None, names)))
 
 
+class StatePart(Struct, frozen=True, gc=False, kw_only=True):
+    """The files that one node has stored of a script's memory snapshot, in the format of a state directory."""
+
+    node: str
+    tree: str
+    generation: int
+    """The generation that took the snapshot."""
+    serial: int
+    step: int
+    rank_count: int
+    ranks: tuple[int, ...]
+    """The ranks whose state the tree has."""
+    size_bytes: int = 0
+
+    @property
+    def snapshot(self) -> tuple[int, int, int]:
+        """What all parts of one snapshot share. Later snapshots sort higher."""
+        return self.generation, self.serial, self.rank_count
+
+
+def whole_state(parts: Iterable[StatePart]) -> tuple[StatePart, ...]:
+    """Return the parts of the newest snapshot of which every rank is stored, or nothing."""
+    snapshots: dict[tuple[int, int, int], list[StatePart]] = {}
+    for part in parts:
+        snapshots.setdefault(part.snapshot, []).append(part)
+    for _, found in sorted(snapshots.items(), reverse=True):
+        if len({rank for part in found for rank in part.ranks}) == found[0].rank_count:
+            return tuple(found)
+    return ()
+
+
 class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
     """The stored working directory of a run: a base that all nodes started from, and each node's current part."""
 
@@ -177,14 +210,16 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
     committed_at: float | None = None
     set_aside: tuple[SetAside, ...] = ()
     """The files that restarts displaced, from all generations."""
+    states: tuple[StatePart, ...] = ()
+    """The script's kept state, and parts of newer ones that are not whole. They are not among the job's files."""
+    states_since: int = 0
+    """The generation whose own save has superseded the states of earlier generations, and an inherited one."""
 
     @property
     def size_bytes(self) -> int:
         base_bytes = max((part.base_bytes for part in self.parts), default=0)
-        sizes = [part.size_bytes for part in self.parts] + [
-            displaced.size_bytes for displaced in self.set_aside
-        ]
-        return base_bytes + sum(sizes)
+        records = (self.parts, self.set_aside, self.states)
+        return base_bytes + sum(record.size_bytes for kind in records for record in kind)
 
     def has_commit(self, node: str, since: int, sequence: int) -> bool:
         """Return whether the folder includes a node's commit ``sequence``, or a later one on the same base."""
@@ -199,7 +234,12 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def trees(self) -> tuple[str, ...]:
-        """The names of all trees in the folder, including those of displaced files."""
+        """The names of all trees in the folder, including those of kept states."""
+        return tuple(dict.fromkeys((*self.listed_trees, *(part.tree for part in self.states))))
+
+    @property
+    def listed_trees(self) -> tuple[str, ...]:
+        """The names of the trees with the job's files, including displaced ones."""
         return tuple(
             dict.fromkeys((*self.working_trees, *(displaced.tree for displaced in self.set_aside)))
         )

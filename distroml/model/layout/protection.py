@@ -16,13 +16,16 @@ from msgspec.structs import replace
 from distroml.common.text.losses import cost_text
 from distroml.model import ASSIGNED, Generation, Job
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.layout.kept_state import state_for
 from distroml.model.layout.placement import layout_in
 from distroml.model.layout.script_facts import Recovery, Resumption, Risk, ScriptFact, StoredSave
+from distroml.model.layout.state_writes import StateWrite, state_write_of
 from distroml.model.reports import WorkerFact
 from distroml.spec import JobSpec
 
 _GENERAL_ADVICE: Final = "keep to what docs/guides/scripts/in-place.md lists, or use distroml.epochs and distroml.batches"
 _RESUME_ADVICE: Final = "have the script load its newest save, or name that with --on-restart"
+_FROM_STATE_DIR: Final = "it would resume from the state in its --state-dir"
 _NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "raise max_restarts")
 
 
@@ -55,6 +58,12 @@ class Protection(Struct, frozen=True, kw_only=True):
             description="whether a failure could lose variables of an adapter, which reason names"
         ),
     ] = False
+    state_write: Annotated[
+        StateWrite | None,
+        Meta(
+            description="null unless DistroML holds a script's state, and knows what writing it costs"
+        ),
+    ] = None
 
 
 def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
@@ -77,7 +86,13 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
             return protection
         return replace(_because(risk, protection), may_change_result=True)
     scripts = [worker.script for worker in ranks if worker.script is not None]
-    return _of_script(job.spec, generation, scripts, first_risk(ranks)) if scripts else None
+    if not scripts:
+        return None
+    protection = _of_script(
+        job.spec, generation, scripts, first_risk(ranks), _from_disk(job, scripts)
+    )
+    costs = [script.writing for script in scripts if script.writing is not None]
+    return replace(protection, state_write=state_write_of(job.spec, costs))
 
 
 def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
@@ -153,9 +168,12 @@ def _copy_interval(spec: JobSpec) -> Risk | None:
 
 
 def _of_script(
-    spec: JobSpec, generation: Generation, scripts: list[ScriptFact], risk: Risk | None
+    spec: JobSpec,
+    generation: Generation,
+    scripts: list[ScriptFact],
+    risk: Risk | None,
+    restart: Protection,
 ) -> Protection:
-    restart = _from_save(spec, scripts)
     in_memory = sum(script.recovery is Recovery.MEMORY for script in scripts) == len(
         generation.members
     )
@@ -207,8 +225,20 @@ def _why_it_restarts(
     return Risk("the script would run again from the top", advice)
 
 
+def _from_disk(job: Job, scripts: list[ScriptFact]) -> Protection:
+    """Assess what a script job loses if all of its processes restart, and memory has no snapshot."""
+    own = _from_save(job.spec, scripts)
+    written = [script.writing.step for script in scripts if script.writing and script.writing.step]
+    step = max(written or [part.step for part in state_for(job).parts], default=0)
+    if step and (own.loses is Loss.EVERYTHING or step > (own.save_step or step)):
+        return _since_save(
+            step, _FROM_STATE_DIR if written else "it would resume from its stored state"
+        )
+    return own
+
+
 def _from_save(spec: JobSpec, scripts: list[ScriptFact]) -> Protection:
-    """Assess what a script job loses if all of its processes restart."""
+    """Assess what a script job loses if it has only its own saves."""
     known = {script.resumption for script in scripts}
     saves = [script.save for script in scripts if script.save is not None]
     if not saves:
@@ -289,7 +319,7 @@ def _with_node_loss(
     node, *others = {member.node for member in generation.members}
     if others:
         return protection
-    if spec.checkpointing.replicas == 1:
+    if spec.checkpointing.replicas == 1 and restart.reason != _FROM_STATE_DIR:
         restart = _everything("checkpointing.replicas is 1", "")
     cost = cost_text(restart.loses, restart.save_step)
     reason = f"but all ranks are on node {node}, whose loss would cost {cost} ({restart.reason})"

@@ -33,6 +33,26 @@ class Resumption(StrEnum):
     IGNORED_SAVE = "ignored_save"
 
 
+class Storing(StrEnum):
+    """How far a worker whose script was stopped is with storing the state."""
+
+    UNDER_WAY = "under_way"
+    HAS_COPY = "has_copy"
+    """Storing takes long, and another node has a copy of this rank's part in its memory."""
+    FAILED = "failed"
+
+
+class Writing(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The cost of writing one node's part of a script's state."""
+
+    size_bytes: int
+    took_s: float | None = None
+    """The time from a request to the state on disk, if it was measured. Only ``--state-dir`` sets it and the rest."""
+    grace_s: float | None = None
+    step: int | None = None
+    """The step of the state that was written last."""
+
+
 class Risk(Struct, frozen=True, gc=False):
     """A human-readable reason why a failure would cost steps, with advice on what to change."""
 
@@ -62,3 +82,7 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """The number of steps between the states from which survivors or a restart can resume."""
     rereading_s: int = 0
     """How long a restart from memory would read data again before its first step, or 0 if that is negligible."""
+    is_restoring: bool = False
+    """Whether the script may start from a memory snapshot, of which it has not made a second copy yet."""
+    storing: Storing | None = None
+    writing: Writing | None = None

@@ -21,6 +21,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import UNDECODABLE, DistroMLError, InvalidTree, StoreError
 from distroml.model import Checkpoint, FolderPart, Job, KeptFolder, trees
 from distroml.model.backups import ScriptSave
+from distroml.model.jobs.saved import KEPT_STATE
 from distroml.model.trees import Tree
 from distroml.node.disaster_recovery.save_records import PREFIX, SaveRecord, directory_of, record_of
 from distroml.runtime.checkpoint.commit import metric_of
@@ -188,7 +189,7 @@ def _whole_save(
 ) -> ScriptSave | None:
     """Return ``save`` if the store has all files needed to restart from it, else None.
 
-    Trees of displaced files that are no longer complete are dropped from the result.
+    Trees of displaced files and of kept states that are no longer complete are dropped from the result.
     """
     if not all(_whole_tree(store, blobs, name) for name in save.folder.working_trees):
         return None
@@ -197,7 +198,8 @@ def _whole_save(
         for displaced in save.folder.set_aside
         if _whole_tree(store, blobs, displaced.tree)
     )
-    return replace(save, folder=replace(save.folder, set_aside=set_aside))
+    states = tuple(part for part in save.folder.states if _whole_tree(store, blobs, part.tree))
+    return replace(save, folder=replace(save.folder, set_aside=set_aside, states=states))
 
 
 def _records(store: CheckpointStore, directory: str) -> Iterator[SaveRecord]:
@@ -246,14 +248,15 @@ def _unrecorded_save(
             job.job_id,
         )
         return None
-    set_aside = re.compile(rf"\d+/({'|'.join(map(re.escape, [*nodes, 'all']))})/")
+    owners = "|".join(map(re.escape, [*nodes, "all"]))
+    no_save = re.compile(rf"(\d+/({owners})|{re.escape(KEPT_STATE)})/")
     complete_trees = dict(
         zip(blobs, for_each(partial(_whole_tree, store, blobs), list(blobs)), strict=True)
     )
     saves = {
         name: tree
         for name, tree in complete_trees.items()
-        if tree and not all(set_aside.match(entry.path) for entry in tree.entries)
+        if tree and not all(no_save.match(entry.path) for entry in tree.entries)
     }
     newest = max(
         saves,

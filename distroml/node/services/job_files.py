@@ -29,7 +29,8 @@ class JobFiles:
             return self._last[1]
         fetcher = self._blobs.fetcher
         parts = {
-            name: await fetcher.tree(name, fetcher.search(name, job)) for name in job.folder.trees
+            name: await fetcher.tree(name, fetcher.search(name, job))
+            for name in job.folder.listed_trees
         }
         tree = await asyncio.to_thread(
             as_listed,

@@ -22,6 +22,7 @@ MAX_REPEATS, REPEAT_WINDOW_S = 3, 600.0
 It applies separately to lines that only announce a newer save and to lines that repeat an earlier message. The newest
 suppressed line is written once the limit allows it.
 """
+_TOO_SLOW = "a termination notice may leave too little time to store the state"
 _ENDED = (WorkerPhase.FINISHING, WorkerPhase.FINISHED)
 
 
@@ -52,6 +53,9 @@ class Announcer:
         if risk and add_kind(self._risks, risk.reason):
             lack = NOT_IN_PLACE if job.spec.in_place else NO_SNAPSHOTS
             lines.append(f"distroml: {lack}: {risk.reason}; {risk.advice}")
+        write = protection.state_write
+        if write and write.is_estimate and not write.fits and add_kind(self._risks, _TOO_SLOW):
+            lines.append(f"distroml: {_TOO_SLOW}: {write.reason}")
         at_risk = state_risk(ranks)
         if self._last and has_ended and (at_risk is None or at_risk.reason in self._last):
             return lines

@@ -24,6 +24,7 @@ from distroml.common.tasks import cancel_all
 from distroml.common.wakeups import pause
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
+from distroml.model.layout.kept_state import state_for
 from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import (
     Duties,
@@ -361,8 +362,14 @@ class Supervisor:
     ) -> Join:
         join, gpu = next_join(job, rank, process), gpu_of_rank(job, rank)
         visible, note = access.visible(job, gpu), access.note_for(job, gpu)
+        kept = state_for(job, self._state.known_job)
         return msgspec.structs.replace(
-            join, host=self._rank_host(), visible_gpus=visible, gpu_note=note
+            join,
+            host=self._rank_host(),
+            visible_gpus=visible,
+            gpu_note=note,
+            has_kept_state=bool(kept.parts),
+            state_note=kept.why_not,
         )
 
     def _tell(self, local: LocalWorker, job: Job, join: Join, keys: Mapping[str, bytes]) -> None:

@@ -19,7 +19,7 @@ from distroml.model.commands import CommitFolder
 from distroml.model.datasets.dataset import PinnedDataset
 from distroml.model.jobs.health import Anomaly, RunHealth
 from distroml.model.jobs.job import ImagePin
-from distroml.model.jobs.saved import UnstoredKind
+from distroml.model.jobs.saved import StatePart, UnstoredKind
 from distroml.model.layout.script_facts import Risk, ScriptFact
 from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import (
@@ -94,6 +94,10 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """The run's health record, copied from ``Generation``."""
     given_up: str = ""
     """The reason why in-place recovery was abandoned and all scripts must restart, or ""."""
+    has_kept_state: bool = False
+    """Whether a script that finds no snapshot in memory can start from a stored state."""
+    state_note: str = ""
+    """Why it cannot use the one that there is, for the script's log."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:
@@ -356,7 +360,28 @@ class NeedImagePin(Struct, frozen=True, tag=True, kw_only=True):
     found: ImagePin | None = None
 
 
-FilesRequest = NeedCode | NeedFolder | KeepFolder | CannotKeep | NeedImagePin
+class NeedState(Struct, frozen=True, tag=True, kw_only=True):
+    """A request for the parts of the kept state that the run may start from.
+
+    If ``tree`` names one of them, it is fetched to this node with the files in ``paths``.
+    """
+
+    number: int = 0
+    tree: str = ""
+    paths: tuple[str, ...] = ()
+
+
+class KeepState(Struct, frozen=True, tag=True, kw_only=True):
+    """A request to make a locally stored part of a state durable, and then to commit it."""
+
+    number: int = 0
+    generation: int
+    part: StatePart
+
+
+FilesRequest = (
+    NeedCode | NeedFolder | KeepFolder | CannotKeep | NeedImagePin | NeedState | KeepState
+)
 
 
 class Failed(Struct, frozen=True, tag=True, kw_only=True):
@@ -484,6 +509,8 @@ class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
     """The job's pinned image, in response to ``NeedImagePin``."""
     omits_shards: bool = False
     """Whether shards that ``NeedFolder.ranks`` do not need were skipped."""
+    state: tuple[StatePart, ...] = ()
+    """The parts of a whole state, in response to ``NeedState``."""
 
 
 class Exec(Struct, frozen=True, tag=True, kw_only=True):

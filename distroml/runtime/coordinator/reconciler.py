@@ -37,6 +37,7 @@ from distroml.model.commands import (
 )
 from distroml.model.commands.pausing import ReleaseSlots
 from distroml.model.reports import WorkerOutcome
+from distroml.runtime.coordinator.checkpoints.carrying import drop_superseded
 from distroml.runtime.coordinator.checkpoints.progress import (
     Progress,
     checkpoint_decisions,
@@ -370,7 +371,7 @@ def _supervise(turn: Turn, run: RunView, work: RunView, at: Progress) -> list[De
         return _take_over(turn, run, work)
     if _steps_are_due(run):
         return _mark_stepped(run)
-    if recording := record_restart(turn, run):
+    if recording := record_restart(turn, run) or drop_superseded(turn, run):
         return recording
     settled = job.status is JobStatus.RUNNING and not at.open and not job.should_stop
     return ask_to_vacate(turn, run) or (start_planned_change(turn, run) if settled else [])

@@ -119,6 +119,8 @@ def violation(message: FromWorker, job_id: str, node: str) -> str:
                 return "it commits files of another job or node"
             if not all(map(trees.is_name, (commit.part.tree, commit.base or commit.part.tree))):
                 return "it commits something that is not a tree"
+        case control.KeepState(part=part) if not trees.is_name(part.tree):
+            return "it commits something that is not a tree"
         case control.NeedImagePin():
             return "it asks for an image, which isolated workers cannot have"
         case control.ShardDurable(shard=shard) if not _is_shard(shard):

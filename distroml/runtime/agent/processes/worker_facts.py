@@ -209,6 +209,8 @@ def generation_in(message: FromWorker) -> int | None:
             | control.NeedFolder()
             | control.KeepFolder()
             | control.CannotKeep()
+            | control.NeedState()
+            | control.KeepState()
             | control.NeedImagePin()
         ):
             return None

@@ -1,1 +1,1 @@
-"""Commit, retention and garbage collection of checkpoints."""
+"""Commit, retention and garbage collection of checkpoints, and of the states that scripts keep."""

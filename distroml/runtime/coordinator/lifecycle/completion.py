@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, CheckpointStatus, FailureKind, Job, JobStatus, Result
 from distroml.model.commands import FinishRun
+from distroml.model.layout.kept_state import state_for
 from distroml.model.levels import Feature
 from distroml.model.reports import WorkerOutcome, first_not_finite
 from distroml.runtime.coordinator.checkpoints.progress import Progress
@@ -152,7 +153,8 @@ def place_text(step: int, job: Job) -> str:
 def kept_text(job: Job) -> str:
     """Describe what an ending run can be resumed from."""
     if job.spec.script is not None:
-        return SCRIPT_KEEPS
+        parts = state_for(job).parts
+        return f"its state of step {parts[0].step} is stored, and {SCRIPT_KEEPS}" if parts else SCRIPT_KEEPS  # fmt: skip
     newest = job.newest_checkpoint()
     return f"its checkpoint of step {newest.step} is kept" if newest else "it has no checkpoint"
 
@@ -201,7 +203,7 @@ def _timeout_s(turn: Turn, run: RunView, step: int, at: Progress) -> float:
 
 def _left_text(job: Job, problem: str) -> str:
     if job.spec.script is not None:
-        return f"{problem}; {SCRIPT_KEEPS}" if problem else SCRIPT_KEEPS
+        return f"{problem}; {kept_text(job)}" if problem else kept_text(job)
     if not job.spec.checkpointing.enabled:
         return f"{problem}; checkpoints are off" if problem else "checkpoints are off"
     return f"no final checkpoint because {problem}; {kept_text(job)}" if problem else kept_text(job)

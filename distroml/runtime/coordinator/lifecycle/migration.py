@@ -13,7 +13,7 @@ generation ends, and the next one resumes from it when there is capacity. The lo
 so a crash during migration is safe.
 
 A script that recovers in place needs no checkpoint: its ranks are replaced as after a failure, while the others hold
-the state.
+the state. One that restarts from memory stores its snapshot, or carries it (``carrying``).
 
 A script on whole nodes, as under ``distroml-run --nnodes MIN:MAX``, also grows this way, right after a save of its own.
 """
@@ -27,8 +27,10 @@ from msgspec.structs import replace
 
 from distroml.model import Cause, FailureKind, Member
 from distroml.model.commands import VacateGeneration
+from distroml.model.layout.kept_state import state_for
 from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact
 from distroml.model.reports import GROWS, WorkerFact, WorkerOutcome, WorkerPhase
+from distroml.runtime.coordinator.checkpoints import carrying
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
@@ -143,7 +145,7 @@ def _room(turn: Turn, run: RunView, staying: Sequence[Member]) -> int:
 def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
     """Request that the ranks save a checkpoint and exit, if they must move or can grow, and have not been asked."""
     if run.generation.vacated:
-        return []
+        return _carry(turn, run)
     if not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
         return _grow(turn, run) if _is_short(turn, run) else []
     if going := _to_replace(turn, run):
@@ -151,6 +153,8 @@ def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
     if any(view and view.node.drain_deadline and view.notice_s is None for view in views):
         return []  # wait until a report carries the deadline, which a script queries immediately
+    if carrying.awaits_copy(turn, run):
+        return []
     number = run.generation.number
     then = "a checkpoint is saved, and the run resumes elsewhere"
     if run.job.spec.script is not None:
@@ -158,6 +162,30 @@ def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
     reason = f"generation {number}: {_left(turn, run)}; {then}"
     command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
     return [Decision(action=command, reason=reason)]
+
+
+def _carry(turn: Turn, run: RunView) -> list[Decision]:
+    """End a script's vacated generation before its state is stored, and keep the workers that hold it in memory."""
+    job, members = run.job, run.generation.members
+    if job.spec.script is None or job.should_stop or job.should_release_slots:
+        return []
+    going = [member for member in members if turn.survey.to_move(job, member)]
+    staying = [member for member in members if member not in going]
+    if carrying.has_failed_to_store(run):
+        then = "its state could not be stored, and only the nodes that stay have it in memory"
+        then = then if staying else "its state could not be stored"
+    elif carrying.may_carry(turn, run, staying) and _room(turn, run, staying) >= len(going):
+        if not staying or job.spec.resources.one_node:
+            return []
+        then = "the nodes that stay have its state in memory"
+    else:
+        return []
+    if not going:  # the drain was undone
+        return fail_generation(turn, run, _without_blame(turn, run, f"its script starts again; {then}"), [])  # fmt: skip
+    reason = f"{_left(turn, run, going)}; {then}"
+    return fail_generation(
+        turn, run, verdict_against(turn, run, FailureKind.NODE_LEFT, reason, going), []
+    )
 
 
 def _saves_to_move(turn: Turn, run: RunView) -> bool:
@@ -214,9 +242,13 @@ def end_when_vacated(
     if _is_short(turn, run) and turn.survey.evicting.isdisjoint(
         m.node for m in run.generation.members
     ):
-        return fail_generation(turn, run, _for_growth(turn, run, _growth(turn, run) or GROWS), [])
+        return fail_generation(
+            turn, run, _without_blame(turn, run, _growth(turn, run) or GROWS), []
+        )
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"
+        if parts := state_for(run.job).parts:
+            reason += f", and its state of step {parts[0].step} is stored"
         verdict = verdict_against(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
         return fail_generation(turn, run, verdict, [])
     problem = final_checkpoint_problem(turn, run, outcome, at)
@@ -266,7 +298,9 @@ def _grow(turn: Turn, run: RunView) -> list[Decision]:
     # Only distroml.elastic carries its state into a larger world; memory snapshots do not fit one.
     if all(script.recovery is Recovery.SURVIVORS for script in scripts):
         has_state = all(fact.marks.stepped_at is not None for fact in facts)
-        return fail_generation(turn, run, _for_growth(turn, run, reason), []) if has_state else []
+        return (
+            fail_generation(turn, run, _without_blame(turn, run, reason), []) if has_state else []
+        )
     if any(_ignores_saves(script, job.spec.on_restart) for script in scripts):
         return []
     if not any(_has_just_saved(turn, run, m.node, run.ranks[m.rank]) for m in members):
@@ -289,8 +323,8 @@ def _growth(turn: Turn, run: RunView) -> str:
     )
 
 
-def _for_growth(turn: Turn, run: RunView, reason: str) -> Blame:
-    """Return the verdict that ends a generation in order to grow. It blames nobody, so all workers stay."""
+def _without_blame(turn: Turn, run: RunView, reason: str) -> Blame:
+    """Return a verdict that ends a generation, as in order to grow. It blames nobody, so all workers stay."""
     return Blame(
         cause=Cause(kind=FailureKind.NODE_LEFT, error=reason),
         collateral=tuple(member.rank for member in run.generation.members),

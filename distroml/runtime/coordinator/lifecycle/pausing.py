@@ -13,10 +13,10 @@ from distroml.common.text.shortening import shortened
 from distroml.model import Job, JobStatus
 from distroml.model.commands.pausing import ReleaseSlots
 from distroml.model.reports import WorkerOutcome
+from distroml.runtime.coordinator.checkpoints.carrying import holds_snapshot
 from distroml.runtime.coordinator.checkpoints.progress import Progress, progress
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, running
 from distroml.runtime.coordinator.lifecycle.completion import (
-    SCRIPT_KEEPS,
     final_checkpoint_problem,
     kept_text,
 )
@@ -32,7 +32,7 @@ def release_when_saved(
     """Release the slots of a run whose ranks have exited, once its checkpoint is committed or failed."""
     job, outcome = run.job, outcomes[min(outcomes)]
     if job.spec.script is not None:
-        return _release(turn, job, outcome.step, SCRIPT_KEEPS)
+        return _release(turn, job, outcome.step, kept_text(job))
     problem = final_checkpoint_problem(turn, run, outcome, at)
     if problem is None:
         return []
@@ -51,7 +51,8 @@ def release_at_once(turn: Turn, job: Job) -> list[Decision]:
         return [] if has_trained else _release_unsaved(turn, job)
     if job.status is not JobStatus.RECOVERING:
         return []
-    if not has_unsaved_steps(turn, job) and not progress(turn, run).complete:
+    is_unsaved = has_unsaved_steps(turn, job) or holds_snapshot(turn, run)
+    if not is_unsaved and not progress(turn, run).complete:
         return _release_unsaved(turn, job)
     waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
     if (

@@ -31,6 +31,7 @@ from distroml.runtime.control.worker_side.link import ControlLink, hello_of
 from distroml.runtime.script.worker.execs import start_exec
 from distroml.runtime.script.worker.generation import Departure, Membership, WorkerContext
 from distroml.runtime.script.worker.memory.keeper import Keeper
+from distroml.runtime.script.worker.memory.saver import StateSaver
 from distroml.runtime.script.worker.processes.alarm import Alarm
 from distroml.runtime.script.worker.processes.descendants import KillFailed, adopt_orphans, end_all
 from distroml.runtime.script.worker.processes.manager import ProcessManager
@@ -101,6 +102,10 @@ class ScriptWorker:
         self._own.mkdir(parents=True, exist_ok=True)
         self._manager = manager = ProcessManager(self.plan, self.link)
         keeper = Keeper(RunDirectory(Path(self.plan.run_dir)).memory, self.plan.worker)
+        saver = None
+        if manager.launcher is None:  # which otherwise keeps the state itself
+            with contextlib.suppress(OSError):  # a script runs without it
+                saver = StateSaver(self.plan, self.link, self._orders, keeper)
         context = WorkerContext(
             self.plan,
             self.link,
@@ -110,6 +115,7 @@ class ScriptWorker:
             self._relay,
             self._relayed,
             keeper,
+            saver,
         )
         generation = 0
         while True:
@@ -119,6 +125,8 @@ class ScriptWorker:
                 join, context, self._left_at, self._membership
             )
             end = membership.run()
+            if saver is not None:
+                saver.stand_by()
             if isinstance(end, WorkerOutcome):
                 self.link.send(Finished(generation=generation, outcome=end))
                 self._orders.wait_for_join(after=generation)

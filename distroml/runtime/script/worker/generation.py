@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.layout.script_facts import ScriptFact
 from distroml.model.reports import (
     AGAIN,
     GIVEN_UP,
@@ -44,7 +45,10 @@ from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, FROM_MEMORY
+from distroml.runtime.script.inside.memory import notes
+from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.keeper import Keeper
+from distroml.runtime.script.worker.memory.saver import PATIENCE_S, StateSaver
 from distroml.runtime.script.worker.memory.seats import seat_of
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer, RankEndpoints
@@ -92,6 +96,7 @@ class WorkerContext(NamedTuple):
     They are sent after the status, because the agent drops keys while it considers the rank to be training.
     """
     keeper: Keeper
+    saver: StateSaver | None = None
 
 
 class Departure(NamedTuple):
@@ -123,7 +128,7 @@ class Membership:
         )
         self._endpoints: RankEndpoints | None = None
         self._store_suits: bool = before._store_suits if before else True
-        self._has_survivors = self._has_warned = self._lacked_save = False
+        self._has_survivors = self._has_warned = self._lacked_save = self._is_from_memory = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
         """Whether the outcome of this restart still has to be logged."""
         self._said_outcome = ""
@@ -134,6 +139,8 @@ class Membership:
             self._native = NativeOutput(context.plan.log_path, launcher.streams[2])
         self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
         deadline.announce(self._deadline_file, None)
+        if context.saver is not None:
+            context.saver.begin(join)
         context.link.meetings.join(join.generation)
         self.progress: ScriptProgress = ScriptProgress(
             before.progress.saves if before else None,
@@ -162,9 +169,10 @@ class Membership:
             KillFailed: a process from an earlier generation could not be killed.
         """
         try:
-            return self._watch(*self._start(*self._rendezvous()))
-        except _Stopped:
+            with suppress(_Stopped):
+                return self._watch(*self._start(*self._rendezvous()))
             self._kill()  # an installer may be running
+            self._store_state()
             return self._outcome(stopped=True)
         except NotMet as error:
             return Departure(str(error))
@@ -260,13 +268,14 @@ class Membership:
             keeps_saves=self._survival.in_place,
             is_from_memory=not self._has_survivors and any(offer.has_arenas for offer in offers),
         )
+        self._is_from_memory = restart.is_from_memory
         manager.prepare(join, self._while_preparing, restart)
         if self._context.orders.should_stop(join.generation) and not self._has_survivors:
             raise _Stopped
         variables = torchrun_env.of_generation(
             join, offers[0].store, [offer.address for offer in offers]
         )
-        has_state = manager.launcher is not None and manager.launcher.greeting.has_state
+        has_state = manager.launcher.greeting.has_state if manager.launcher else join.has_kept_state
         if self._has_survivors:
             variables[AMONG_SURVIVORS] = "1"
         if restart.is_from_memory or (has_state and not self._has_survivors):
@@ -427,6 +436,7 @@ class Membership:
         script = None
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
+            script = self._with_state(script, program, observer)
             if (launcher := self._manager.launcher) is not None:
                 for text in self._outlook.take_warnings(program):
                     launcher.warn(text)
@@ -451,6 +461,16 @@ class Membership:
                 self._said_outcome = outcome
                 say(f"distroml: {outcome}")
 
+    def _with_state(self, script: ScriptFact, program: Program, observer: Observer) -> ScriptFact:
+        """Add what the coordinator and the job's protection need to know about keeping the state."""
+        saver = self._context.saver
+        if saver is None:
+            return replace(script, writing=costs.announced())
+        observer.signs_of_life += saver.is_fetching
+        is_restored = bool(program.snapshot_interval) or self.progress.stepped_s is not None
+        is_restoring = self._is_from_memory and not is_restored
+        return replace(script, is_restoring=is_restoring, writing=saver.poll())
+
     def _loop_progress(self) -> Progress | None:
         """Return the latest progress report of the script's loop, with the step from which it resumed."""
         loop, program = self._relay.progress, self._manager.program
@@ -466,8 +486,10 @@ class Membership:
         """
         manager = self._manager
         manager.standby.dismiss("the script was stopped")
-        orders, generation, began_s = self._context.orders, self._join.generation, time.monotonic()
+        orders, generation, saver = self._context.orders, self._join.generation, self._context.saver
         usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
+        self._await_last_snapshot(program, observer, usual_s)
+        began_s = time.monotonic()
         ends_s = orders.deadline_s(generation) or began_s + usual_s
         deadline.announce(self._deadline_file, ends_s - began_s)
         joins_survivors = self._has_survivors and self._relay.progress is None
@@ -481,6 +503,9 @@ class Membership:
                 if noticed_s != ends_s:
                     ends_s = noticed_s
                     deadline.announce(self._deadline_file, ends_s - time.monotonic())
+                # Until then, the script's own save has the disk and the network to itself.
+                if saver is not None and time.monotonic() >= (began_s + ends_s) / 2:
+                    saver.store()
             if time.monotonic() >= ends_s:
                 waited_s = max(0.0, ends_s - began_s)
                 say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
@@ -488,6 +513,37 @@ class Membership:
             self._poll(observer)
             self._context.alarm.wait(POLL_S)
         return self._finish(observer, program.exit_code(), stopped=True)
+
+    def _await_last_snapshot(self, program: Program, observer: Observer, usual_s: float) -> None:
+        """Let a script whose state DistroML holds finish its step and take a snapshot, before it learns of its end.
+
+        Args:
+            usual_s: how long that may take without a notice.
+        """
+        saver, began_s = self._context.saver, time.monotonic()
+        if saver is None:
+            return
+        # After a recovery in place, the ranks connect only once the newcomers have caught up.
+        is_expected = self._survival.in_place and self._has_survivors
+        while program.exit_code() is None and saver.awaits_last(POLL_S, is_expected=is_expected):
+            self._check()
+            noticed_s = self._context.orders.deadline_s(self._join.generation)
+            patience_s = min(PATIENCE_S, (noticed_s - began_s) / 2) if noticed_s else usual_s
+            if time.monotonic() >= began_s + patience_s:
+                saver.listener.withdraw()
+                break
+            self._poll(observer)
+
+    def _store_state(self) -> None:
+        """Store the script's last snapshot together with the other workers, if the generation was asked to stop."""
+        saver = self._context.saver
+        if saver is not None and self._context.orders.should_stop(self._join.generation):
+            if self.progress.stepped_s is None:
+                run = RunDirectory(Path(self._context.plan.run_dir))
+                notes.excuse(run.memory, self._join.rank, self._join.generation)
+            saver.store()
+            if self._context.keeper.has_arenas or self._is_from_memory:
+                saver.wait(self._check, self.status.report_storing)
 
     def _has_lost_peers(self, observer: Observer) -> bool:
         """Return whether a stopping script has lost its peers, so that waiting for it is pointless.
@@ -583,6 +639,7 @@ class Membership:
             self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
         )
         manager.discard_undo_log(self._join.rank)
+        self._store_state()
         return self._outcome(stopped=stopped)
 
     def _wait_until_parked(self) -> bool:

@@ -57,6 +57,8 @@ class RunDirectory:
         """The file that tells scripts where each node of a multi-node job serves its working directory."""
         self.memory = self.keeping / "memory"
         """The directory of the workers' sockets, from which scripts get their memory snapshots."""
+        self.state = self.keeping / "state"
+        """The directory with the files of a kept state, while they are stored or loaded."""
         self.transfers = self.keeping / "transfers"
         """The directory for files that are being received from another node."""
         self.external = self.keeping / "external"

@@ -20,12 +20,13 @@ from distroml.common.tasks import cancel_all
 from distroml.consensus.accounting.inventory import recorded_runs
 from distroml.consensus.handlers.folders import MAX_SET_ASIDE
 from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError, FilesAway, NotFound, StoreError, Unavailable
-from distroml.model import Job, JobStatus, KeptFolder
+from distroml.errors import DistroMLError, FilesAway, InvalidTree, NotFound, StoreError, Unavailable
+from distroml.model import Job, JobStatus, KeptFolder, NodeStatus
 from distroml.model.commands import CommitFolder
-from distroml.model.commands.checkpoints import NoteUnstored
+from distroml.model.commands.checkpoints import CommitState, NoteUnstored
 from distroml.model.commands.images import PinImage
 from distroml.model.jobs.leftovers import keeps_code
+from distroml.model.layout.kept_state import state_for
 from distroml.model.levels import Feature
 from distroml.model.trees import Tree
 from distroml.runtime.control.messages import (
@@ -33,13 +34,16 @@ from distroml.runtime.control.messages import (
     FilesDone,
     FilesRequest,
     KeepFolder,
+    KeepState,
     NeedCode,
     NeedFolder,
     NeedImagePin,
+    NeedState,
 )
 from distroml.runtime.workspace.workdir.backup.commit_queue import CommitQueue, Propose
 from distroml.runtime.workspace.workdir.detection import shards
 from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
+from distroml.spec.store_urls import LOCAL
 
 CATCH_UP_S = 30.0
 """How long a request waits for this node to catch up with the replicated log."""
@@ -146,9 +150,9 @@ class FolderService:
             case NeedCode() if job.spec.code:
                 await self._supply(job.spec.code, job, job)
             case NeedFolder(with_blobs=True):
-                source = job if job.folder else self._predecessor(job)
+                source = job if folder.parts else self._predecessor(job)
                 if source is not job:
-                    folder = replace(source.folder or folder, since=0, set_aside=())
+                    folder = replace(source.folder or folder, since=0, set_aside=(), states=())
                     has_code = source.job_id in self._state().jobs or keeps_code(source)
                     if has_code and source.folder and job.spec.code:
                         former_code = source.spec.code or ""
@@ -164,6 +168,15 @@ class FolderService:
                 return FilesDone(
                     number=request.number, folder=folder, problem=problem, is_noted=is_queued
                 )
+            case NeedState():
+                kept = state_for(job, self._state().known_job)
+                if request.tree in (part.tree for part in kept.parts):
+                    tree = await self._blobs.read_tree(request.tree, kept.owner)
+                    others = {entry.path for entry in tree.entries}.difference(request.paths)
+                    await self._supply(request.tree, job, kept.owner, others)
+                return FilesDone(number=request.number, folder=folder, state=kept.parts)
+            case KeepState():
+                folder = (await self._keep_state(job, request)).folder or folder
             case NeedImagePin(found=found):
                 if found is not None and job.image_pin is None:
                     outcome = await self._propose(PinImage(job_id=job_id, found=found))
@@ -187,6 +200,44 @@ class FolderService:
             warning=warning,
             omits_shards=bool(omitted),
         )
+
+    async def _keep_state(self, job: Job, request: KeepState) -> Job:
+        """Make a part of a state durable and commit it, and return the job that has it."""
+        part = request.part
+        if self._state().level < Feature.KEPT_STATES:
+            raise StoreError("the cluster stores states only after 'distroml upgrade finish'")
+        ranks = tuple(sorted(set(part.ranks)))
+        if not (ranks and ranks[0] >= 0 and ranks[-1] < part.rank_count <= job.spec.resources.workers):  # fmt: skip
+            raise InvalidTree("The state names ranks that the job does not have.")
+        self._blobs.lease(part.tree)
+        if self._handover is not None:
+            await self._handover.take(job, [part.tree])
+        await self._blobs.spread(part.tree, job)  # one copy is better than none, and is repaired
+        size_bytes = sum((await self._blobs.read_tree(part.tree, job)).blobs.values())
+        part = replace(part, node=self._node, ranks=ranks, size_bytes=size_bytes)
+        outcome = await self._propose(
+            CommitState(job_id=job.job_id, generation=request.generation, part=part)
+        )
+        if outcome.error:
+            raise StoreError(outcome.detail)
+        job = await self._job(job.job_id, outcome.index)
+        await self._pass_on_files(job)
+        return job
+
+    async def _pass_on_files(self, job: Job) -> None:
+        """If this node leaves, copy the job's code and files to nodes that stay. Their other holder may leave too."""
+        own, folder = self._state().nodes.get(self._node), job.folder or KeptFolder()
+        if (
+            not own
+            or own.status is not NodeStatus.DRAINING
+            or job.spec.checkpointing.store != LOCAL
+        ):
+            return
+        for part in (part for part in folder.parts if part.node == self._node):
+            shared = (job.spec.code, folder.base) if part.node_rank == 0 else ()
+            for name in filter(None, (*shared, *part.trees)):
+                with contextlib.suppress(DistroMLError):  # the state is stored, and repair goes on
+                    await self._blobs.spread(name, job)
 
     async def _unneeded_shards(
         self, folder: KeptFolder, job: Job, ranks: Collection[int]

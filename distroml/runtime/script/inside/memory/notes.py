@@ -71,6 +71,15 @@ def read(directory: Path) -> list[Notes]:
     return notes
 
 
+def excuse(directory: Path, rank: int, generation: int) -> None:
+    """Do not count a rank's start against its snapshot, since it was asked to end before its first step."""
+    with contextlib.suppress(OSError, *UNDECODABLE):
+        notes = msgspec.msgpack.decode((directory / f"{rank}.notes").read_bytes(), type=Notes)
+        if notes.generation == generation and notes.attempts:
+            notes.attempts -= 1
+            write(directory, rank, notes)
+
+
 def write(directory: Path, rank: int, notes: Notes) -> None:
     """Atomically replace a rank's memory snapshot metadata. On a disk error the old file stays."""
     path = directory / f"{rank}.notes"

@@ -240,9 +240,7 @@ class Training:
         is_first = self.seat.rank == self._snapshots.network.team[0]
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         known = notes.merged(found, label.generation if label else 0)
-        loader = self._keeping and Loader(
-            self._keeping.terms, self._snapshots, self._peers, self.say
-        )
+        loader = self._keeping and Loader(self._keeping, self._snapshots, self._peers, self.say)
         self.notes.suspect = known.suspect
         if known.attempts and known.resumed_step is None and label is not None:
             known.resumed_step = label.step  # the start that took it has given up

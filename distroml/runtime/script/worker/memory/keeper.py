@@ -7,13 +7,15 @@ script passes their descriptors to all workers of its node, and the next script 
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 
+from distroml.runtime.script.inside.memory.arenas.arena import Arena
 from distroml.runtime.script.inside.memory.arenas.keepers import (
     TIMEOUT_S,
     close,
@@ -36,6 +38,7 @@ class Keeper:
         It is lazy, because few scripts need the result.
         """
         self._files: list[int] = []
+        self._changing = threading.Lock()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with contextlib.suppress(OSError):
             directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -49,13 +52,25 @@ class Keeper:
         """Whether a script on this node has begun a loop with memory snapshots."""
         return bool(self._files)
 
+    @contextlib.contextmanager
+    def arenas(self) -> Iterator[list[Arena]]:
+        """Open the node's arenas for reading."""
+        with contextlib.ExitStack() as opened:
+            with self._changing:
+                arenas = [
+                    opened.enter_context(contextlib.closing(Arena(os.dup(file))))
+                    for file in self._files
+                ]
+            yield arenas
+
     def _serve(self) -> None:
         while True:
             with contextlib.suppress(OSError), self._listener.accept()[0] as client:
                 client.settimeout(TIMEOUT_S)
                 request, files = receive(client)
                 if request == b"keep":
-                    files, self._files = self._files, files
+                    with self._changing:
+                        files, self._files = self._files, files
                     close(files)
                     client.send(b"kept")
                 else:

@@ -31,10 +31,17 @@ class Listener:
 
     Args:
         on_pinned: is called with a snapshot that the ranks hold until ``release``, once for each rank.
+        fetch: fills the state directory for a rank, if the terms say that it must be.
     """
 
-    def __init__(self, path: Path, terms: wire.Terms, on_pinned: Callable[[Label], None]) -> None:
-        self._terms, self._on_pinned = terms, on_pinned
+    def __init__(
+        self,
+        path: Path,
+        terms: wire.Terms,
+        on_pinned: Callable[[Label], None],
+        fetch: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.terms, self._on_pinned, self._fetch = terms, on_pinned, fetch
         self._changed = threading.Condition()
         self._training: dict[socket.socket, bool] = {}
         self._answers = 0
@@ -73,6 +80,16 @@ class Listener:
                 self.withdraw()
             return has_answered()
 
+    def await_last(self, timeout_s: float) -> bool:
+        """Wait for the answer to ``request_last``, and return whether there is nothing more to wait for."""
+        with self._changed:
+            return self._changed.wait_for(lambda: self.is_ending or not self.is_training, timeout_s)
+
+    def request_last(self) -> None:
+        """Begin what ``ask`` does with ``is_last``, for a caller that has other work meanwhile."""
+        with self._changed:
+            self._send(wire.Request(True))
+
     def withdraw(self) -> None:
         """Let signals take effect on the ranks at once, without a snapshot."""
         with self._changed:
@@ -103,6 +120,9 @@ class Listener:
             with suppress(OSError):
                 while True:
                     message, files = wire.receive(connection, wire.FromRank)
+                    if isinstance(message, wire.Fetch):
+                        self._fetch()
+                        wire.send(connection, wire.Fetched())
                     with self._changed:
                         self._take(connection, message, files)
                         self._changed.notify_all()
@@ -117,7 +137,7 @@ class Listener:
                 self.node = Node(generation, ranks | {rank}, [*map(Arena, files)])
                 close(files)  # a mapping has a descriptor of its own
                 self._training[connection] = self.is_ending = False
-                wire.send(connection, self._terms)
+                wire.send(connection, self.terms)
             case wire.Resumed():
                 self.resumed = self.resumed or message
             case wire.Training(is_training):
@@ -126,3 +146,8 @@ class Listener:
                 self._answers, self.is_ending = self._answers + 1, is_last
                 if label is not None:
                     self._on_pinned(label)
+
+
+def socket_of(run_dir: str, worker: int) -> Path:
+    """Return where a worker on a cluster listens for its script."""
+    return Path(run_dir, "workers", str(worker), wire.SOCKET)

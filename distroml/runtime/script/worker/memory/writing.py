@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -79,6 +79,11 @@ def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collect
     first = len(paths) * min(contents, default=0) // label.rank_count
     to.folder.create({path: packs[path] for path in paths[first:] + paths[:first]}, check)
     to.folder.create(rank_files, check)
+    return size_of(contents)
+
+
+def size_of(contents: Mapping[int, tuple[bytes, Mapping[bytes, int]]]) -> int:
+    """Return the size of the distinct blobs in a result of ``plans.whole_ranks``."""
     return sum(
         {key: size for _, sizes in contents.values() for key, size in sizes.items()}.values()
     )

@@ -18,6 +18,8 @@ from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
 from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
+from distroml.runtime.script.inside.memory.kept.wire import SOCKET_VARIABLE
+from distroml.runtime.script.worker.memory.listener import socket_of
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart
 from distroml.runtime.script.worker.processes.descendants import descendants, end_all, reap, send
@@ -289,6 +291,7 @@ class ProcessManager:
         defaults |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
         environment = with_defaults(defaults, self._variables)
         environment |= torchrun_env.of_rank(self._plan, join)
+        environment[SOCKET_VARIABLE] = str(socket_of(self._plan.run_dir, self._plan.worker))
         return Launch(
             torchrun_env.command(words, self._python),
             environment,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from distroml.model.layout.script_facts import ScriptFact
+from distroml.model.layout.script_facts import ScriptFact, Storing
 from distroml.model.reports import Marks, Standby, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import MetricRecord, Progress
@@ -100,6 +100,11 @@ class Status:
         if marks.resume_step is None:  # it may have loaded its last save, and had no step left
             marks = replace(marks, resume_step=self._resume_step)
         self._tell(ended, marks)
+
+    def report_storing(self, stage: Storing) -> None:
+        """Report how far the state is stored, after the script's files."""
+        script = replace(self.position.script or ScriptFact(), storing=stage)
+        self._tell(self.position._replace(script=script), self._marks)
 
     def _tell(self, position: Position, marks: Marks, records: Sequence[MetricRecord] = ()) -> None:
         if (position.phase, marks) != (self.position.phase, self._marks):

@@ -33,7 +33,7 @@ from distroml.errors import (
 )
 from distroml.model import Job
 from distroml.model.commands import CommitFolder, Outcome
-from distroml.model.commands.checkpoints import NoteUnstored
+from distroml.model.commands.checkpoints import CommitState, NoteUnstored
 from distroml.model.commands.images import PinImage
 from distroml.model.jobs.saved import MAX_PROBLEM_BYTES, UnstoredKind
 from distroml.model.levels import Feature
@@ -48,7 +48,7 @@ MIN_RETRY_S, MAX_RETRY_S, RETRY_SHARE = 2.0, 300.0, 0.05
 COPY_WAIT_S = 300.0
 """How long final files wait for a second copy before they are committed with one and left to repair."""
 
-Propose = Callable[[CommitFolder | NoteUnstored | PinImage], Awaitable[Outcome]]
+Propose = Callable[[CommitFolder | CommitState | NoteUnstored | PinImage], Awaitable[Outcome]]
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")

@@ -57,12 +57,19 @@ class Keeping:
         self._quiet_until_s: float | None = None
         self._signalled: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """True for each signal that is held, and False at the end."""
+        self._is_fetched = threading.Event()
         self._signals = Signals(self._on_signal)
         self._requests = Requests(snapshots.network, self._on_break)
         threading.Thread(target=self._listen, name="distroml-keeping", daemon=True).start()
         if terms.holds_signals:
             threading.Thread(target=self._limit_waits, name="distroml-signals", daemon=True).start()
             shield_loaders(terms.patience_s)
+
+    def fetch(self) -> None:
+        """Wait until the state directory has this rank's files."""
+        if self.terms.must_fetch and not self._is_fetched.is_set():
+            self._send(wire.Fetch())
+            self._is_fetched.wait()
 
     def announce_start(self, step: int | None, code: str) -> None:
         self._send(wire.Resumed(step, code))
@@ -146,6 +153,9 @@ class Keeping:
                         self._withdraw()
                     case wire.Released(label):
                         self._snapshots.release(label)
+                    case wire.Fetched():
+                        self._is_fetched.set()
+        self._is_fetched.set()
 
     def _send(self, message: wire.FromRank) -> None:
         with suppress(OSError):  # the script ends with its writer

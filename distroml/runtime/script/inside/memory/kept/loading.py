@@ -11,7 +11,7 @@ from distroml.errors import DistroMLError, StoreError
 from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
 from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.memory.kept.wire import Terms
+from distroml.runtime.script.inside.memory.kept.keeping import Keeping
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.notes import Suspect
 from distroml.runtime.script.inside.memory.plans import Label
@@ -31,10 +31,10 @@ class Loader:
     """
 
     def __init__(
-        self, terms: Terms, snapshots: Snapshots, peers: Peers, say: Callable[[str], None]
+        self, keeping: Keeping, snapshots: Snapshots, peers: Peers, say: Callable[[str], None]
     ) -> None:
-        self._terms, self._snapshots, self._peers, self._say = terms, snapshots, peers, say
-        self._folder = StateFolder(terms.place)
+        self._terms, self._snapshots, self._peers, self._say = keeping.terms, snapshots, peers, say
+        self._folder, self._fetch = StateFolder(keeping.terms.place), keeping.fetch
 
     def has_older(self, step: int) -> bool:
         """Return whether there is a whole state from before ``step``."""
@@ -64,6 +64,7 @@ class Loader:
 
     @cached_property
     def _states(self) -> list[State]:
+        self._fetch()
         if len(self._peers.agree({self._terms.token}, _union)) > 1:
             self._say(f"the hosts do not share {self._terms.place}, so no state there will be whole; name a shared folder or a bucket")  # fmt: skip
         found = self._together(self._folder.states if self._peers.rank == 0 else list[State])

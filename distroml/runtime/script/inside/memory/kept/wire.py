@@ -48,6 +48,14 @@ class Resumed(Struct, frozen=True, tag=True):
     """A digest of the user's code."""
 
 
+class Fetch(Struct, frozen=True, tag=True):
+    """A request to put this rank's files into the state directory."""
+
+
+class Fetched(Struct, frozen=True, tag=True):
+    """The answer to ``Fetch``, whether or not that has succeeded."""
+
+
 class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """The writer's answer to ``Hello``."""
 
@@ -65,6 +73,8 @@ class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """Whether ranks that recover in place take no snapshot before a ``Request``, since they need none themselves."""
     accepts_changes: bool = False
     """Whether the user has confirmed that the run differs from the one that kept the state."""
+    must_fetch: bool = False
+    """Whether the state is stored elsewhere, and is brought to ``place`` only for ranks that need it."""
     failure: Failure | None = None
     """How the run before this one has failed, if it has."""
 
@@ -86,8 +96,8 @@ class Released(Struct, frozen=True, tag=True):
     label: Label
 
 
-FromRank = Hello | Resumed | Training | Pinned
-FromWriter = Terms | Request | Withdrawn | Released
+FromRank = Hello | Fetch | Resumed | Training | Pinned
+FromWriter = Terms | Fetched | Request | Withdrawn | Released
 
 
 def send(connection: socket.socket, message: object, files: Sequence[int] = ()) -> None:
