@@ -17,6 +17,7 @@ from distroml.runtime.training.communication.metrics import as_metrics
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.rank import Rank
+    from distroml.runtime.script.inside.injected.sources import Sources
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 
 LAST_STEP = 2**53
@@ -183,6 +184,11 @@ def snapshot_taken(every: int, rereading_s: float) -> None:
 def is_at_risk(*but_for: str) -> bool:
     """Return whether an ``at_risk`` report of any other source is still active."""
     return (rank := _rank()) is not None and rank.is_at_risk(*but_for)
+
+
+def sources() -> Sources | None:
+    """Return the user's files as this process has read them, or None if nobody can edit them."""
+    return None if (rank := _rank()) is None else rank.sources
 
 
 def unseen() -> AbstractContextManager[None]:

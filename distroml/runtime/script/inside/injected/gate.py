@@ -57,6 +57,8 @@ class Gate:
         self.on_open: list[Callable[[], object]] = []
         self.on_release: list[Callable[[], object]] = []
         """Callbacks that run after ``on_open``, once the generation's environment variables are set."""
+        self.edited_code: Callable[[], list[str]] = list
+        """Returns the imported files whose contents have changed, which their sizes and times may not show."""
         self.arguments = sys.argv
         """The list to which the command's extra arguments are appended on release."""
         self._refused_count = int(os.environ.pop(_REFUSED, 0))
@@ -183,7 +185,7 @@ class Gate:
     def _open(self, variables: dict[str, str], words: list[str]) -> None:
         for undo in self.on_open:
             undo()
-        changed = [
+        changed = self.edited_code() + [
             path for path, signature in self._seen.copy().items() if _signature(path) != signature
         ]
         with contextlib.suppress(OSError):

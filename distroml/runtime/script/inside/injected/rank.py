@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 
     from .gate import Gate
     from .in_place.originals import Guard
+    from .sources import Sources
     from .workdir.checkpoint_calls import CheckpointCalls
     from .workdir.undo.recorder import Recorder
     from .workdir.unread_saves import UnreadSaves
@@ -79,8 +80,9 @@ def install() -> None:
     renames.install()
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
+    sources = _sources(line) if boundaries.external else None  # nobody edits submitted code
     gate = _gate(directory, line, imports) if GATE in os.environ else None
-    current = Rank(line, gate, boundaries)
+    current = Rank(line, gate, boundaries, sources)
     current.watch(imports, directory)
     atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
     if gate is None:
@@ -102,6 +104,22 @@ def install() -> None:
         )
     sys.meta_path.insert(0, imports)
     line.tell("Started", os.getpid())
+    if sources is not None:
+        sources.install()
+        if gate is None:
+            sources.begin()
+        else:
+            gate.edited_code = sources.edited
+            gate.on_release.append(sources.begin)
+
+
+def _sources(line: Line) -> Sources | None:
+    from .sources import Sources
+
+    try:
+        return Sources(line.tell)
+    except OSError:  # the current directory is gone
+        return None
 
 
 def _gate(directory: str, line: Line, imports: Imports) -> Gate:
@@ -123,8 +141,11 @@ def _gate(directory: str, line: Line, imports: Imports) -> Gate:
 class Rank:
     """The hooks in one script process, and its reports to the worker. ``script.log`` documents the calls."""
 
-    def __init__(self, line: Line, gate: Gate | None, boundaries: Boundaries) -> None:
+    def __init__(
+        self, line: Line, gate: Gate | None, boundaries: Boundaries, sources: Sources | None = None
+    ) -> None:
         self._line, self._gate, self._boundaries = line, gate, boundaries
+        self.sources = sources
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None

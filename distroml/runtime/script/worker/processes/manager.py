@@ -30,6 +30,7 @@ from distroml.runtime.script.worker.processes.program import Launch, Program
 from distroml.runtime.script.worker.processes.same_path import SamePath, View
 from distroml.runtime.script.worker.processes.standby import Activity, StandbySlot
 from distroml.runtime.script.worker.progress.kept_saves import KeptSaves
+from distroml.runtime.script.worker.progress.pipe import Imported
 from distroml.runtime.workspace.external.between_saves import Votes
 from distroml.runtime.workspace.external.folder import ExternalFolder
 from distroml.runtime.workspace.provisioning import stack_for
@@ -71,6 +72,8 @@ class ProcessManager:
         self.was_told_to_resume = False
         """Whether the ``on_restart`` arguments were added at the latest start."""
         self.last_start = LastStart()
+        self.earlier_code: dict[str, Imported] = {}
+        """The user's files as the worker's last script had imported them."""
         self.local_rank = 0
         """The local rank that the script was started with."""
         self.has_fallen_back = False
@@ -256,6 +259,7 @@ class ProcessManager:
         if program is not None:
             if self._kept_saves is not None:
                 self._kept_saves.end(program.pipe, has_failed=exit_code != 0)
+            self.earlier_code = program.code or self.earlier_code
             program.close()
             if not program.has_caught_up:
                 self._originals.put_back()

@@ -22,6 +22,7 @@ from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
 from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.sources import MAX_FILES
 from distroml.runtime.script.inside.injected.streams import identity
 from distroml.runtime.script.worker.processes.descendants import (
     die_with_parent,
@@ -37,6 +38,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     CaughtUp,
     Elastic,
     ElasticLoop,
+    Imported,
     InMemory,
     Met,
     News,
@@ -120,6 +122,10 @@ class Program:
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
         self.rereading_s = 0
+        self.code: dict[str, Imported] = {}
+        """The first version of each file that its processes have imported, by name."""
+        self.reimported: set[str] = set()
+        """The files of which they have then imported an edited version, as spawned loader workers do."""
         self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -204,6 +210,9 @@ class Program:
     def listen(self) -> None:
         """Read the script's pending messages, update the status from them, and queue them for ``read_messages``."""
         for message in self.pipe.read():
+            if isinstance(message, Imported):
+                self._note_import(message)
+                continue
             self._pending_messages.append(message)
             if isinstance(message, Started):
                 self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
@@ -243,6 +252,13 @@ class Program:
             os.close(self._gate)
         self.pipe.close()
         self.generation_lock.end()
+
+    def _note_import(self, file: Imported) -> None:
+        if (first := self.code.get(file.name)) is None:
+            if len(self.code) < MAX_FILES:
+                self.code[file.name] = file
+        elif file.is_edit_of(first):
+            self.reimported.add(file.name)
 
     def _spawn(
         self,

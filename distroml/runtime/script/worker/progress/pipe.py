@@ -30,6 +30,22 @@ class Started(_News, frozen=True):
     pid: int
 
 
+class Imported(_News, frozen=True):
+    """A process of the script has read a file of the user's code. The times are on the file system's clock."""
+
+    name: str
+    checksum: int
+    changed_ns: int
+    read_ns: int
+    is_fresh: bool
+    """Whether the file is newer than the process, so that the script may have generated it."""
+
+    def is_edit_of(self, earlier: Imported) -> bool:
+        """Return whether the user has changed the file since ``earlier`` was read."""
+        has_changed = self.checksum != earlier.checksum and self.changed_ns >= earlier.read_ns
+        return has_changed and not earlier.is_fresh
+
+
 class Waits(_News, frozen=True):
     """A standby process is blocked until its release, before the action described by ``before``."""
 
@@ -174,6 +190,7 @@ class NoticeIsDue(_News, frozen=True):
 
 News = (
     Started
+    | Imported
     | Waits
     | Meets
     | Met

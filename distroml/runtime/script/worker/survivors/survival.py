@@ -17,6 +17,7 @@ from distroml.runtime.script.worker.progress.staying import (
     why_not_joining,
 )
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
+from distroml.runtime.script.worker.survivors import versions
 from distroml.runtime.script.worker.survivors.relay import Relay
 
 
@@ -43,6 +44,9 @@ class Survival:
         self.in_place = in_place
         self.is_newcomer = False
         """Whether the script is a new process among the survivors of a job that recovers in place."""
+        self._has_survivors = False
+        self._comparison: versions.Comparison | None = None
+        self._said: set[str] = set()
 
     @property
     def holds_state(self) -> bool:
@@ -79,6 +83,8 @@ class Survival:
 
         Return the updated offers, and the rank assignment as the script should see it.
         """
+        if len(offers) > 1 and offers[0].store:
+            self._comparison = versions.Comparison(offers[0].store)
         if any(offer.survivor and not offer.holds_state for offer in offers):  # distroml.elastic
             self.in_place = False
         if not self.in_place:
@@ -90,7 +96,7 @@ class Survival:
         is_restart = self._join.generation > 1
         is_expected = any(offer.has_fallen_back for offer in offers)
         if any(offer.survivor for offer in offers):
-            self.is_newcomer = self._manager.program is None
+            self.is_newcomer, self._has_survivors = self._manager.program is None, True
         elif is_restart and self._join.rank == 0 and (reason or not is_expected):
             reason = reason or "no process that has the state is left"
             say(f"distroml: all ranks restart from what the script has saved: {reason}")
@@ -103,7 +109,7 @@ class Survival:
         ``error`` is the error with which the script exited, if any. The other ranks learn the reason at the next
         rendezvous.
         """
-        reason = self._relay.restarting
+        reason = self._compare_code() or self._relay.restarting
         if not reason and self.is_newcomer:
             reason = why_not_joining(self._progress, error)
         if reason:
@@ -123,3 +129,23 @@ class Survival:
         self._manager.has_fallen_back = bool(fallback)
         reason, _, advice = fallback.partition("; ")
         return Risk(reason, advice) if fallback else program.risk
+
+    def _compare_code(self) -> str:
+        """Name the files in which the script differs from other ranks or starts, and return why all ranks must restart.
+
+        Only a generation with survivors restarts. The next one has none, so restarts cannot follow one another.
+        """
+        if (program := self._manager.program) is None:
+            return ""
+        code, again = program.code.copy(), program.reimported.copy()  # another thread adds to them
+        conflicts = self._comparison.poll([*code.values()]) if self._comparison else []
+        may_restart = self.in_place and self._has_survivors
+        reason, warning = versions.verdict(conflicts, may_restart=may_restart)
+        news = versions.news_of(code, self._manager.earlier_code, again)
+        for text in {warning, news} - self._said - {""}:
+            self._said.add(text)
+            if self._manager.launcher is not None:
+                self._manager.launcher.warn(text)
+            else:
+                say(f"distroml: {text}")
+        return reason

@@ -14,8 +14,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from ..saving_threads import SavingThreads
     from .running_saves import RunningSaves
+    from .saving_threads import SavingThreads
 
 POLL_S = 0.0005
 MAX_TICK_NS = 50_000_000
@@ -179,7 +179,7 @@ class Boundaries:
 
     def _saving_threads(self) -> SavingThreads:
         if self._threads is None:
-            from ..saving_threads import SavingThreads
+            from .saving_threads import SavingThreads
 
             self._threads = SavingThreads(self.working_directory(), self._tell_saving)
         return self._threads

@@ -15,7 +15,7 @@ MAX_LENGTH: Final = 2**31
 """The limit for a string's bytes and a list's items."""
 YES, NO = b"\0", b"\1"
 """The replies to a check, and to a wait that is over or was cancelled."""
-_GREETING: Final = struct.pack("=BI", 0, 0x3C85F7CE)
+GREETING: Final = struct.pack("=BI", 0, 0x3C85F7CE)
 _INTEGER: Final = struct.Struct("=q")
 
 
@@ -82,9 +82,9 @@ class RequestReader:
 
     def _request(self) -> Request:
         if self._has_greeted is None:
-            if len(self._buffer) < len(_GREETING) and _GREETING.startswith(self._buffer):
+            if len(self._buffer) < len(GREETING) and GREETING.startswith(self._buffer):
                 raise _Incomplete
-            self._has_greeted = self._buffer.startswith(_GREETING)
+            self._has_greeted = self._buffer.startswith(GREETING)
         (number,) = self._take(1)
         if not self._has_greeted:
             return self._request_of_old_torch(number)

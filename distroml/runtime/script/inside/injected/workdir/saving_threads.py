@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 
-from . import callers
+from .. import callers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
