@@ -9,6 +9,7 @@ import operator
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from types import FrameType
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
 from distroml.common.text.losses import NOT_IN_PLACE
@@ -189,6 +190,11 @@ def is_at_risk(*but_for: str) -> bool:
 def sources() -> Sources | None:
     """Return the user's files as this process has read them, or None if nobody can edit them."""
     return None if (rank := _rank()) is None else rank.sources
+
+
+def file_of(frame: FrameType) -> str:
+    """Return the name that ``sources`` has for a frame's file, or an empty string."""
+    return known.name_of(frame.f_code.co_filename) if (known := sources()) else ""
 
 
 def unseen() -> AbstractContextManager[None]:

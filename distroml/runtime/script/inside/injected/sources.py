@@ -83,6 +83,10 @@ class Sources:
         """Return the name of the file with this ``co_filename``, or an empty string for that of a library."""
         return self._names.get(path, "")
 
+    def is_fresh(self, name: str) -> bool:
+        """Return whether a file was newer than this process when it was read, so that the script may have generated it."""
+        return name in self.files and self.files[name].changed_ns > self._began_ns
+
     def edited(self) -> list[str]:
         """Return the paths of the code that is no longer as it was read."""
         return [
@@ -175,7 +179,7 @@ class Sources:
 
     def _report(self, name: str, source: Source) -> None:
         if self._began_ns and source.is_code and not self._has_written(name, source):
-            is_fresh = source.changed_ns > self._began_ns
+            is_fresh = self.is_fresh(name)
             self._tell(
                 "Imported", name, source.checksum, source.changed_ns, source.read_ns, is_fresh
             )

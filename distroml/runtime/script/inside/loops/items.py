@@ -27,16 +27,16 @@ _nests: list[Nest | None] = []
 
 
 class Items:
-    """An iterator over a marked iterable, which the script has made at ``line``.
+    """An iterator over a marked iterable, which the script has made at ``line`` of ``file``.
 
     It is no generator, because a script may catch a loader's error and go on reading.
     """
 
     _is_finalizing = staticmethod(sys.is_finalizing)  # the module's globals may be gone by then
 
-    def __init__(self, iterable: Iterable[Any], options: Options, line: int) -> None:
+    def __init__(self, iterable: Iterable[Any], options: Options, line: int, file: str) -> None:
         updates = nest.updates.count if (nest := _nest()) else 0
-        self._loop = Loop(Cursor(iterable, line), options, updates, id(self))
+        self._loop = Loop(Cursor(iterable, line, file), options, updates, id(self))
         _loops[next(_numbers)] = self._loop
 
     def __iter__(self) -> Items:

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 from distroml.runtime.script.inside.loops.data.cursor import Cursor, Place
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.loops.sites import Lines, Site
+from distroml.runtime.script.inside.loops.sites import Site
+from distroml.runtime.script.inside.shared.edits.lines import Lines
 from distroml.runtime.script.inside.shared.variables.carried import Mark
 from distroml.runtime.training.state.values.variables.search import Path
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
+from types import FrameType
 from typing import Any, Generic, TypeVar
 
 from distroml.errors import DistroMLError
@@ -27,7 +28,7 @@ class Marked(Generic[T]):
                 f"a value of the type {type(iterable).__name__}."
             )
         self._iterable, self._options, self._is_read = iterable, options, False
-        self._own = self._items(sys._getframe(2).f_lineno) if log.is_rank() else None
+        self._own = self._items(sys._getframe(2)) if log.is_rank() else None
 
     def __iter__(self) -> Iterator[T]:
         if not log.is_rank():
@@ -36,12 +37,11 @@ class Marked(Generic[T]):
             return iter(self._iterable if self._own is None else self._own)
         if not self._is_read:
             self._own = None  # a restart would pull it forward in place of the script's iterator
-        return self._items(sys._getframe(1).f_lineno)
+        return self._items(sys._getframe(1))
 
     def __next__(self) -> T:
         if self._own is None:
-            line = sys._getframe(1).f_lineno
-            self._own = self._items(line) if log.is_rank() else iter(self._iterable)
+            self._own = self._items(sys._getframe(1)) if log.is_rank() else iter(self._iterable)
         self._is_read = True
         return next(self._own)
 
@@ -62,10 +62,10 @@ class Marked(Generic[T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _unmarked, (self._iterable,)
 
-    def _items(self, line: int) -> Iterator[T]:
+    def _items(self, frame: FrameType) -> Iterator[T]:
         from distroml.runtime.script.inside.loops import items
 
-        return items.Items(self._iterable, self._options, line)
+        return items.Items(self._iterable, self._options, frame.f_lineno, log.file_of(frame))
 
 
 def _unmarked(iterable: T) -> T:

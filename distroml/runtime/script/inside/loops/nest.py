@@ -34,13 +34,14 @@ from distroml.runtime.script.inside.loops.loop import (
     why_not_reached,
 )
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.loops.resuming import Way
+from distroml.runtime.script.inside.loops.resuming import ANOTHER_ROUND, OUTDATED, Way
 from distroml.runtime.script.inside.loops.rounds import signs_of
-from distroml.runtime.script.inside.loops.sites import Lines, Site
+from distroml.runtime.script.inside.loops.sites import Site
 from distroml.runtime.script.inside.loops.updates import Updates
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
 from distroml.runtime.script.inside.memory.training import Training, report
 from distroml.runtime.script.inside.shared.counting import iterators_that_wait
+from distroml.runtime.script.inside.shared.edits.lines import Lines
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
 
@@ -73,6 +74,7 @@ class Nest:
         self._obstacle = ""
         """Why no loop can take snapshots, as "reason; advice"."""
         passes.watch()
+        training.may_change_ranks = True
         training.recover()
         self._way = Way(training, training.position()) if training.label else None
 
@@ -334,18 +336,22 @@ class Nest:
             loop.round_began_after, loop.is_resumed = self.updates.count, True
             self._objects.hooks.begin_epoch()
             return (item,)
-        self._step = way.arrive(loop, self._others([*way.entered, loop]), self._objects)
+        loops = [*way.entered, loop]
+        self._step = way.arrive(
+            loop, self._others(loops), self._objects, partial(self._position, loops)
+        )
         self._way, self._counted, self._has_trained = None, self.updates.count, True
         return None
 
     def _drop(self, reason: str) -> None:
         self._way = None
-        self._training.drop(reason)
+        self._training.drop(reason, is_lost=reason not in (ANOTHER_ROUND, OUTDATED))
         self._start_afresh()
 
     def _raise(self, reason: str) -> NoReturn:
         """Give up a snapshot for which epochs have been skipped already."""
         self._way = None
+        self._training.refuse_if_edited(reason)
         self._training.give_up("")
         raise DistroMLError(f"DistroML cannot resume from its snapshot: {reason}. {GIVES_WAY}")
 

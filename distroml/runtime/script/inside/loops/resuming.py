@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 from distroml.runtime.script.inside.loops.data.cursor import END, Place
 from distroml.runtime.script.inside.loops.loop import Loop, Position, SavedLoop
 from distroml.runtime.script.inside.loops.sites import Site
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
 from distroml.runtime.script.inside.memory.training import Training
+from distroml.runtime.script.inside.shared.edits import edit
 from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
 from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+
+OUTDATED: Final = "is older than the script's own save"
+ANOTHER_ROUND: Final = "is from another round of a loop that distroml.epochs does not wrap"
 
 
 class Way:
@@ -39,20 +43,21 @@ class Way:
         return (
             loop.outer == self.entered
             and loop.site is not None
-            and loop.site.lines == self.goal.lines
+            and edit.is_same_site(self.goal.lines, loop.site.lines)
         )
 
     def align(self, loop: Loop, site: Site) -> str:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
+        self._training.check_settings()
         place, reason, alignment = self.goal.place, "", None
         count = place.taken - (not self.is_at_last)
         if loop.rounds != self.goal.rounds:
-            reason = "is from another round of a loop that distroml.epochs does not wrap"
+            reason = ANOTHER_ROUND
         elif place.numbers is not None and not loop.cursor.count:
             if (alignment := loop.cursor.look_ahead(place, count)) is None:
                 reason = f"is not among the items of the loop at {site.place}"
             elif alignment.missing and self._training.notes.is_outdated:
-                reason = "is older than the script's own save"
+                reason = OUTDATED
         reason = self._training.agree(reason, max)
         self._has_jumped = alignment is not None and not reason
         if alignment is not None and not reason:
@@ -73,17 +78,29 @@ class Way:
         if saved.top is not None:
             if saved.top.variables is not None:
                 objects.variables.go_back_to(saved.top.variables)
-            Randomness({}).take_over(saved.top.generators)
+            loop.top = saved.top._replace(variables=objects.variables.revised(saved.top.variables))
+            if not edit.is_extra_rank():
+                Randomness({}).take_over(saved.top.generators)
         if loop.cursor.is_condition(saved.place):
             item = next(iter(loop.cursor.iterable), END)
         if item is END or (differs and loop.cursor.length != saved.place.length):
             raise NotRepeatable("its outer loop has other items than before")
-        loop.top, loop.start = saved.top, saved.start
+        loop.start = objects.variables.revised(saved.start)
         self.entered.append(loop)
         return item
 
-    def arrive(self, loop: Loop, others: Sequence[Loop], objects: ScriptObjects) -> int:
-        """Pull the innermost loop and the ``others`` forward, load the snapshot, and return its step."""
+    def arrive(
+        self,
+        loop: Loop,
+        others: Sequence[Loop],
+        objects: ScriptObjects,
+        here: Callable[[], Position],
+    ) -> int:
+        """Pull the innermost loop and the ``others`` forward, load the snapshot, and return its step.
+
+        Args:
+            here: returns the present position, which replaces the saved one if the script has been edited.
+        """
         saved = self.goal
         loop.start = saved.start
         pairs = _counterparts(self.position.iterators, others)
@@ -96,8 +113,12 @@ class Way:
             for pulled, place in pairs:
                 self._replay(pulled, place)
 
+        def revised() -> Position:
+            loop.start = objects.variables.revised(saved.start)
+            return here()
+
         with objects.loading(pull_forward), self._training.verifier.tolerating():
-            return self._training.resume(0, self.position)
+            return self._training.resume(0, revised if edit.current else self.position)
 
     def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
         """Call ``Cursor.replay``. Other items than in the lost process are only reported."""
@@ -115,7 +136,7 @@ def _counterparts(places: Sequence[Place], loops: Sequence[Loop]) -> list[tuple[
     """Pair the saved iterators with this process's: those from the same line first, and the others in order."""
     free, pairs, unpaired = list(loops), [], []
     for place in places:
-        if same := [loop for loop in free if loop.cursor.line == place.line]:
+        if same := [loop for loop in free if loop.cursor.is_from(place)]:
             free.remove(same[0])
             pairs.append((same[0], place))
         else:

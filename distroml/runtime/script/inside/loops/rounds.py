@@ -6,17 +6,16 @@ A script that resumes from its own save may come to a later round of a loop arou
 from __future__ import annotations
 
 import hashlib
-import linecache
-import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
 from torch import nn
 
-from distroml.runtime.script.inside.loops.sites import Lines
 from distroml.runtime.script.inside.memory.staging.digests import digests_now
-from distroml.runtime.script.inside.shared.variables.frames import Callers, script_frames
+from distroml.runtime.script.inside.shared.edits import edit
+from distroml.runtime.script.inside.shared.edits.lines import Lines
+from distroml.runtime.script.inside.shared.variables.frames import Callers
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.native import local_of
 from distroml.runtime.training.state.values.variables.search import (
@@ -27,6 +26,7 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_VARIABLES = 5000
+ANOTHER_LOOP = "is from another loop"
 
 
 class Signs(NamedTuple):
@@ -45,8 +45,6 @@ class Entry(NamedTuple):
     """The ``values`` of its site."""
     signs: Signs | None
     """None unless it is inside another loop of the script's."""
-    files: dict[str, int]
-    """The checksums of the script's files on the stack. An edit during the run may move the lines."""
 
 
 def why_another(saved: Entry, now: Entry, step: int) -> str:
@@ -56,9 +54,8 @@ def why_another(saved: Entry, now: Entry, step: int) -> str:
         return another_round
     if now.numbers.stop == saved.numbers.stop and now.numbers.start > saved.numbers.start:
         return ""  # the script has resumed from a save that this very loop made
-    is_edited = any(saved.files.get(name, crc) != crc for name, crc in now.files.items())
-    if now.lines != saved.lines and not (is_edited and now.numbers == saved.numbers):
-        return "is from another loop"
+    if not edit.is_same_site(saved.lines, now.lines):
+        return ANOTHER_LOOP
     if now.signs is None or saved.signs is None:
         return ""
     if now.numbers != saved.numbers:
@@ -66,6 +63,8 @@ def why_another(saved: Entry, now: Entry, step: int) -> str:
     # Either may differ in the same round: weights that are not seeded, or a pid. After the loop's end, though, the next
     # round is the likelier cause.
     agreeing = [new == old for new, old in zip(now.signs, saved.signs, strict=True)]
+    if edit.current is not None:  # it may have changed both
+        agreeing[1] |= step < saved.numbers.stop
     is_same = all(agreeing) if step == saved.numbers.stop else any(agreeing)
     return "" if is_same else "may be from another round of a loop around distroml.steps"
 
@@ -83,12 +82,6 @@ def signs_of(modules: Mapping[str, nn.Module], updates: Iterable[int]) -> Signs:
             if type(variable.value) is int:
                 counters.update(f"{spelled(variable.path)}={variable.value}".encode())
     return Signs(weights.digest(), counters.digest())
-
-
-def checksums_of_script() -> dict[str, int]:
-    """Return a checksum of each file that has one of the script's running functions."""
-    names = {frame.f_code.co_filename for frame in script_frames()}
-    return {name: zlib.crc32("".join(linecache.getlines(name)).encode()) for name in names}
 
 
 def _may_hold_counters(variable: Variable) -> bool:

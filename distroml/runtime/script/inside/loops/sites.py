@@ -15,14 +15,14 @@ from collections.abc import Container, Iterator
 from types import CodeType, FrameType
 from typing import NamedTuple
 
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.shared.edits.lines import Lines
 from distroml.runtime.script.inside.shared.variables.frames import is_function, values_in
 from distroml.runtime.training.state.values.variables.kinds import SCALARS
 from distroml.runtime.training.state.values.variables.user_code import OURS, is_user_code
 
 Statement = tuple[int, CodeType, int]
 """A running ``for`` statement: the depth of its frame, its code, and the offset of the instruction that fetches."""
-Lines = tuple[tuple[str, int], ...]
-"""The function and the line of each frame, outermost first. They are the same in every process."""
 
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
 
@@ -84,7 +84,9 @@ def locate(marked: Container[Statement | None] = ()) -> Site:
     depth, asker = (askers or frames)[-1]
     is_for = _layout(asker.f_code, asker.f_lasti).is_at_for
     return Site(
-        tuple((frame.f_code.co_qualname, frame.f_lineno) for _, frame in frames),
+        tuple(
+            (log.file_of(frame), frame.f_code.co_qualname, frame.f_lineno) for _, frame in frames
+        ),
         _place(asker, asker.f_lineno),
         (depth, asker.f_code, asker.f_lasti) if is_for else None,
         within,

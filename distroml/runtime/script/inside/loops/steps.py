@@ -18,8 +18,8 @@ from distroml.runtime.script.inside.loops import sites, starting
 from distroml.runtime.script.inside.loops.data import first
 from distroml.runtime.script.inside.loops.options import Options
 from distroml.runtime.script.inside.loops.rounds import (
+    ANOTHER_LOOP,
     Entry,
-    checksums_of_script,
     signs_of,
     why_another,
 )
@@ -183,13 +183,14 @@ def _updates(objects: dict[str, Any]) -> set[int]:
 
 
 def _select_snapshot(training: Training, entry: Entry) -> None:
+    training.may_change_ranks = True
     training.recover(entry.numbers.start, entry.numbers.stop)
     if training.label is not None:
-        saved, reason = training.position(), "is from another loop"
+        saved, reason = training.position(), ANOTHER_LOOP
         if isinstance(saved, Entry):
             reason = why_another(saved, entry, training.label.step)
         if reason := training.agree(reason, max):
-            training.drop(reason)
+            training.drop(reason, is_lost=reason == ANOTHER_LOOP)
 
 
 def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
@@ -220,9 +221,7 @@ def _begin(call: _Call, epochs: Epochs | None) -> tuple[Training, Entry] | tuple
     objects = ScriptObjects(call.objects, epochs)
     training.protect(objects.modules, objects.optimizers, objects)
     signs = signs_of(objects.modules, _updates(call.objects)) if call.is_nested else None
-    return training, Entry(
-        call.numbers, call.site.lines, call.site.values, signs, checksums_of_script()
-    )
+    return training, Entry(call.numbers, call.site.lines, call.site.values, signs)
 
 
 def _why_not_protected(epochs: Epochs | None) -> str:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY
+from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
@@ -28,6 +29,7 @@ from distroml.runtime.script.inside.memory.network.peers import Meeting, Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
 from distroml.runtime.script.inside.memory.snapshots import NotFinite, Snapshots, TooLittleMemory
+from distroml.runtime.script.inside.memory.state.edits import Review, code_digest
 from distroml.runtime.script.inside.memory.state.tensors import State, position_in
 from distroml.runtime.script.inside.memory.verification.records import Records
 from distroml.runtime.script.inside.memory.verification.verifier import Verifier
@@ -170,6 +172,12 @@ class Training:
         self.source = "memory"
         """Where the snapshot to resume from comes from, for messages."""
         self.is_from_store = False
+        self.may_change_ranks = False
+        """Whether the loop can continue from a kept state of another number of ranks."""
+        self._review = Review(self._peers, self.say)
+        self._loader: Loader | None = None
+        self._subject = ""
+        """What messages call the snapshot to resume from."""
 
     @property
     def keeps_state(self) -> bool:
@@ -240,7 +248,7 @@ class Training:
         is_first = self.seat.rank == self._snapshots.network.team[0]
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         known = notes.merged(found, label.generation if label else 0)
-        loader = self._keeping and Loader(self._keeping, self._snapshots, self._peers, self.say)
+        loader = self._loader = self._keeping and Loader(self._keeping, self._snapshots, self._peers, self.say)
         self.notes.suspect = known.suspect
         if known.attempts and known.resumed_step is None and label is not None:
             known.resumed_step = label.step  # the start that took it has given up
@@ -265,10 +273,33 @@ class Training:
             self._files.go_on()
         self.write_notes()
         self.verifier.recover(self._snapshots.complete)
+        if self.label is not None:
+            self._find_edit(self.label.step)
 
-    def drop(self, reason: str) -> None:
-        """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop"."""
+    def check_settings(self) -> None:
+        """End the run if the selected snapshot would override values that the user has changed, and not confirmed.
+
+        ``resume`` does so too. All ranks call it earlier if they restore some variables on their way.
+        """
+        self._review.note(self._state)
+        self._refuse(self._review.check_settings(self._subject, may_refuse=self.keeps_state))
+
+    def refuse_if_edited(self, problem: str) -> None:
+        """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
+        if self._review.edit is not None and self.keeps_state:
+            say(f"distroml: {self._review.refusal(self._subject, problem)}")
+            self._exit(lambda: None)
+
+    def drop(self, reason: str, *, is_lost: bool = False) -> None:
+        """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
+
+        Args:
+            is_lost: the script has not come to the snapshot's loop, which ends the run if an edit may be the cause.
+        """
         assert self.label is not None
+        if is_lost:
+            self._refuse_edit(f"it {reason}")
+        self._review.close()
         step, self.label = self.label.step, None
         self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
         self.write_notes()
@@ -284,13 +315,19 @@ class Training:
         label, self.label = self.label, None
         self._step = step if label is None else label.step
         self._pace.start_at(self._step)
+        self.check_settings()
+        edit = self._review.edit
         if label is not None:
             self._restore()
             if self._files:
                 saved = position_in(*self._snapshots.blobs())[1]
+                if edit and edit.is_extra_rank:
+                    saved = saved._replace(logs=[])
                 self._files.roll_back(saved, self._step, is_from_store=self.is_from_store)
             self.say(f"the state of step {label.step} comes from {self.source}")
-        self.verifier.begin_steps(is_resumed=label is not None)
+            self._review.apply(self._subject, label.step)
+            self._review.close()
+        self.verifier.begin_steps(is_resumed=label is not None and edit is None)
         self._reports.begins(lambda: self._step, is_resumed=label is not None)
         if label is not None:
             self._snapshot(position)  # the loss of a node has left parts without a copy
@@ -365,6 +402,8 @@ class Training:
 
     def give_up(self, why: str) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
+        self.refuse_if_edited(why)
+        self._review.close()
         self._has_given_up = True
         self.verifier.end()
         self.distrust()  # other ranks may still hold a whole snapshot
@@ -411,13 +450,49 @@ class Training:
 
     def _consider_kept_states(self, keeper: Keeping, loader: Loader, steps: range) -> None:
         """Select a kept state unless memory has a snapshot, which is kept too if an error has ended its start."""
-        code = ""
+        code = code_digest()
         if self.label is None and (label := loader.load_newest(steps, self.notes.suspect, code)):
             self.label, self.source, self.is_from_store = label, keeper.terms.place, True
             self.notes.is_outdated = self.notes.is_from_store = True
         elif self.label is not None and self.seat.has_raised:
             keeper.have_written()
         keeper.announce_start(self.label and self.label.step, code)
+
+    def _find_edit(self, step: int) -> None:
+        outline, find = self._snapshots.blobs()
+        blobs = [*map(find, position_in(outline, find)[2])]
+        self._subject = f"the state of step {step} in {self.source}"
+        self._review.open(blobs, is_confirmed=self.accepts_changes and self.is_from_store)
+        if (edit := self._review.edit) and edit.changes_ranks and not self.may_change_ranks:
+            self._refuse_edit("a framework's place in its data depends on the number of ranks")
+
+    def _refuse_edit(self, problem: str) -> None:
+        """Do what ``refuse_if_edited`` does, on all ranks together."""
+        if self._review.edit is not None and self.keeps_state:
+            self._refuse(self._review.refusal(self._subject, problem))
+
+    def _refuse(self, refusal: str) -> None:
+        """End the run together with all other ranks, unless ``refusal`` is empty."""
+        if refusal:
+            self.say(refusal)
+            self._exit(self._peers.barrier)
+
+    def _exit(self, await_others: Callable[[], None]) -> NoReturn:
+        """Exit with the code after which no restart follows, and leave the kept state and the script's files as they were.
+
+        An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
+        """
+        try:
+            if self.is_from_store:  # or it would be written again, as this run's
+                self._snapshots.clear()
+            for stream in (sys.stdout, sys.stderr):
+                with suppress(Exception):  # the script may have replaced or closed it
+                    stream.flush()
+            if self._files:
+                self._files.undo_setup()
+            await_others()
+        finally:
+            os._exit(MISCONFIGURED_EXIT)
 
     def _go_without(self, reason: str) -> None:
         self.say(f"{reason}, so the script goes on from its own state")
@@ -504,8 +579,10 @@ class Training:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
         draft, problem, files = None, "", self._files and self._files.capture()
         try:
-            captured = self._state.capture((position() if callable(position) else position, files))
-            draft = self._snapshots.draft(self._step, self.verifier.sharing(captured))
+            place = position() if callable(position) else position
+            captured = self._state.capture((place, files, self._review.digests()))
+            captured = self._review.added_to(self.verifier.sharing(captured))
+            draft = self._snapshots.draft(self._step, captured)
         except Exception as error:  # the script's own state_dict may raise anything
             problem = f"its state cannot be copied ({type(error).__name__}: {error})"
         try:
@@ -530,18 +607,25 @@ class Training:
 
         If any rank fails, all drop the snapshot and raise, so that the next start goes further back.
         """
-        problems = []
+        problems, is_edited = [], self._review.edit is not None
         try:
-            self._state.restore(*self._snapshots.blobs())
+            models = self._review.saved_models()
+            state = self._state if models is None else self._state.with_modules(models)
+            # A fix may change the data.
+            with self.verifier.tolerating() if is_edited else nullcontext():
+                state.restore(*self._snapshots.blobs())
         except Exception as error:
             problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
         for rank, problem in self._peers.agree(problems, _first):
+            self._refuse_edit(problem)
             self._snapshots.clear()
             self.distrust()
             self._peers.barrier()
             raise DistroMLError(
                 f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"
             )
+        if self._loader is not None:
+            self._refuse(self._review.check_replicas(self._subject, self._loader.digests_of))
 
 
 def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:

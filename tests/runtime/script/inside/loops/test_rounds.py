@@ -7,7 +7,8 @@ import pytest
 from distroml.runtime.script.inside.loops.rounds import Entry, Signs, why_another
 from distroml.runtime.script.inside.shared.variables.frames import is_in_loop
 
-FLAT = Entry(range(10), (("main", 5),), [], None, {"train.py": 1})
+FLAT = Entry(range(10), (("train.py", "main", 5),), [], None)
+ELSEWHERE = (("train.py", "main", 9),)
 NESTED = FLAT._replace(signs=Signs(b"weights", b"counters"))
 OTHER_WEIGHTS = NESTED._replace(signs=Signs(b"other", b"counters"))
 OTHER_COUNTERS = NESTED._replace(signs=Signs(b"weights", b"other"))
@@ -19,9 +20,8 @@ ALL_OTHER = NESTED._replace(signs=Signs(b"other", b"other"))
     [
         (FLAT, FLAT, 10, True),
         (FLAT, FLAT._replace(numbers=range(4, 14)), 6, True),
-        (FLAT, FLAT._replace(lines=(("main", 9),)), 10, False),
-        (FLAT, FLAT._replace(numbers=range(4, 10), lines=(("main", 9),)), 6, True),
-        (FLAT, FLAT._replace(lines=(("main", 9),), files={"train.py": 2}), 6, True),
+        (FLAT, FLAT._replace(lines=ELSEWHERE), 10, False),
+        (FLAT, FLAT._replace(numbers=range(4, 10), lines=ELSEWHERE), 6, True),
         (NESTED, NESTED, 10, True),
         (NESTED._replace(rounds=[("0",)]), NESTED._replace(rounds=[("1",)]), 6, False),
         (NESTED, NESTED._replace(numbers=range(10, 20)), 10, False),

@@ -12,6 +12,7 @@ from distroml.runtime.script.inside.loops.data import passes, wrappers
 from distroml.runtime.script.inside.loops.data.numbers import Alignment, Numbers, align
 from distroml.runtime.script.inside.loops.data.sources import SavedSource, Source
 from distroml.runtime.script.inside.memory.state.batches import own_reads
+from distroml.runtime.script.inside.shared.edits import edit
 from distroml.runtime.script.inside.shared.loaders import checksums
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.shared.loaders.inputs import Generators
@@ -48,8 +49,8 @@ class Cursor:
         line: where the script has made it, by which a restarted script finds its counterpart.
     """
 
-    def __init__(self, iterable: Iterable[Any], line: int) -> None:
-        self.iterable, self.line = iterable, line
+    def __init__(self, iterable: Iterable[Any], line: int, file: str = "") -> None:
+        self.iterable, self.line, self._file = iterable, line, file
         self.count, self.has_ended = 0, False
         self._iterator: Iterator[Any] | None = None
         self._generators = Generators({})
@@ -60,6 +61,8 @@ class Cursor:
         self._draws: dict[int, Values] = {}
         self._fetching_s = 0.0
         self._replayed: Iterator[SavedSource] = iter(())
+        self._share: float | None = None
+        """How many items stand for one of the lost process, during a replay whose loader has other batches."""
 
     @property
     def name(self) -> str:
@@ -88,6 +91,12 @@ class Cursor:
     def is_condition(self, place: Place) -> bool:
         """Return whether it only calls a function of the script's variables, as the iterable for a ``while`` loop does."""
         return type(self.iterable) is _CALLS and not place.sources
+
+    def is_from(self, place: Place) -> bool:
+        """Return whether the script has made it at the line of ``place``, which an edit may have moved."""
+        if edit.current is None:
+            return place.line == self.line
+        return edit.current.is_same_line(self._file, place.line, self.line)
 
     def parts(self) -> dict[int, object]:
         """Return the iterators that reaching the position moves, by id."""
@@ -156,14 +165,16 @@ class Cursor:
         Raises:
             NotRepeatable: the loop does not begin where it began in the lost process.
         """
-        if self.count and place.line != self.line:  # the script had since begun another pass
+        if self.count and not self.is_from(place):  # the script had since begun another pass
             self._iterator, self._sources, self.count = None, {}, 0
         if self._iterator is None:
             self._find_generators()
         self._replayed, item = iter(place.sources), END
         for source in self._sources.values():
             self._begin_replay(source)
-        while self.count < place.taken and not self.is_condition(place):
+        if edit.is_extra_rank():  # it must not shuffle like the rank whose part it loads
+            place = place._replace(draws={}, checksum=None)
+        while self.count < int(place.taken * (self._share or 1)) and not self.is_condition(place):
             self._generators.assign_all(place.draws.get(self.count, {}))
             if (item := self._pull()) is END:
                 break
@@ -174,6 +185,10 @@ class Cursor:
         self._replayed = iter(())
         for source in self._sources.values():
             source.end_replay()
+        if self._share is not None:
+            self._share, draws = None, {0: place.draws.get(0, {})}
+            self._take_over(place._replace(taken=self.count, checksum=None, draws=draws))
+            return item, False
         differs = self.has_ended or (
             item is not END and place.checksum not in (None, checksums.extend(0, item))
         )
@@ -181,7 +196,8 @@ class Cursor:
         return item, differs
 
     def _take_over(self, place: Place) -> None:
-        self.line, self.count, self._numbers, self._leader, self._checksum = place[:5]
+        self.count, self._numbers, self._leader, self._checksum = place[1:5]
+        self.line = self.line if edit.current else place.line
         self._draws, self._fetching_s = dict(place.draws), place.fetching_s
 
     def _find_generators(self) -> None:
@@ -214,8 +230,12 @@ class Cursor:
         return source.read(current)
 
     def _begin_replay(self, source: Source) -> None:
-        if (saved := next(self._replayed, None)) is not None:
+        if (saved := next(self._replayed, None)) is None:
+            return
+        if (share := edit.share_of_batches(saved.length, source.length)) is None:
             source.replay(saved)
+        elif self._share is None:
+            self._share = share
 
     def _skips(self) -> bool:
         """Return whether a restart would skip the loaders' batches rather than read them again."""

@@ -11,12 +11,14 @@ import itertools
 import weakref
 from collections import UserDict, deque
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
 from distroml.runtime.script.inside.loops.data.passes import Pass
+from distroml.runtime.script.inside.memory.state.batches import length_of
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.shared.loaders.inputs import Generators
 from distroml.runtime.script.inside.shared.loaders.values import Values
@@ -43,6 +45,7 @@ class SavedSource(NamedTuple):
     """The states of the random generators after each of the last batches, which the wrappers go on from."""
     now: Any
     """The tracker's state, or None if the batches are to be read again."""
+    length: int | None
 
 
 class Source:
@@ -52,6 +55,9 @@ class Source:
         self._generators, self._draws = generators, deque[Values](maxlen=MAX_HELD)
         self.tracker: Batches = first.tracker
         self.tracker.ahead = MAX_HELD
+        self.length: int | None = None
+        with suppress(Exception):  # the script's sampler may raise anything
+            self.length = length_of(self.tracker.loader())
         self._is_continued = first.is_claimed
         self.is_steady = True
         self.is_passed_on = True
@@ -118,7 +124,7 @@ class Source:
             )
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
-        return SavedSource(self._opening, self._earlier, self._held, draws, now)
+        return SavedSource(self._opening, self._earlier, self._held, draws, now, self.length)
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""

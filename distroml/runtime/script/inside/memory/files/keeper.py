@@ -123,6 +123,15 @@ class Files:
             roots = self._agree(self._roots(), _union)
             self._discard(self._chosen(roots), keeps_displaced=True)
 
+    def undo_setup(self) -> None:
+        """Put back what this start has emptied or replaced, since it ends without training. It involves no other rank."""
+        recorder = self._recorder
+        recorder.begin_interval(None)
+        with recorder.unseen():
+            for root in self._chosen(self._roots()):
+                entries = rollback.entries_in(root, (recorder.generation, segments.SETUP))
+                rollback.undo(entries, lambda path, size: False)
+
     def roll_back(self, saved: Saved, step: int, *, is_from_store: bool = False) -> None:
         """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it.
 

@@ -60,6 +60,7 @@ class WithSurvivors:
     def restart(self, reason: str) -> NoReturn:
         if self._goal is None or self._training is None:
             session.restart(reason)
+        self._training.refuse_if_edited(reason)
         self._training.distrust()
         raise DistroMLError(f"{reason}. {GIVES_WAY}")
 

@@ -35,6 +35,7 @@ class Loader:
     ) -> None:
         self._terms, self._snapshots, self._peers, self._say = keeping.terms, snapshots, peers, say
         self._folder, self._fetch = StateFolder(keeping.terms.place), keeping.fetch
+        self._loaded: State | None = None
 
     def has_older(self, step: int) -> bool:
         """Return whether there is a whole state from before ``step``."""
@@ -61,6 +62,12 @@ class Loader:
                 reason = f"is damaged: {str(error).rstrip('.')}"
             self._say(f"the state of step {name.step} in {self._terms.place} {reason}")
         return None
+
+    def digests_of(self, rank: int) -> set[bytes]:
+        """Return the blobs that one rank has in the state that was loaded."""
+        assert self._loaded is not None
+        file = self._together(partial(self._folder.open, self._loaded, rank))
+        return {blob.digest for blob in file.header.blobs}
 
     @cached_property
     def _states(self) -> list[State]:
@@ -108,6 +115,7 @@ class Loader:
         )
         if label is None:
             raise Damaged("a tensor does not match its digest.")
+        self._loaded = state
         return label
 
     def _together(self, read: Callable[[], T]) -> T:

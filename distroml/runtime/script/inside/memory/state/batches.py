@@ -17,6 +17,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.epoch_numbers import EpochNumbers
+from distroml.runtime.script.inside.shared.edits import edit
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, has_persistent_workers
 from distroml.runtime.script.inside.shared.loaders.tracking import (
     iterates_in_its_own_way,
@@ -53,6 +54,7 @@ class Epochs:
         self._count = 0
         """The position within the present pass."""
         self._tracked: Batches | None = None
+        self._length: int | None = None
         self._skipping: tuple[int, Start] | None = None
         """The tracker's number of the pass whose sampler has skipped, and how."""
 
@@ -66,7 +68,7 @@ class Epochs:
 
     def track(self) -> None:
         """Record the position from now on, for ``state_dict``."""
-        self._tracked = track(self.loader, "training")
+        self._tracked, self._length = track(self.loader, "training"), length_of(self.loader)
         if any(map(has_persistent_workers, discovery.find({"": self.loader}, {}).values())):
             self._tracked.keep_passes()
 
@@ -95,11 +97,19 @@ class Epochs:
 
     def state_dict(self) -> tuple[Any, ...]:
         assert self._tracked is not None
-        return self.numbers.state_dict(), self._count, self._skipping, self._tracked.state_dict()
+        position = self._tracked.state_dict()
+        return self.numbers.state_dict(), self._count, self._skipping, position, self._length
 
     def load_state_dict(self, state: tuple[Any, ...]) -> None:
-        numbers, self._count, self._skipping, position = state
+        numbers, self._count, self._skipping, position, length = state
         self.start = None
+        if (share := edit.share_of_batches(length, self._length)) is not None:
+            skipped, self._skipping = int(self._count * share), None
+            with own_reads():
+                self.numbers.load_state_dict(
+                    numbers, lambda: self._go_to(Start(self.numbers.epoch, skipped))
+                )
+            return
 
         def replay() -> None:
             assert self._tracked is not None
@@ -115,7 +125,7 @@ class Epochs:
     def _end_pass(self) -> None:
         self._iterator, self.start = None, Start(self.numbers.epoch + 1)
 
-    def _first(self, start: Start) -> Any:
+    def _go_to(self, start: Start) -> None:
         # In the middle of an epoch, an unbroken run draws nothing to begin it.
         with Randomness({}).preserved() if start.skipped else nullcontext():
             if (start.skipped or start.passes) and is_indexed(self.loader):
@@ -124,6 +134,9 @@ class Epochs:
                 self._begin(start.epoch)
                 for _ in range(start.skipped):
                     self._next()
+
+    def _first(self, start: Start) -> Any:
+        self._go_to(start)
         if start.may_be_empty:
             if (batch := self._fetch()) is not _END:
                 return batch

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from distroml.runtime.script.inside import log
@@ -21,6 +22,7 @@ from distroml.runtime.script.inside.memory.state.batches import Epochs
 from distroml.runtime.script.inside.memory.state.hooks import Hooks
 from distroml.runtime.script.inside.memory.state.pass_counters import PassCounters
 from distroml.runtime.script.inside.memory.state.tensors import outermost
+from distroml.runtime.script.inside.shared.edits import edit, settings
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals, tensors_in
@@ -136,14 +138,18 @@ class ScriptObjects:
             self._pull_forward(saved["variables"])
         with self._originals.kept(lambda: self._stateful, saved["replaced"]):
             for name, stateful in self._stateful.items():
-                stateful.load_state_dict(saved["stateful"][name])
+                if name in saved["stateful"] or edit.current is None:
+                    stateful.load_state_dict(saved["stateful"][name])
+                if edit.current is not None:
+                    edit.current.overridden.add((name,))
         roots = self._scopes()
         for loader, places in saved["iterators"].items():
             iterator = iter(self._stateful[loader])
             for root, name in places:
                 members.assign(roots[root], name, iterator)
-        with batches.own_reads():
-            self._loaders.load_state_dict(saved["loaders"])
+        if edit.current is None or not edit.current.changes_ranks:
+            with batches.own_reads():
+                self._loaders.load_state_dict(saved["loaders"])
         if self._epochs is not None:
             self._epochs.load_state_dict(saved["epochs"])
         self._counters.load_state_dict(saved["counters"])
@@ -161,6 +167,8 @@ class ScriptObjects:
             if not any(engine.owns(value) for engine in self._engines)
         }
         self._originals = Originals(self._stateful)
+        for name, scheduler in _of_type(self._stateful, LRScheduler).items():
+            settings.note(("__main__", name), vars(scheduler))
 
     def _is_replayed(self, value: object) -> bool:
         """Return whether a restart brings an iterator to its position. It cannot if an earlier loop has read it too."""

@@ -124,6 +124,17 @@ class State:
             optimizer for optimizer in dict.fromkeys(candidates) if isinstance(optimizer, Optimizer)
         ]
 
+    @property
+    def modules(self) -> Mapping[str, nn.Module]:
+        """The models that are not part of another one."""
+        return self._modules
+
+    def with_modules(self, modules: Mapping[str, nn.Module]) -> State:
+        """Return the state with other models, or the same ones under other names."""
+        return State(
+            modules, {str(at): part for at, part in enumerate(self._optimizers)}, self._others
+        )
+
     def weights(self) -> dict[str, Tensor]:
         """Return this rank's part of each parameter, or nothing if they are not laid out as in the last ``capture``.
 

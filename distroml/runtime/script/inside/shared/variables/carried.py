@@ -12,6 +12,7 @@ from typing import Any
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.shared.edits import edit, settings
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.snapshots.optimizers import (
@@ -19,16 +20,18 @@ from distroml.runtime.script.inside.shared.snapshots.optimizers import (
     is_users_optimizer,
 )
 from distroml.runtime.script.inside.shared.variables.changes import Changes
+from distroml.runtime.script.inside.shared.variables.edited import EditedRestoration, Moves
 from distroml.runtime.script.inside.shared.variables.entries import (
     Entry,
     Origin,
+    Table,
     entries_in,
 )
 from distroml.runtime.script.inside.shared.variables.frames import Locals
 from distroml.runtime.script.inside.shared.variables.process import Processes
 from distroml.runtime.script.inside.shared.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.shared.variables.restoring import Restoration
-from distroml.runtime.script.inside.shared.variables.watch import Watch, form_of
+from distroml.runtime.script.inside.shared.variables.watch import Watch, form_of, state_of
 from distroml.runtime.training.state.values.variables.decoding import scope_named
 from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
@@ -102,8 +105,11 @@ class Variables:
         self._originals = Originals({})
         """The tensors within the variables that are copied whole, such as long lists and a library's objects."""
         self._replaced: dict[Path, list[str]] = {}
+        self._revision: tuple[Moves, set[Path]] | None = None
+        """The variables that the last restoration into an edited script has found moved, and outdated."""
         if found := self._scan(lambda path: "top"):
             self._originals = Originals(_copied_whole(found))
+            self._note_settings(found)
 
     def begin_with(self, root: str) -> None:
         """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
@@ -168,6 +174,16 @@ class Variables:
             state or {"logs": {}, "replaced": [], "clock_s": self._clock_s, "pid": 0}, entries
         )
 
+    def revised(self, mark: Mark | None) -> Mark | None:
+        """Return the lost process's mark as an edited script would have made it, going by the last restoration."""
+        if mark is None or self._revision is None:
+            return mark
+        (moves, outdated), table = self._revision, Table()
+        for path, entry in moves.applied_to(_entries_at(mark)).items():
+            if path not in outdated:
+                table.put(path, entry)
+        return tuple(table.flush().parts)
+
     def load_what_fits(self, state: dict[str, Any]) -> None:
         """Restore as many variables as possible, before the loaders are advanced to their positions."""
         self._restore(state, entries_in(state["table"]))
@@ -185,7 +201,14 @@ class Variables:
         if restoration.failed:
             first = min(restoration.failed, key=len)
             raise NotCarried("; ".join(_explained(restoration.failed, entries[first].origin)))
-        self._continue(restoration, entries, state["logs"])
+        logs, left_out = state["logs"], []
+        if isinstance(restoration, EditedRestoration):
+            entries, logs, left_out = (
+                restoration.moves.applied_to(entries),
+                {},
+                restoration.left_out,
+            )
+        self._continue(restoration, entries, logs)
         for paths, text in (
             (
                 self._adopted,
@@ -197,6 +220,7 @@ class Variables:
                 restoration.differing,
                 "the new process keeps its own {}, where the lost one had other values",
             ),
+            (left_out, "the changed script has no place for the state's {}"),
             (
                 state["unverified"],
                 "too large to be compared in full in each step: {}. If only the lost rank had just changed a few elements, that change is lost",
@@ -204,6 +228,15 @@ class Variables:
         ):
             if paths:
                 say(f"distroml: {text.format(_named(paths))}")
+
+    def _note_settings(self, found: Found) -> None:
+        entries = self._watch.table.entries
+        for variable in found if log.sources() else ():
+            entry = entries.get(variable.path)
+            if entry and not entry.obstacle and entry.form in ("value", "items", "state"):
+                value = state_of(variable.value) if entry.form == "state" else variable.value
+                with suppress(RuntimeError):  # another thread has changed a dict
+                    settings.note(variable.path, value, entry.digest)
 
     def _origin(self, path: Path) -> Origin:
         # A newcomer has called a new function too, so its variables need not be those of one process.
@@ -263,7 +296,16 @@ class Variables:
             return None
         addresses = {*found.homes, *map(id, self._apart())}
         processes = Processes(self._clock_s, state["clock_s"], state["pid"], addresses)
-        restoration = Restoration(self._watch, found, entries, state["logs"], processes)
+        if edit.current is None:
+            restoration = Restoration(self._watch, found, entries, state["logs"], processes)
+        else:
+            moves = Moves(entries, found)
+            entries = moves.applied_to(entries)
+            logs = {moves.of(path): byte_log for path, byte_log in state["logs"].items()}
+            restoration = EditedRestoration(
+                edit.current, moves, self._watch, found, entries, logs, processes
+            )
+            self._revision = moves, restoration.outdated
         whole = {
             variable.path: variable.value
             for variable in found

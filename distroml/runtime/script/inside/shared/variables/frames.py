@@ -80,7 +80,12 @@ class Locals(Scope):
         super().__init__(
             {name: value for name, value in _locals_of(frame).items() if name not in dead}
         )
-        self._frame = frame
+        self._frame, self._dead = frame, dead
+
+    @property
+    def names(self) -> set[str]:
+        """The names of its variables, including those that have no value yet."""
+        return {*self._frame.f_code.co_varnames, *self._frame.f_code.co_cellvars} - self._dead
 
     def __setitem__(self, name: str, value: Any) -> None:
         super().__setitem__(name, value)

@@ -20,7 +20,7 @@ from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.search import Found, Path, is_constant
 from distroml.runtime.training.torch_compat import non_persistent_buffers
 
-_MISSING = object()
+MISSING = object()
 
 
 class _Refused(Exception):
@@ -63,45 +63,45 @@ class Restoration:
     def run(self) -> None:
         for path in sorted(self._entries, key=len):
             self._restored(path)
-        self.values = {path: value for path, value in self.values.items() if value is not _MISSING}
+        self.values = {path: value for path, value in self.values.items() if value is not MISSING}
 
     def _restored(self, path: Path) -> Any:
         """Restore a variable and the objects that contain it, and return its value."""
         if path in self.values:
             return self.values[path]
         if len(path) == 1:
-            return self.values.setdefault(path, self._found.owners.get(path, _MISSING))
+            return self.values.setdefault(path, self._found.owners.get(path, MISSING))
         owner, entry = self._restored(path[:-1]), self._entries.get(path)
         if path in self.values:
             return self.values[path]
         if path[:-1] not in self._members:
-            self._members[path[:-1]] = {} if owner is _MISSING else members.members_of(owner)
-        live = self.values[path] = self._members[path[:-1]].get(path[-1], _MISSING)
+            self._members[path[:-1]] = {} if owner is MISSING else members.members_of(owner)
+        live = self.values[path] = self._members[path[:-1]].get(path[-1], MISSING)
         if entry is None or (
-            owner is _MISSING and (entry.origin != "training" or entry.form == "deleted")
+            owner is MISSING and (entry.origin != "training" or entry.form == "deleted")
         ):
             return live
         try:
-            if owner is _MISSING:
+            if owner is MISSING:
                 raise _Refused("belongs to an object that the new process lacks")
             self._restore(path, entry, live)
         except Exception as error:  # a library's load_state_dict may raise anything
             self._note_failure(path, entry, error)
             if entry.form == "shell" and not self._is_same(path, entry, live):
-                self.values[path] = _MISSING
+                self.values[path] = MISSING
         return self.values[path]
 
     def _find(self, key: Path | str) -> object:
         target = self._watch.apart.find(key) if isinstance(key, str) else self._restored(key)
-        if target is _MISSING:
+        if target is MISSING:
             raise LookupError("it refers to an object that the new process lacks")
         return target
 
     def _restore(self, path: Path, entry: Entry, live: Any) -> None:
         if entry.form == "deleted":
-            if live is not _MISSING:
+            if live is not MISSING:
                 members.delete(self.values[path[:-1]], path[-1])
-            self.values[path] = _MISSING
+            self.values[path] = MISSING
         elif entry.form == "alias":
             if (target := self._find(entry.digest)) is not live:
                 if entry.obstacle:
@@ -119,7 +119,7 @@ class Restoration:
             if entry.origin == "top" and process.is_of_process(
                 path[-1], live, shell, self._processes
             ):
-                self.values[path] = _MISSING
+                self.values[path] = MISSING
                 return
             if type(live) is type(shell):
                 self._members[path] = members.members_of(live)
@@ -152,13 +152,16 @@ class Restoration:
                 raise _Refused("is a library's object that the new process has not made")
             live.load_state_dict(value)
             return
+        if (revised := self._revised(path, entry, live, value)) is not value:
+            self.values[path] = revised
+            return
         if (
             type(value) is int
             and value == self._processes.lost_pid
             and "pid" in str(path[-1]).lower()
         ):
             value = os.getpid()  # or the script would conclude that it was forked, and reseed
-        elif entry.origin == "top" and live is not _MISSING:
+        elif entry.origin == "top" and live is not MISSING:
             if (value := process.chosen(path[-1], live, value, self._processes)) is live:
                 if not str(path[-1]).startswith("_"):  # a library's bookkeeping would be noise
                     self.differing.append(path)
@@ -169,6 +172,10 @@ class Restoration:
             type(live) is type(value) and self._claim(path, live) and _fill(live, value, entry)
         ):
             self.assign(path, value)
+
+    def _revised(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
+        """Return ``saved``, which a subclass may have changed, or ``live`` to leave the variable alone."""
+        return saved
 
     def _parts(self, path: Path, entry: Entry) -> list[bytes]:
         if entry.obstacle:
@@ -187,7 +194,7 @@ class Restoration:
             id(owner), path[:-1] if self._found.owners.get(path[:-1]) is owner else None
         )
         home = self._home_of(live) or (owners_home and (*owners_home, path[-1]))
-        own = self._watch.table.entries.get(home) if home and live is not _MISSING else None
+        own = self._watch.table.entries.get(home) if home and live is not MISSING else None
         if not home or own is None or own.digest != entry.digest:
             return False
         reader = self._watch.reader_of(home)

@@ -1,0 +1,1 @@
+"""What has changed in a script since its snapshot, and which of the script's values and lines that explains."""
