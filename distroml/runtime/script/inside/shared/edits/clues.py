@@ -15,12 +15,13 @@ from typing import Final, NamedTuple
 
 MEMBER: Final = "."
 """The scope of attributes, keys and keyword arguments. That of a global is empty, and that of a local is its function."""
-MAX_PARSED, MAX_DERIVATIONS = 32, 4
+MAX_PARSED, MAX_DERIVATIONS = 32, 8
 
 _WORD: Final = re.compile(r"[^\s,:=\[\]{}\"']+")
 _QUOTED: Final = re.compile(r"\"([^\"\n]*)\"|'([^'\n]*)'")
 _UNSTEADY: Final = re.compile(
     r"(rand\w*|uuid\d|time|_ns|monotonic|perf_counter|now|today|getpid|mk[sd]temp|token_\w+|normal_?|uniform_?|choice)\("
+    r"|(ckpt|checkpoint)\w*(\[|\.get\()"
 )
 """Matches an expression that may have another value in each start."""
 _PURE: Final = frozenset(
@@ -29,13 +30,20 @@ _PURE: Final = frozenset(
 _CONSTANTS: Final = {"true": True, "false": False, "null": None, "none": None}
 
 
+_Name = tuple[str, str]
+"""A scope and a name. The second argument of a call of ``train`` is named ``train#1``."""
+
+
 class _Binding(NamedTuple):
     scope: str
     name: str
     expression: str
-    reads: frozenset[str] | None
-    """The names from which it is computed, or None if it calls anything but arithmetic."""
-    literals: tuple[object, ...]
+    where: str
+    """The scope in which the expression is evaluated."""
+    reads: frozenset[str] = frozenset()
+    is_pure: bool = True
+    """Whether it calls nothing but arithmetic."""
+    literals: tuple[object, ...] = ()
     """Its value, if that is a literal."""
 
 
@@ -55,13 +63,15 @@ class Clues:
 
     def __init__(self, edited: Mapping[str, tuple[bytes, bytes]], others: Iterable[bytes]) -> None:
         self._others = list(others)
-        self._names: set[tuple[str, str]] = set()
+        self._names: set[_Name] = set()
+        self._derived: set[_Name] = set()
+        self._results: set[_Name] = set()
         self._assigned: set[tuple[str, object]] = set()
         self._added: set[object] = set()
         self._removed: set[object] = set()
         self._was_bound: set[str] = set()
         self._parsed: dict[bytes, _Parsed] = {}
-        causes: set[str] = set()
+        causes: set[_Name] = set()
         for name, texts in edited.items():
             old, new = map(_of_python if name.endswith(".py") else _of_words, texts)
             self._parsed[texts[1]] = new
@@ -71,17 +81,21 @@ class Clues:
             replaced = {binding[:2] for binding in old.bindings - new.bindings}
             for binding in new.bindings - old.bindings:
                 self._assigned.update((binding.name, value) for value in binding.literals)
-                if binding[:2] in replaced and not _UNSTEADY.search(binding.expression):
+                if binding[:2] in replaced or not name.endswith(".py"):
                     self._names.add(binding[:2])
-                    causes.update([binding.name] * (binding.reads is not None))
+                    causes.update([binding[:2]] * binding.is_pure)
         self._derive(causes)
 
     def has_changed(self, scope: str, name: str) -> bool:
-        """Return whether the edit has changed what is assigned to a name, or what that is computed from."""
+        """Return whether the edit has changed what is assigned to a name."""
         return (scope, name) in self._names
 
+    def has_reached(self, scope: str, name: str, *, through_calls: bool) -> bool:
+        """Return whether a name is computed from one that has changed, by arithmetic or also ``through_calls``."""
+        return (scope, name) in (self._results if through_calls else self._derived)
+
     def is_drawn(self, name: str) -> bool:
-        """Return whether the code takes a value of this name from a clock or a random generator."""
+        """Return whether the code takes a value of this name from a clock, a random generator or a checkpoint."""
         bindings = (binding for parsed in self._mentioning({name}) for binding in parsed.bindings)
         return any(own.name == name and _UNSTEADY.search(own.expression) for own in bindings)
 
@@ -108,16 +122,19 @@ class Clues:
             name in parsed.bound for parsed in self._mentioning({name})
         )
 
-    def _derive(self, causes: set[str]) -> None:
+    def _derive(self, causes: set[_Name]) -> None:
         for _ in range(MAX_DERIVATIONS):
-            derived = {
-                binding[:2]
-                for parsed in self._mentioning(causes)
+            words = {name.partition("#")[0] for _, name in causes}
+            shared = {name for scope, name in causes if scope in ("", MEMBER)}
+            readers = [
+                binding
+                for parsed in self._mentioning(words)
                 for binding in parsed.bindings
-                if binding.reads and binding.reads & causes
-            }
-            causes = {name for _, name in derived - self._names}
-            self._names |= derived
+                if any(name in shared or (binding.where, name) in causes for name in binding.reads)
+            ]
+            self._results |= {binding[:2] for binding in readers}
+            causes = {binding[:2] for binding in readers if binding.is_pure} - self._derived
+            self._derived |= causes
 
     def _mentioning(self, names: set[str]) -> list[_Parsed]:
         """Return the edited files, and some that have one of these names. Parsing a whole package would take seconds."""
@@ -147,7 +164,7 @@ def _of_words(text: bytes) -> _Parsed:
         if words:
             name = _as_name(words[0].rpartition(".")[2])
             literals = tuple(values[1:2]) if len(words) == 2 else ()
-            parsed.bindings.add(_Binding(MEMBER, name, " ".join(words[1:]), frozenset(), literals))
+            parsed.bindings.add(_Binding(MEMBER, name, " ".join(words[1:]), "", literals=literals))
     return parsed
 
 
@@ -171,11 +188,8 @@ def _of_python(text: bytes) -> _Parsed:
             parsed.literals.update(filter(_is_common, _given_to_class(node)))
             if name := _bound_by(node):
                 parsed.bound.add(name)
-            for own_scope, name, value in _assignments(scope, node):
-                literals = _literal_in(value)
-                parsed.bindings.add(
-                    _Binding(own_scope, name, ast.unparse(value), _reads(value), literals)
-                )
+            parsed.bindings.update(_binding(scope, *named) for named in _assignments(scope, node))
+            parsed.bindings.update(_parameters(scope, node))
     return parsed
 
 
@@ -201,11 +215,10 @@ def _literal_in(node: ast.AST) -> tuple[object, ...]:
 
 def _given_to_class(node: ast.AST) -> Iterator[object]:
     """Yield the literals with which a node makes an object. Elsewhere a small number is mostly an index or a dimension."""
-    match node:
-        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)) if name[0].isupper():
-            for argument in (*node.args, *(keyword.value for keyword in node.keywords)):
-                for item in getattr(argument, "elts", [argument]):
-                    yield from _literal_in(item)
+    if isinstance(node, ast.Call) and _name_in(node.func)[:1].isupper():
+        for argument in (*node.args, *(keyword.value for keyword in node.keywords)):
+            for item in getattr(argument, "elts", [argument]):
+                yield from _literal_in(item)
 
 
 def _bound_by(node: ast.AST) -> str:
@@ -238,6 +251,11 @@ def _assignments(scope: str, node: ast.AST) -> Iterator[tuple[str, str, ast.expr
             for keyword in named:
                 if keyword.arg == "default":
                     yield MEMBER, _as_name(str(option)), keyword.value
+        case ast.Call(function, arguments):
+            for index, value in enumerate(arguments):
+                yield MEMBER, f"{_name_in(function)}#{index}", value
+        case ast.Return(ast.expr() as value):
+            yield MEMBER, scope.rpartition(".")[2], value
 
 
 def _targets(scope: str, target: ast.expr, value: ast.expr) -> Iterator[tuple[str, str, ast.expr]]:
@@ -251,14 +269,28 @@ def _targets(scope: str, target: ast.expr, value: ast.expr) -> Iterator[tuple[st
                 yield from _targets(scope, *pair)
 
 
-def _reads(expression: ast.expr) -> frozenset[str] | None:
-    names = set()
+def _binding(where: str, scope: str, name: str, expression: ast.expr) -> _Binding:
+    reads, is_pure = set(), True
     for node in ast.walk(expression):
-        match node:
-            case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)) if name in _PURE:
-                pass
-            case ast.Call():
-                return None
-            case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str() as name):
-                names.add(name)
-    return frozenset(names)
+        reads.add(_name_in(node))
+        is_pure &= not isinstance(node, ast.Call) or _name_in(node.func) in _PURE
+    text, literals = ast.unparse(expression), _literal_in(expression)
+    return _Binding(scope, name, text, where, frozenset(reads - {""}), is_pure, literals)
+
+
+def _parameters(scope: str, node: ast.AST) -> Iterator[_Binding]:
+    """Yield the parameters of a function, as bindings that read its positional and keyword arguments."""
+    if isinstance(node, ast.FunctionDef):
+        names = [
+            parameter.arg for parameter in node.args.args if parameter.arg not in ("self", "cls")
+        ]
+        callee = scope.removesuffix(".__init__").rpartition(".")[2]
+        for index, name in enumerate(names):
+            yield _Binding(scope, name, "", "", frozenset((f"{callee}#{index}", name)))
+
+
+def _name_in(node: ast.AST) -> str:
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str() as name):
+            return name
+    return ""

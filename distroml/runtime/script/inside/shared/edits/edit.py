@@ -83,12 +83,15 @@ class Edit:
         function, is_function, _ = str(path[0]).partition("()")
         is_member = any(type(key) is str for key in path[2:]) or ":" in function
         scope = MEMBER if is_member else function * bool(is_function)
-        if self.clues.has_changed(scope, name) or self.clues.has_assigned(name, new):
+        clues = self.clues
+        if clues.has_assigned(name, new):
             return True
-        if _FOUND_AT_START.search(name.lower()):
-            return False
-        is_round = self.is_confirmed and _is_round(old) and _is_round(new)
-        return (is_round or self.clues.has_written(old, new)) and not self.clues.is_drawn(name)
+        is_likely = not _FOUND_AT_START.search(name.lower()) and (
+            clues.has_reached(scope, name, through_calls=isinstance(new, int | float))
+            or clues.has_written(old, new)
+            or (self.is_confirmed and _is_round(old) and _is_round(new))
+        )
+        return (is_likely or clues.has_changed(scope, name)) and not clues.is_drawn(name)
 
     @functools.cached_property
     def _diffs(self) -> dict[str, Any]:

@@ -114,6 +114,24 @@ def test_a_fix_changes_no_setting_although_it_has_the_names_and_numbers_of_some(
     assert resume(script, *fix).changed == []
 
 
+def test_a_small_number_is_followed_through_arguments_and_results(resume):
+    script = """
+        def depth():
+            return 1
+        def train(scale):
+            global result
+            layers, checkpoint = depth(), {"epoch": 0 if is_first else 4}
+            done = checkpoint["epoch"]
+            begin()
+            boundary()
+            result = scale, layers, done, {"epoch": done}
+        train(2)
+    """
+    new = resume(script, "return 1", "return 3", "train(2)", "train(4)", "done}", "done + 1}")
+    assert new.changed == ["layers", "scale"]
+    assert new.result[:3] == (4, 3, 0)
+
+
 @pytest.mark.parametrize(
     ("name", "old", "new"),
     [
