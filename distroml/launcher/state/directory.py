@@ -20,6 +20,7 @@ from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
 from distroml.model.layout.script_facts import Writing
+from distroml.model.reports import REFUSES
 from distroml.runtime.checkpoint.kept.format import Origin
 from distroml.runtime.checkpoint.kept.lease import Lease
 from distroml.runtime.script.inside.memory.kept import wire
@@ -94,7 +95,7 @@ class StateDirectory:
 
     def note_failure(self, error: str, step: int) -> None:
         """Record that the run has failed after ``step``, before its ranks are shut down."""
-        if (resumed := self._listener.resumed) is None:
+        if (resumed := self._listener.resumed) is None or error == REFUSES:
             return
         failure = failures.judge(self._failure_before, error, step, resumed)
         # Its newest state would push out the one that the next run should try.

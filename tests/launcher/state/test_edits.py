@@ -136,7 +136,8 @@ def test_changed_values_are_refused_by_name_and_hold_once_confirmed(job):
     job.edit("SCALE = 2", "SCALE = 3", "momentum=0.5", "momentum=0.25")
     job.edit("1.5", "2.5", file="config.json")
     names = "'SCALE' (2, now 3), 'config.clip' (1.5, now 2.5), 'optimizer.momentum' (0.5, now 0.25)"
-    job.is_refused(f"would override the new values: {names}")
+    for _ in range(2):  # the same error twice would speak against the state
+        job.is_refused(f"would override the new values: {names}")
     confirmed = job.run(1, "--accept-changes", "--rate 0.02", FAIL="17")
     assert "settings 16: 3 2.5 0.25 0.01" in confirmed.out
     assert re.search(r"the state overrides .*'optimizer.lr' \(0.01, now 0.02\)", confirmed.err)
@@ -148,7 +149,7 @@ def test_a_script_without_the_loop_or_the_model_of_the_state_does_not_start_over
     job.run(1, FAIL="15")
     script = (job.work / "train.py").read_text()
     job.edit("Linear(1, 1)", "Linear(1, 2)")
-    job.is_refused("has changed its shape")
+    job.is_refused("has changed its shape", "--accept-changes")
     other = "for _ in distroml.steps(24):\n    update(torch.ones(1), 1)\n"
     (job.work / "train.py").write_text(script.replace("def train(", other + "def train("))
     job.is_refused("it is from another loop")

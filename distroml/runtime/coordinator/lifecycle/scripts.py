@@ -20,6 +20,7 @@ from distroml.model.reports import (
     GIVES_WAY,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
+    REFUSES,
     STORE_OUTDATED,
     WorkerFact,
     WorkerOutcome,
@@ -181,6 +182,9 @@ def refused_restart(
     policy: RestartPolicy, job: Job, verdict: Blame, evidence: Sequence[Evidence]
 ) -> str | None:
     """Return why a policy of ``distroml-run`` allows no further restart, or None if it allows one."""
+    ends = (sign.fact.program_end for sign in evidence if sign.fact)
+    if any(end and end.error == REFUSES for end in ends):
+        return REFUSES
     if policy is RestartPolicy.COUNTED:
         if job.restarts < job.spec.max_restarts:
             return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
@@ -14,7 +15,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT
+from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT, REFUSES
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
@@ -478,11 +479,15 @@ class Training:
             self._exit(self._peers.barrier)
 
     def _exit(self, await_others: Callable[[], None]) -> NoReturn:
-        """Exit with the code after which no restart follows, and leave the kept state and the script's files as they were.
+        """Exit with the error after which no restart follows, and leave the kept state and the script's files as they were.
 
         An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
         """
         try:
+            with log.unseen(), suppress(KeyError, OSError):
+                Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(
+                    json.dumps({"message": REFUSES})
+                )
             if self.is_from_store:  # or it would be written again, as this run's
                 self._snapshots.clear()
             for stream in (sys.stdout, sys.stderr):
