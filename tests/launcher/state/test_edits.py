@@ -1,6 +1,8 @@
 """Runs that continue from a kept state after the user has changed the script, its arguments or its ranks."""
 
 import re
+import shutil
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
@@ -157,6 +159,9 @@ def test_a_script_without_the_loop_or_the_model_of_the_state_does_not_start_over
 
 def test_more_ranks_go_on_in_the_data_with_their_own_values_and_random_numbers(job):
     job.run(1, FAIL="16")
+    if "steps(" in (job.work / "train.py").read_text():
+        job.is_refused("it is beyond the last step", "--nproc-per-node 2 --accept-changes")
+        job.edit("2 * len(loader)", "20")
     run = job.run(0, "--nproc-per-node 2 --accept-changes")
     assert "is of 1 rank, so the result will differ" in run.err
     steps = re.findall(r"update \d+: rank (\d) of 2 has (\d+) and draws (\S+)", run.out)
@@ -190,4 +195,20 @@ def test_a_restart_from_memory_follows_an_edit_and_keeps_the_values_of_the_run(j
     assert "train.py changed since the state of step 15 in memory" in run.err
     assert "the run began with others: 'SCALE' (2, now 3)" in run.err
     assert "new 16: 2 " in run.out
+    assert job.logged() == [*range(1, 25)]
+
+
+@pytest.mark.frameworks
+def test_a_framework_continues_after_an_edit_once_its_new_values_are_confirmed(launch, tmp_path):
+    programs = Path(__file__).with_name("frameworks")
+    job = Job(launch, tmp_path, (programs / "with_accelerate.py").read_text())
+    shutil.copy(programs / "habits.py", job.work)
+    options = "--in-place --nproc-per-node 2"
+    job.run(1, options, FAIL="12")
+    job.edit("import os\n", "import os\nimport sys\n", "lr=0.05", "lr=0.025")
+    job.edit("finished(model)", "print('rate', optimizer.param_groups[0]['lr'])\nfinished(model)")
+    job.is_refused("'optimizer.lr' (0.05, now 0.025)", options)
+    run = job.run(0, f"{options} --accept-changes")
+    assert "update 3." not in run.out
+    assert "rate 0.025" in run.out
     assert job.logged() == [*range(1, 25)]

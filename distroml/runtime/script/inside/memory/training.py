@@ -176,6 +176,8 @@ class Training:
         self.may_change_ranks = False
         """Whether the loop can continue from a kept state of another number of ranks."""
         self._review = Review(self._peers, self.say)
+        self._may_refuse = self.keeps_state and line.LAUNCHER in os.environ
+        """Whether the state outlives this run, and the user can confirm a change. A cluster's job has no such option."""
         self._loader: Loader | None = None
         self._subject = ""
         """What messages call the snapshot to resume from."""
@@ -249,7 +251,9 @@ class Training:
         is_first = self.seat.rank == self._snapshots.network.team[0]
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         known = notes.merged(found, label.generation if label else 0)
-        loader = self._loader = self._keeping and Loader(self._keeping, self._snapshots, self._peers, self.say)
+        loader = self._loader = self._keeping and Loader(
+            self._keeping, self._snapshots, self._peers, self.say
+        )
         self.notes.suspect = known.suspect
         if known.attempts and known.resumed_step is None and label is not None:
             known.resumed_step = label.step  # the start that took it has given up
@@ -265,7 +269,7 @@ class Training:
             self.label, self.notes.decisions = label, known.decisions
             self.notes.is_outdated = known.is_outdated
         if self._keeping and loader:
-            self._consider_kept_states(self._keeping, loader, range(first, last + 1))
+            self._consider_kept_states(self._keeping, loader, first)
         if self.label is not None:
             self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
         if self.label is None and had_any:
@@ -276,6 +280,8 @@ class Training:
         self.verifier.recover(self._snapshots.complete)
         if self.label is not None:
             self._find_edit(self.label.step)
+            if self.label.step > last:
+                self.drop("is beyond the last step of this loop", is_lost=True)
 
     def check_settings(self) -> None:
         """End the run if the selected snapshot would override values that the user has changed, and not confirmed.
@@ -283,11 +289,11 @@ class Training:
         ``resume`` does so too. All ranks call it earlier if they restore some variables on their way.
         """
         self._review.note(self._state)
-        self._refuse(self._review.check_settings(self._subject, may_refuse=self.keeps_state))
+        self._refuse(self._review.check_settings(self._subject, may_refuse=self._may_refuse))
 
     def refuse_if_edited(self, problem: str) -> None:
         """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
-        if self._review.edit is not None and self.keeps_state:
+        if self._review.edit is not None and self._may_refuse:
             say(f"distroml: {self._review.refusal(self._subject, problem)}")
             self._exit(lambda: None)
 
@@ -449,10 +455,10 @@ class Training:
             return f"the snapshot of step {step} has led to the same error again"
         return ""
 
-    def _consider_kept_states(self, keeper: Keeping, loader: Loader, steps: range) -> None:
+    def _consider_kept_states(self, keeper: Keeping, loader: Loader, first: int) -> None:
         """Select a kept state unless memory has a snapshot, which is kept too if an error has ended its start."""
         code = code_digest()
-        if self.label is None and (label := loader.load_newest(steps, self.notes.suspect, code)):
+        if self.label is None and (label := loader.load_newest(first, self.notes.suspect, code)):
             self.label, self.source, self.is_from_store = label, keeper.terms.place, True
             self.notes.is_outdated = self.notes.is_from_store = True
         elif self.label is not None and self.seat.has_raised:
@@ -463,13 +469,14 @@ class Training:
         outline, find = self._snapshots.blobs()
         blobs = [*map(find, position_in(outline, find)[2])]
         self._subject = f"the state of step {step} in {self.source}"
-        self._review.open(blobs, is_confirmed=self.accepts_changes and self.is_from_store)
+        is_confirmed = self._may_refuse and self.accepts_changes and self.is_from_store
+        self._review.open(blobs, is_confirmed=is_confirmed)
         if (edit := self._review.edit) and edit.changes_ranks and not self.may_change_ranks:
             self._refuse_edit("a framework's place in its data depends on the number of ranks")
 
     def _refuse_edit(self, problem: str) -> None:
         """Do what ``refuse_if_edited`` does, on all ranks together."""
-        if self._review.edit is not None and self.keeps_state:
+        if self._review.edit is not None and self._may_refuse:
             self._refuse(self._review.refusal(self._subject, problem))
 
     def _refuse(self, refusal: str) -> None:

@@ -41,22 +41,22 @@ class Loader:
         """Return whether there is a whole state from before ``step``."""
         return any(not state.missing and state.name.step < step for state in self._states)
 
-    def load_newest(self, steps: range, suspect: Suspect | None, code: str) -> Label | None:
+    def load_newest(self, first: int, suspect: Suspect | None, code: str) -> Label | None:
         """Make the newest usable state the newest snapshot, and say why any newer one is passed over.
 
         Args:
-            steps: those from which the script's loop can resume.
+            first: the earliest step from which the script's loop can resume.
             suspect: the states that have given way in this run.
             code: a digest of the user's code.
         """
-        suspect = suspect or self._suspect_of_last_run(steps, code)
+        suspect = suspect or self._suspect_of_last_run(first, code)
         for state in self._states:
             name = state.name
             try:
                 is_earlier = suspect and (name.run, name.generation) < (self._terms.run, suspect.generation)  # fmt: skip
                 if suspect and is_earlier and name.step >= suspect.step:
                     reason = "gives way, since the script has failed from it before"
-                elif not (reason := self._why_not(state, steps)):
+                elif not (reason := self._why_not(state, first)):
                     return self._load(state)
             except Damaged as error:
                 reason = f"is damaged: {str(error).rstrip('.')}"
@@ -77,21 +77,19 @@ class Loader:
         found = self._together(self._folder.states if self._peers.rank == 0 else list[State])
         return self._peers.agree(found, itemgetter(0))
 
-    def _suspect_of_last_run(self, steps: range, code: str) -> Suspect | None:
+    def _suspect_of_last_run(self, first: int, code: str) -> Suspect | None:
         """Return the states that the last run's failure speaks against, if the script has something to fall back to."""
         failure, code = self._peers.agree((self._terms.failure, code), itemgetter(0))
         if failure is None or failure.suspect_step is None or failure.code != code:
             return None
-        is_needed = failure.is_unusable or steps.start or self.has_older(failure.suspect_step)
+        is_needed = failure.is_unusable or first or self.has_older(failure.suspect_step)
         return Suspect(failure.suspect_step, 0) if is_needed else None
 
-    def _why_not(self, state: State, steps: range) -> str:
+    def _why_not(self, state: State, first: int) -> str:
         if state.missing:
             return "was not written to its end"
-        if state.name.step < steps.start:
+        if state.name.step < first:
             return "is older than the script's own save"
-        if state.name.step not in steps:
-            return "is not among the steps of this loop"
         if state.rank_count == len(self._peers.ranks) or self._terms.accepts_changes:
             return ""
         reason = f"is of {state.rank_count} ranks, and not of {len(self._peers.ranks)}"

@@ -163,7 +163,7 @@ class Review:
 
         Args:
             state: what messages call the snapshot.
-            may_refuse: whether the state outlives this run. Otherwise its values stay.
+            may_refuse: whether the user can confirm them in another run. Otherwise the state's values stay.
         """
         if (found := self.edit) is None:
             return ""
