@@ -155,6 +155,9 @@ def test_a_script_without_the_loop_or_the_model_of_the_state_does_not_start_over
     other = "for _ in distroml.steps(24):\n    update(torch.ones(1), 1)\n"
     (job.work / "train.py").write_text(script.replace("def train(", other + "def train("))
     job.is_refused("it is from another loop")
+    if "epochs(" in script:
+        (job.work / "train.py").write_text(script.replace("distroml.batches(loader)", "loader"))
+        job.is_refused("its epoch has ended without the loop")
 
 
 def test_more_ranks_go_on_in_the_data_with_their_own_values_and_random_numbers(job):

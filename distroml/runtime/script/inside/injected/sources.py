@@ -107,9 +107,10 @@ class Sources:
 
     def _runs(self, path: str) -> None:
         with contextlib.suppress(Exception):
-            self._script_folder = os.path.join(os.path.dirname(os.path.abspath(path)), "")
-            self.script = os.path.basename(path)
-            self._note_code(self.script, path)
+            if not self.script:
+                self._script_folder = os.path.join(os.path.dirname(os.path.abspath(path)), "")
+                self.script = os.path.basename(path)
+            self._note_code(self._name(path), path)
 
     def _get_code(self, get_code: Callable[..., Any], loader: Any, fullname: str | None) -> Any:
         path, source = getattr(loader, "path", None), None
@@ -142,7 +143,7 @@ class Sources:
                 if len(self.written) < MAX_FILES:
                     self.written.add(self._name(path))
             elif sys._getframe(2).f_globals.get("__name__") == "runpy":  # as in a spawned process
-                self._runs(path) if not self.script else self._note_code(self._name(path), path)
+                self._runs(path)
             elif path not in self._names:
                 self._note_configuration(os.path.abspath(path))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -46,6 +47,8 @@ is one, because the same error twice would end the job.
 """
 COLD_SNAPSHOTS: Final = 2
 """The number of initial snapshots that are not timed, since page faults make them several times slower."""
+REFUSING_S: Final = 5.0
+"""How long a rank that refuses by itself leaves it to rank 0, which mostly has the same reason, to say so and end the run."""
 T = TypeVar("T")
 _SOURCE: Final = "snapshots"
 _SECOND_LOOP: Final = (
@@ -293,9 +296,14 @@ class Training:
 
     def refuse_if_edited(self, problem: str) -> None:
         """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
-        if self._review.edit is not None and self._may_refuse:
+        if self._review.edit is None or not self._may_refuse:
+            return
+
+        def say_unless_ended() -> None:
+            time.sleep(REFUSING_S * (self.seat.rank > 0))
             say(f"distroml: {self._review.refusal(self._subject, problem)}")
-            self._exit(lambda: None)
+
+        self._exit(say_unless_ended)
 
     def drop(self, reason: str, *, is_lost: bool = False) -> None:
         """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
@@ -485,12 +493,14 @@ class Training:
             self.say(refusal)
             self._exit(self._peers.barrier)
 
-    def _exit(self, await_others: Callable[[], None]) -> NoReturn:
+    def _exit(self, at_last: Callable[[], None]) -> NoReturn:
         """Exit with the error after which no restart follows, and leave the kept state and the script's files as they were.
 
         An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
         """
         try:
+            with suppress(ValueError):  # it is not the main thread
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
             with log.unseen(), suppress(KeyError, OSError):
                 Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(
                     json.dumps({"message": REFUSES})
@@ -502,7 +512,7 @@ class Training:
                     stream.flush()
             if self._files:
                 self._files.undo_setup()
-            await_others()
+            at_last()
         finally:
             os._exit(MISCONFIGURED_EXIT)
 
