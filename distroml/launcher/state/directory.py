@@ -67,7 +67,8 @@ class StateDirectory:
         self._is_warned = self._is_closing = self._has_said_not_held = False
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=admission.arguments_of(line))
-        self._writer = Writer(Destination(folder, lease.number, origin, lease.check), self._written)
+        destination = Destination(folder, lease.number, origin, lease.check)
+        self._writer = Writer(destination, self._written, timing.others_s(self._grace_s))
         terms = wire.Terms(
             place=folder.place,
             run=lease.number,
@@ -177,13 +178,17 @@ class StateDirectory:
 
     def _await_turn(self) -> None:
         """Sleep until this host has to act. Without steps no request is answered, so then each host acts by itself."""
-        began_s = time.monotonic()
-        ahead_s = self._seconds_until_last_write() if self._leads() else None
+        began_s, announced_at = time.monotonic(), scheduler.announced_at(self._environ)
+        last_s = self._time_of_last_write()
 
         def is_turn() -> bool:
+            nonlocal announced_at, last_s
+            if announced_at != (announced_at := scheduler.announced_at(self._environ)):
+                self._is_near_deadline = False
+                last_s = self._time_of_last_write()
             now_s, interval_s = time.monotonic(), timing.interval_s(self._every_s, self._cost)
             is_due = now_s >= max(began_s, self._written_s) + interval_s
-            is_last = ahead_s is not None and now_s >= began_s + ahead_s
+            is_last = last_s is not None and now_s >= last_s
             return self._is_warned or is_last or (is_due and (self._leads() or self._is_stalled()))
 
         self._sleep(is_turn)
@@ -195,13 +200,15 @@ class StateDirectory:
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._stepped_s >= timing.STALL_S
 
-    def _seconds_until_last_write(self) -> float | None:
+    def _time_of_last_write(self) -> float | None:
+        if not self._leads():
+            return None
         self._left_s = left_s = scheduler.time_left_s(self._environ)
         if left_s is None:
             return None
         ahead_s, was_near = left_s - timing.lead_s(self._cost), self._is_near_deadline
         self._is_near_deadline = ahead_s <= timing.interval_s(self._every_s, self._cost)
-        return None if ahead_s <= 0 and was_near else max(0.0, ahead_s)
+        return None if ahead_s <= 0 and was_near else time.monotonic() + ahead_s
 
     def _sleep(self, is_over: Callable[[], bool]) -> None:
         while not (self._is_closing or is_over()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import subprocess
 import time
@@ -19,9 +20,17 @@ _TIME_LEFT: Final = r"(?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)"
 def time_left_s(environ: Mapping[str, str]) -> float | None:
     """Return the seconds until the earliest known deadline, if there is one."""
     known = [_in_slurm(environ)]
-    with suppress(KeyError, OSError, ValueError):
-        known.append(float(Path(environ[deadline.VARIABLE]).read_text()) - time.time())
+    if (at := announced_at(environ)) is not None:
+        known.append(at - time.time())
     return min((left_s for left_s in known if left_s is not None), default=None)
+
+
+def announced_at(environ: Mapping[str, str]) -> float | None:
+    """Return the Unix time in the deadline's file, which may appear or change at any moment."""
+    with suppress(KeyError, OSError, ValueError):
+        at = float(Path(environ[deadline.VARIABLE]).read_text())
+        return at if math.isfinite(at) else None
+    return None
 
 
 def kill_wait_s(environ: Mapping[str, str]) -> float | None:

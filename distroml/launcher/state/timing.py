@@ -13,6 +13,7 @@ WRITING_SHARE: Final = 0.05
 """The share of the time during which a state may be written in the background, unless the user sets the interval."""
 MARGIN_S: Final = 15.0
 """The time by which a write should end before a deadline. Slurm counts in whole seconds, and may be late to answer."""
+OTHERS_S: Final = 10.0
 STALL_S: Final = 60.0
 """How long a step may take before the snapshot that precedes it is written, since the run may hang."""
 
@@ -46,6 +47,14 @@ def patience_s(grace_s: float, cost: Cost | None) -> float:
     """Return how long a signal may wait for a fresh snapshot. The write and the script's own save need the rest."""
     left_s = grace_s - 1.5 * (cost.writing_s if cost else 0.0)
     return max(min(1.0, grace_s / 2), min(grace_s / 2, left_s))
+
+
+def others_s(grace_s: float) -> float:
+    """Return how long a host waits for the others' parts before it writes its copies of them.
+
+    A missing host has already made a signal wait for half of the grace period.
+    """
+    return min(OTHERS_S, grace_s / 6)
 
 
 def outlook(cost: Cost, grace_s: float, *, has_deadline: bool) -> str:

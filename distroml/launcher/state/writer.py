@@ -18,8 +18,6 @@ from distroml.runtime.script.worker.memory import writing
 from distroml.runtime.script.worker.memory.listener import Listener, Node
 from distroml.runtime.script.worker.memory.writing import Destination
 
-OTHERS_S: Final = 10.0
-"""The least time that the other hosts get for their parts. They also get as long as this one has taken."""
 POLL_S: Final = 0.25
 MAX_NAMED: Final = 8
 
@@ -38,12 +36,15 @@ class Writer:
 
     Args:
         on_written: is called in the writer's thread.
+        others_s: the least time that the other hosts get for their parts. They also get as long as this one has taken.
     """
 
     listener: Listener
 
-    def __init__(self, to: Destination, on_written: Callable[[Written], None]) -> None:
-        self._to, self._on_written = to, on_written
+    def __init__(
+        self, to: Destination, on_written: Callable[[Written], None], others_s: float
+    ) -> None:
+        self._to, self._on_written, self._others_s = to, on_written, others_s
         self._wishes: queue.Queue[Label | None] = queue.Queue()
         self._tried: set[Label] = set()
         """The snapshots of the last write, which every rank of the host reports."""
@@ -89,7 +90,7 @@ class Writer:
             writing_s = time.monotonic() - began_s
             if self._missing(label, name, 0.0) and len(node.ranks) < label.rank_count:
                 # This host may have the copies of one that is gone.
-                absent = self._missing(label, name, max(OTHERS_S, writing_s))
+                absent = self._missing(label, name, max(self._others_s, writing_s))
                 writing.write(to, node.arenas, label, absent)
             if absent := self._missing(label, name, 0.0):
                 ranks = first_of([*map(str, absent)], MAX_NAMED)

@@ -84,9 +84,9 @@ def test_a_kill_of_everything_loses_only_the_steps_since_the_interval(chain, exp
 
 
 def test_the_state_is_written_ahead_of_a_known_deadline(chain, expected, tmp_path):
-    (tmp_path / "deadline").write_text("0\n")
     run = chain.start(PAUSE=0.2, HANG=12, DISTROML_DEADLINE_FILE=tmp_path / "deadline")
-    run.prints("update 11.")
+    run.prints("update 3.")
+    (tmp_path / "deadline").write_text("0\n")
     until(lambda: "the state of step" in run.err, 20)
     signal_all(run, signal.SIGKILL)
     assert "comes from" in chain.finish(expected).err
