@@ -105,6 +105,7 @@ def _parser() -> argparse.ArgumentParser:
     launcher.add_argument("--count", type=_count, default=1, metavar="N", help="schedules from each seed on (default: 1)")  # fmt: skip
     launcher.add_argument("--jobs", type=_jobs, default=LAUNCHER_JOBS, metavar="N", help=f"schedules side by side (default: {LAUNCHER_JOBS})")  # fmt: skip
     launcher.add_argument("--torchrun", action=argparse.BooleanOptionalAction, help="play each schedule under torchrun too (default: those that we do not finish)")  # fmt: skip
+    launcher.add_argument("--endings", action="store_true", help="end whole runs with --state-dir, and start them again")  # fmt: skip
     launcher.add_argument("--list", action="store_true", help="only print the schedules")
     _keep(launcher)
     launcher.set_defaults(do=_launcher)
@@ -167,7 +168,9 @@ def _run(args: argparse.Namespace) -> int:
 
 def _launcher(args: argparse.Namespace) -> int:
     seeds = [first + offset for first in args.seed for offset in range(args.count)]
-    schedules = {_folder(args.keep, f"launcher-{n}"): launcher_schedule.draw(n) for n in seeds}
+    draw = launcher_schedule.draw_endings if args.endings else launcher_schedule.draw
+    name = "endings" if args.endings else "launcher"
+    schedules = {_folder(args.keep, f"{name}-{n}"): draw(n) for n in seeds}
     if args.list:
         print(*schedules.values(), sep="\n")
         return HELD

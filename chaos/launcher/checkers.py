@@ -16,6 +16,7 @@ from chaos.launcher.records import (
     GaveUp,
     Healed,
     Left,
+    Listed,
     OfRank,
     Record,
     Said,
@@ -27,7 +28,18 @@ from chaos.launcher.records import (
     finishers,
     only,
 )
-from chaos.launcher.schedule import AMPLE_RESTARTS, Fault, Kind, Mode, Schedule, Successor
+from chaos.launcher.schedule import (
+    AMPLE_RESTARTS,
+    BREAKDOWNS,
+    ENDINGS,
+    SIGNALS,
+    SNAPSHOT_EVERY,
+    Fault,
+    Kind,
+    Mode,
+    Schedule,
+    Successor,
+)
 from chaos.launcher.scripts.model import undisturbed
 from chaos.records import Violation
 
@@ -41,6 +53,7 @@ _WARNINGS = (
     "takes no snapshots",
 )
 """The words with which DistroML announces that the memory does not protect a script."""
+_NOT_WRITTEN = "could not be written"
 
 
 class Run(Struct, frozen=True):
@@ -58,6 +71,12 @@ class Run(Struct, frozen=True):
     def healed_s(self, strike: Struck) -> float:
         ends_s = (end.at_s for end in only(Healed, self.history) if end.fault == strike.fault)
         return min(ends_s, default=math.inf)
+
+    def around(self, strike: Struck) -> tuple[list[Record], list[Record]]:
+        """Split the history where the command is started again after an ending."""
+        again_s = self.healed_s(strike)
+        before = [record for record in self.history if record.at_s <= again_s]
+        return before, [record for record in self.history if record.at_s > again_s]
 
     @property
     def has_finished(self) -> bool:
@@ -125,6 +144,8 @@ def one_rank_zero(run: Run) -> Iterator[str]:
 
 def saves_kept(run: Run) -> Iterator[str]:
     """A script that resumes finds the newest save. That of a script that does not stays below the working folder."""
+    if run.schedule.keeps_state:  # a resume undoes the saves that followed its state
+        return
     excused = last_words(run)
     newest = 0
     loads = run.schedule.mode is Mode.RESUMES  # the others may get their state from memory
@@ -147,7 +168,7 @@ def protection(run: Run) -> Iterator[str]:
 
     Memory does not cover a change of the world size or the loss of all hosts that train. The last save does.
     """
-    if (allowed := REPEATED_STEPS.get(run.schedule.mode)) is None:
+    if (allowed := REPEATED_STEPS.get(run.schedule.mode)) is None or run.schedule.keeps_state:
         return
     excused = last_words(run)
     latest: dict[int, Stepped] = {}
@@ -173,6 +194,45 @@ def protection(run: Run) -> Iterator[str]:
             processes.add(record.process)
             latest = {rank: step for rank, step in latest.items() if rank < record.world}
             latest[record.rank] = record
+
+
+def states_kept(run: Run) -> Iterator[str]:
+    """Only a later whole state replaces a whole state, and the next run begins no earlier than at the newest."""
+    newest = 0
+    for listed in only(Listed, run.history):
+        if max(listed.whole, default=0) < newest:
+            yield f"the whole state of step {newest} was gone at {listed.at_s:.1f} s, leaving {[*listed.whole]}"
+        newest = max(listed.whole, default=0)
+    for fault, strike in run.struck(*ENDINGS):
+        before, after = run.around(strike)
+        kept = max((step for listed in only(Listed, before) for step in listed.whole), default=0)
+        for first in only(Stepped, after)[:1]:
+            if first.step <= kept:
+                yield f"after the {fault.kind}, the run went on with step {first.step}, although the state of step {kept} was whole"
+
+
+def endings(run: Run) -> Iterator[str]:
+    """A signal repeats no step, and a deadline none from before its notice. A breakdown goes back to a recent snapshot.
+
+    If a full disk costs steps, a launcher has said so.
+    """
+    for fault, strike in run.struck(*ENDINGS):
+        before, after = run.around(strike)
+        steps = only(Stepped, before)
+        done = max((record.step for record in steps), default=0)
+        later = [said.text for said in only(Said, before) if said.at_s > strike.at_s - 1]
+        has_said = any(_NOT_WRITTEN in text for text in later)
+        if fault.kind in SIGNALS or (fault.kind is Kind.FULL_DISK and not has_said):
+            due = done
+        elif fault.kind is Kind.DEADLINE:
+            due = max((record.step for record in steps if record.at_s < strike.at_s), default=0)
+        elif fault.kind in BREAKDOWNS:
+            due = done - 2 * SNAPSHOT_EVERY  # the newest may not have reached all hosts
+        else:
+            continue
+        for first in only(Stepped, after)[:1]:
+            if first.step <= due:
+                yield f"the {fault.kind} ended the run after step {done}, and the next went on with step {first.step}"
 
 
 def patience(run: Run) -> Iterator[str]:
@@ -202,10 +262,15 @@ def leftovers(run: Run) -> Iterator[str]:
 def exit_codes(run: Run) -> Iterator[str]:
     """The launchers of the ranks that finished exit with 0, and none does if the script has not finished."""
     ends = finishers(run.history)
+    last_run_s = max((run.healed_s(strike) for _, strike in run.struck(*ENDINGS)), default=0.0)
     for launcher in only(Exited, run.history):
         if launcher.code == 0 and not (ends and ends[0].at_s < launcher.at_s):
             yield f"the launcher on {launcher.machine} exited with 0 before the script had finished"
-        elif launcher.code and any(end.machine == launcher.machine for end in ends):
+        elif (
+            launcher.code
+            and launcher.at_s > last_run_s
+            and any(end.machine == launcher.machine for end in ends)
+        ):
             yield f"the launcher on {launcher.machine} exited with {launcher.code}, although its ranks finished"
 
 
@@ -218,7 +283,7 @@ def finishes(run: Run) -> Iterator[str]:
     restarts = run.schedule.max_restarts
     if run.torchrun is not None and finishers(run.torchrun):
         yield f"torchrun finished, and {got}"
-    elif restarts is None or restarts >= AMPLE_RESTARTS:
+    elif restarts is None or restarts >= AMPLE_RESTARTS or run.schedule.keeps_state:
         yield f"hosts and restarts were enough, but {got}"
 
 
@@ -237,6 +302,8 @@ def counts(run: Run) -> Iterator[str]:
         yield "no fault struck a script that trained"
     elif run.has_finished and len(struck) < len(run.schedule.faults):
         yield f"only {len(struck)} of {len(run.schedule.faults)} faults struck"
+    elif run.schedule.keeps_state:
+        return
     elif not (run.has_finished or has_lost_its_majority(run) or only(Stepped, run.torchrun or ())):
         yield "we did not finish, and torchrun did not train"
 
@@ -245,7 +312,7 @@ CHECKERS: dict[str, Callable[[Run], Iterator[str]]] = {
     check.__name__: check
     for check in (
         *(one_rank_zero, saves_kept, protection, patience, waits_end, leftovers),
-        *(exit_codes, finishes, same_result, counts),
+        *(states_kept, endings, exit_codes, finishes, same_result, counts),
     )
 }
 

@@ -76,6 +76,8 @@ def _describe(schedule: Schedule, record: Record) -> str:
             return f"OVER: {schedule.faults[record.fault].kind}"
         case records.Searched():
             return f"the newest save below the working folder has step {record.newest}"
+        case records.Listed():
+            return f"whole states: {[*record.whole]}, unfinished: {[*record.unfinished]}"
         case records.GaveUp():
             return f"still running: {', '.join(record.machines)}"
         case records.Left():

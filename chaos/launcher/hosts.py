@@ -111,13 +111,13 @@ class Machine:
         marking = ["env", f"--chdir={work}", f"{NODE}={self.name}"]
         return _spawn([*enter, *shell, *marking, *command], {**environ, **own}, log)
 
-    def kill_command(self, started: subprocess.Popen[bytes]) -> None:
-        """Kill the first process of a command."""
+    def signal_command(self, started: subprocess.Popen[bytes], number: int) -> None:
+        """Signal the first process of a command."""
         processes = list(marked(self._network.mark))
         shells = {process.pid for process in processes if process.parent == started.pid}
         for process in processes:
             if process.parent in shells:
-                process.kill()
+                process.signal(number)
 
     def processes(self) -> list[Process]:
         """Return the commands' processes, parents first."""

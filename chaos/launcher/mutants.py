@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.launcher import runs
-from chaos.launcher.schedule import Fault, Kind, Mode, Schedule
+from chaos.launcher.schedule import Fault, Kind, Mode, Schedule, Successor
 from chaos.mutants import Verdict
 from chaos.under_test.edits import Edit
 
@@ -50,6 +50,8 @@ _METHOD = "    "
 _KILL = Schedule(hosts=1, fewest=1, most=1, faults=(Fault(kind=Kind.RANK_KILL, step=35),))
 _OUTAGE = Fault(kind=Kind.OUTAGE, step=15, slots=(0,), lasts_s=25)
 _PAIR = Schedule(hosts=2, fewest=2, most=2, faults=(replace(_OUTAGE, slots=(1,)),))
+_SIGTERM = Fault(kind=Kind.SIGTERM, step=14, slots=(0,), successor=Successor.SAME_HOST)
+_ENDED = Schedule(mode=Mode.STEPS, hosts=1, fewest=1, most=1, max_restarts=0, loads_own_save=False, faults=(_SIGTERM,))  # fmt: skip
 
 MUTANTS = (
     Mutant(
@@ -120,5 +122,25 @@ MUTANTS = (
         edit=_returns("launcher.private_node.directory", "remove", "None"),
         caught_by="leftovers",
         schedule=_KILL,
+    ),
+    Mutant(
+        name="signal-keeps-old-step",
+        breaks="a signal has the last snapshot written, and no fresh one",
+        edit=_returns(
+            "runtime.script.inside.memory.training", "_snapshot_for_sure", "None", _METHOD
+        ),
+        caught_by="endings",
+        schedule=_ENDED,
+    ),
+    Mutant(
+        name="states-deleted-first",
+        breaks="a write that fails deletes the earlier states to make room",
+        edit=Edit(
+            "distroml.launcher.state.writer",
+            "to.folder.discard_packs(name)",
+            "to.folder.store.delete('states')",
+        ),
+        caught_by="states_kept",
+        schedule=replace(_ENDED, faults=(replace(_SIGTERM, kind=Kind.FULL_DISK),)),
     ),
 )

@@ -13,10 +13,11 @@ import resource
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from chaos import leftovers
-from chaos.launcher import folders
+from chaos.launcher import endings, folders
 from chaos.launcher.hosts import Machine
 from chaos.launcher.records import (
     GaveUp,
@@ -29,7 +30,7 @@ from chaos.launcher.records import (
     finishers,
     only,
 )
-from chaos.launcher.schedule import LOSSES, OURS, STEPS_PER_FAULT, Fault, Kind, Successor
+from chaos.launcher.schedule import ENDINGS, LOSSES, OURS, STEPS_PER_FAULT, Fault, Kind, Successor
 from chaos.launcher.scripts import rank
 from chaos.launcher.site import Site, slot_name
 from chaos.network import Network
@@ -51,12 +52,14 @@ class Play:
 
     def __init__(self, site: Site) -> None:
         self._site, self._schedule = site, site.schedule
-        self._is_faulty = False
+        self._is_faulty = self._is_ending = self._is_stuck = False
 
     async def run(self) -> None:
         """Play until all launchers have exited, or until waiting for them is pointless."""
         site = self._site
         self._hold(0, SLOW_STEP_MS)
+        if self._schedule.keeps_state:
+            site.mount()
         for slot in range(self._schedule.hosts):
             await site.boot(slot, f"m{slot}", slot_name(slot), f"m{slot}")
         is_late = self._schedule.faults[0].kind is Kind.LATE_DNS
@@ -83,7 +86,7 @@ class Play:
     async def _watch(self) -> None:
         site, longest_s = self._site, self._schedule.longest_wait_s
         stepped_s = faulty_s = 0.0
-        while site.launchers:
+        while (site.launchers or self._is_ending) and not self._is_stuck:
             await asyncio.sleep(POLL_S)
             seen = len(site.history)
             site.observe()
@@ -129,6 +132,8 @@ class Play:
             self._struck(index, [site.machines[0].name])
             await asyncio.sleep(fault.lasts_s)
             site.publish([0])
+        elif fault.kind in ENDINGS:
+            await self._end_and_start_again(index, fault, machines)
         elif fault.kind in LOSSES:
             self._struck(index, [machine.name for machine in machines])
             await asyncio.gather(*(self._lose(fault.kind, slot) for slot in fault.slots))
@@ -148,6 +153,20 @@ class Play:
                 process.signal(signal.SIGCONT)
         else:
             await self._fail_rank(index, fault)
+
+    async def _end_and_start_again(
+        self, index: int, fault: Fault, machines: Sequence[Machine]
+    ) -> None:
+        site, self._is_ending = self._site, True
+        struck = partial(self._struck, index, [machine.name for machine in machines])
+        self._is_stuck = not await endings.end(site, fault, struck)
+        if self._is_stuck:
+            await asyncio.Future()  # until the watch has given up
+        if fault.successor is not Successor.SAME_HOST:
+            await asyncio.gather(*map(site.lose, [*site.machines]))
+        site.list_states()
+        await self._replace(index, fault, machines)
+        self._is_ending = False
 
     async def _fail_rank(self, index: int, fault: Fault) -> None:
         steps = only(Stepped, self._site.history)
@@ -179,21 +198,15 @@ class Play:
 
     async def _lose(self, kind: Kind, slot: int) -> None:
         site = self._site
-        launcher, machine = site.launchers.pop(slot, None), site.machines[slot]
-        if kind is Kind.LAUNCHER_KILL:
-            if launcher:
-                machine.kill_command(launcher.process)
-            return
-        del site.machines[slot]
-        if kind is Kind.POWER_LOSS:
-            await machine.plug(False)
-        await machine.kill()
-        await machine.plug(False)
+        if kind is not Kind.LAUNCHER_KILL:
+            await site.lose(slot, is_silent=kind is Kind.POWER_LOSS)
+        elif launcher := site.launchers.pop(slot, None):
+            launcher.machine.signal_command(launcher.process, signal.SIGKILL)
 
     async def _replace(self, index: int, fault: Fault, lost: Sequence[Machine]) -> None:
         site = self._site
         for slot, former, name in zip(fault.slots, lost, fault.successors(index), strict=True):
-            if fault.kind is not Kind.LAUNCHER_KILL:
+            if slot not in site.machines:
                 # New names sort before the old ones and after them, which changes the order of the ranks.
                 new_name = f"{('added', 'reserve')[(slot + fault.step) % 2]}-{name}"
                 hostname = new_name if fault.successor is Successor.NEW_NAME else former.hostname

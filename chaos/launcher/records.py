@@ -87,6 +87,15 @@ class Searched(Event, frozen=True, kw_only=True):
     newest: int
 
 
+class Listed(Event, frozen=True, kw_only=True):
+    """The harness has seen a change in the state directory."""
+
+    whole: tuple[int, ...]
+    """The steps of the states that have the files of all ranks."""
+    unfinished: tuple[int, ...] = ()
+    """The steps of the others, of which there is a rank's file or a temporary one."""
+
+
 class GaveUp(Event, frozen=True, kw_only=True):
     """The harness has stopped waiting for these machines' launchers."""
 
@@ -103,7 +112,7 @@ class Left(Event, frozen=True, kw_only=True):
 Record = (
     (Started | Stepped | Saved | Finished)
     | (Launched | Said | Exited)
-    | (Struck | Healed | Searched | GaveUp | Left)
+    | (Struck | Healed | Searched | Listed | GaveUp | Left)
 )
 _E = TypeVar("_E", bound=Event)
 

@@ -68,7 +68,8 @@ async def run(
     """Play a schedule in a new folder, and judge it.
 
     Args:
-        torchrun: whether to play it under torchrun too. By default, that happens if we do not finish.
+        torchrun: whether to play it under torchrun too. By default, that happens if we do not finish. It never happens
+            with ``--state-dir``, which torchrun does not have.
         edits: a mutant's changes to the product.
 
     Raises:
@@ -84,7 +85,8 @@ async def run(
         await _play(folder, OURS)
     finally:
         shutil.rmtree(folder / folders.PRODUCT, ignore_errors=True)
-    if torchrun or (torchrun is None and not judge(folder).run.has_finished):
+    is_wanted = torchrun or (torchrun is None and not judge(folder).run.has_finished)
+    if is_wanted and not schedule.keeps_state:
         await _play(folder, TORCHRUN)
     return judge(folder)
 

@@ -17,6 +17,10 @@ SHORT_TIMEOUT_S = 8
 PATIENCE_S = 60
 """How much longer than the longest fault the launchers wait for a host, and a patient collective for a rank."""
 AMPLE_RESTARTS = 20
+STATE_DIR = "../state/kept"
+"""The state directory, as seen from the working folder."""
+GRACE_S, STATE_EVERY_S, SNAPSHOT_EVERY, BALLAST_MIB = 16, 3, 4, 16
+"""The settings of a run with ``--state-dir``. The ballast makes a write long enough to be interrupted."""
 
 _T = TypeVar("_T")
 
@@ -50,9 +54,31 @@ class Kind(StrEnum):
     PAUSE = "pause"
     LATE_DNS = "late-dns"
     """At the start, the endpoint's name resolves on its own host only."""
+    SIGTERM = "sigterm"
+    CTRL_C = "ctrl-c"
+    SIGNAL_ALL = "signal-all"
+    """All processes get SIGTERM, as under Slurm."""
+    DEADLINE = "deadline"
+    """A deadline is announced, at which all hosts are killed without a signal."""
+    EXCEPTION = "exception"
+    HANG = "hang"
+    """A rank hangs, and then the launchers get SIGTERM."""
+    KILL_ALL = "kill-all"
+    KILL_IN_WRITE = "kill-in-write"
+    FULL_DISK = "full-disk"
+    """The state directory's disk fills up, and then the launchers get SIGTERM."""
+    HOST_MISSING = "host-missing"
+    """A host is lost, and at once the other launchers get SIGTERM."""
 
 
 LOSSES = (Kind.LAUNCHER_KILL, Kind.HOST_KILL, Kind.POWER_LOSS)
+SIGNALS = (Kind.SIGTERM, Kind.CTRL_C, Kind.SIGNAL_ALL)
+BREAKDOWNS = (Kind.EXCEPTION, Kind.HANG, Kind.HOST_MISSING)
+"""The endings that allow no fresh snapshot."""
+DISASTERS = (Kind.KILL_ALL, Kind.KILL_IN_WRITE, Kind.FULL_DISK)
+"""The endings that allow no write."""
+ENDINGS = (*SIGNALS, Kind.DEADLINE, *BREAKDOWNS, *DISASTERS)
+"""The faults that end a whole run with ``--state-dir``."""
 
 
 class Successor(StrEnum):
@@ -74,7 +100,10 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
     slots: tuple[int, ...] = ()
     """The targets of a fault of hosts. A slot is a place in the allocation, which a successor inherits."""
     lasts_s: int = 0
-    """The time until the fault heals, the successor starts, or a rank's failure is reported after its peers' errors."""
+    """The time until the fault heals, the successor starts, or a rank's failure is reported after its peers' errors.
+
+    Of an ending, it is the time between the signals of two hosts.
+    """
     successor: Successor = Successor.NONE
     dns_s: int = 0
     """How long the other hosts go on resolving names as before the successor came."""
@@ -82,6 +111,8 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a device's error is native output and SIGABRT instead of an exception."""
     twice: bool = False
     """Whether the first rank that starts after a kill is killed too."""
+    utterly: bool = False
+    """Whether a missing host has vanished without a packet, or a full disk has no byte left."""
 
     def successors(self, index: int) -> list[str]:
         """Return the names of the machines that replace the targets, given the fault's index in its schedule."""
@@ -91,6 +122,9 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
         text = f"step {self.step}: {self.kind}"
         if self.kind is Kind.LATE_DNS:
             return f"{text} for {self.lasts_s} s"
+        if self.kind in ENDINGS:
+            apart = f", {self.lasts_s} s apart" * bool(self.lasts_s)
+            return f"{text}{', utterly' * self.utterly}{apart}, each launcher started again on {self.successor}"
         if not self.slots:
             details = {
                 ", as an abort": self.aborts,
@@ -121,7 +155,13 @@ class Schedule(Struct, frozen=True, kw_only=True):
     shared_home: bool = False
     impatient: bool = False
     """Whether a collective times out before a silent host counts as lost."""
+    loads_own_save: bool = True
+    """Whether a script with ``--state-dir`` also has checkpoint code."""
     faults: tuple[Fault, ...]
+
+    @property
+    def keeps_state(self) -> bool:
+        return any(fault.kind in ENDINGS for fault in self.faults)
 
     @property
     def steps(self) -> int:
@@ -154,11 +194,18 @@ class Schedule(Struct, frozen=True, kw_only=True):
             line += f" --rdzv-conf join_timeout={self.join_timeout_s},last_call_timeout=5"
         if self.max_restarts is not None:
             line += f" --max-restarts {self.max_restarts}"
-        resumes, in_place = self.mode is not Mode.NEVER_RESUMES, self.mode is Mode.IN_PLACE
+        resumes = self.mode is not Mode.NEVER_RESUMES and self.loads_own_save
+        in_place = self.mode is Mode.IN_PLACE
         if launcher == OURS:
             line += " --on-restart=--resume" * resumes + " --in-place" * in_place
+        if self.keeps_state:
+            line += f" --state-dir {STATE_DIR} --shutdown-timeout {GRACE_S}"
+            if any(fault.kind in DISASTERS for fault in self.faults):
+                line += f" --state-every {STATE_EVERY_S}s"
+            line += " --no-standby" * (self.max_restarts == 0)
         line += f" -m chaos.launcher.scripts.{'with_torch' if self.mode.uses_torch else 'sockets'}"
         line += f" --steps {self.steps} --timeout {self.collective_timeout_s}"
+        line += f" --every {SNAPSHOT_EVERY} --ballast {BALLAST_MIB}" * self.keeps_state
         line += " --epochs" * (self.mode is Mode.EPOCHS)
         line += " --accelerate" * in_place + " --resume" * (resumes and launcher == TORCHRUN)
         return line.split()
@@ -181,6 +228,40 @@ def draw(seed: int) -> Schedule:
         step = number * STEPS_PER_FAULT + rng.randrange(12, 24)
         faults.append(_draw_fault(rng, replace(line, faults=tuple(faults)), step, number == count - 1))  # fmt: skip
     return replace(line, faults=tuple(faults))
+
+
+def draw_endings(seed: int) -> Schedule:
+    """Return a seed's schedule with ``--state-dir``: two or three endings, and a last run that finishes."""
+    rng = random.Random(f"endings {seed}")
+    hosts = _weighted(rng, {1: 2, 2: 6, 3: 1})
+    # Writes at a short interval give a disaster a state to spare, but would hide a missed deadline.
+    kinds = [*SIGNALS, *BREAKDOWNS, *rng.choice([DISASTERS, DISASTERS, (Kind.DEADLINE,) * 2])]
+    kinds = [kind for kind in kinds if hosts > 1 or kind is not Kind.HOST_MISSING]
+    faults = [
+        Fault(
+            kind=kind,
+            step=number * STEPS_PER_FAULT + rng.randrange(12, 24),
+            rank=rng.randrange(6),
+            slots=tuple(range(hosts)),
+            lasts_s=rng.choice((0, 0, 2)) if kind in SIGNALS and hosts > 1 else 0,
+            successor=rng.choice((Successor.SAME_HOST, Successor.NEW_NAME)),
+            utterly=kind in (Kind.HOST_MISSING, Kind.FULL_DISK) and rng.random() < 0.5,
+        )
+        for number, kind in enumerate(rng.sample(kinds, rng.randint(2, 3)))
+    ]
+    return Schedule(
+        seed=seed,
+        mode=_weighted(rng, {Mode.STEPS: 2, Mode.EPOCHS: 2, Mode.IN_PLACE: 1}),
+        static=rng.random() < 0.4,
+        hosts=hosts,
+        fewest=hosts,
+        most=hosts,
+        ranks_per_host=2 if hosts == 1 else 1,
+        max_restarts=rng.choice((None, 0)),
+        shared_home=rng.random() < 0.4,
+        loads_own_save=rng.random() < 0.3,
+        faults=tuple(faults),
+    )
 
 
 def _draw_line(rng: random.Random, seed: int) -> Schedule:

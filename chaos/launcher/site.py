@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -16,15 +17,18 @@ from typing import BinaryIO
 import msgspec
 from msgspec.structs import replace
 
+from chaos.cluster import CannotStart
 from chaos.launcher.hosts import TEMPORARY, Machine
-from chaos.launcher.records import Exited, Launched, Record, Said, Saved, Searched
-from chaos.launcher.schedule import OURS, Kind, Schedule
+from chaos.launcher.records import Exited, Launched, Listed, Record, Said, Saved, Searched
+from chaos.launcher.schedule import BALLAST_MIB, OURS, STATE_DIR, Kind, Schedule
 from chaos.launcher.scripts import gpu_probe, rank
 from chaos.network import Network
 from chaos.processes import environ_of
 from chaos.scripts.witness import DIRECTORY
+from chaos.storage import Disk
 
 _JOINED = "dashboard at"
+_RANK_FILE = re.compile(r"rank-\d+-of-(\d+)")
 _DECODER = msgspec.json.Decoder(Record)
 
 
@@ -82,6 +86,11 @@ class Site:
             self._environ["PYTHONPATH"] += f":{mocks}"
         if product.exists():
             self._environ["PYTHONPATH"] = f"{product}:{self._environ['PYTHONPATH']}"
+        self.state_folder = Path(os.path.normpath(self._work / STATE_DIR))
+        self.state_disk = Disk(f"chaos-{network.mark}-state", self.state_folder.parent, 12 * BALLAST_MIB)  # fmt: skip
+        self._listed = Listed(at_s=0, whole=())
+        if schedule.keeps_state:
+            self._environ["DISTROML_DEADLINE_FILE"] = str(self.control / rank.DEADLINE)
         self.history: list[Record] = []
         self.machines: dict[int, Machine] = {}
         """The machines that have power, by slot."""
@@ -99,6 +108,12 @@ class Site:
         with (self.control / name).open("ab") as file:
             file.truncate(number)
 
+    def mount(self) -> None:
+        """Give the state directory a disk of its own. The hosts that boot afterwards see it."""
+        self.state_disk.make()
+        if not self.state_disk.own:
+            raise CannotStart("the state directory's tmpfs cannot be mounted")
+
     async def boot(self, slot: int, name: str, hostname: str, port: str) -> Machine:
         """Boot a machine in a slot. It knows all published names, and knows that it has inherited the slot's name."""
         home = self._folder / "homes" / ("shared" if self.schedule.shared_home else port)
@@ -109,6 +124,15 @@ class Site:
         if self._has_gpus:
             machine.add_gpus(self.schedule.ranks_per_host, self.control / (rank.LOST + name))
         return machine
+
+    async def lose(self, slot: int, *, is_silent: bool = False) -> None:
+        """Kill a slot's machine, so that its connections close, or silently."""
+        self.launchers.pop(slot, None)
+        machine = self.machines.pop(slot)
+        if is_silent:
+            await machine.plug(False)
+        await machine.kill()
+        await machine.plug(False)
 
     def publish(self, slots: Iterable[int]) -> None:
         """Let the names of these slots' machines resolve on all hosts."""
@@ -143,6 +167,24 @@ class Site:
                 if record.step < self._newest_save:
                     self.search()
                 self._newest_save = max(self._newest_save, record.step)
+        if self.schedule.keeps_state:
+            self.list_states()
+
+    def list_states(self) -> None:
+        """Record a change in the state directory. It is read by the names of its files, without the product."""
+        whole, unfinished = set(), set()
+        for path in self.state_folder.glob("*/*-step-*"):
+            with contextlib.suppress(FileNotFoundError):
+                step, names = int(path.name.rpartition("-")[2]), os.listdir(path)
+                counts = [int(match[1]) for match in map(_RANK_FILE.fullmatch, names) if match]
+                if counts and len(counts) == counts[0]:
+                    whole.add(step)
+                elif counts or any(name.startswith(".") for name in names):
+                    unfinished.add(step)
+        listed = Listed(at_s=0, whole=tuple(sorted(whole)), unfinished=tuple(sorted(unfinished)))
+        if listed != self._listed:
+            self._listed = listed
+            self.history.append(replace(listed, at_s=self.now()))
 
     def search(self) -> None:
         """Record the newest save below the working folder. The second pass finds one that was moved during the first."""

@@ -23,6 +23,9 @@ GATE, PACE = "gate", "pace"
 """The files whose sizes are the first step that no rank may begin, and the milliseconds that a step takes."""
 ERROR, LOST = "error-", "lost-"
 """The prefixes of the files that tell a machine's GPU to fail once, and for good."""
+BUG, HANG = "bug-", "hang-"
+"""The prefixes of the files that tell a rank to raise from the step of their size on, and to hang."""
+DEADLINE = "deadline"
 SAVE = Path("out/checkpoint.pt")
 SAVE_HEADER = b"chaos save "
 SAVE_EVERY = 10
@@ -36,6 +39,10 @@ def options() -> argparse.Namespace:
     parser.add_argument("--resume", action="store_true")
     parser.add_argument("--epochs", action="store_true")
     parser.add_argument("--accelerate", action="store_true")
+    parser.add_argument("--every", type=int, default=1, help="steps between memory snapshots")
+    parser.add_argument(
+        "--ballast", type=int, default=0, help="MiB of state that each step changes"
+    )
     return parser.parse_args()
 
 
@@ -68,12 +75,15 @@ def parse_save(content: bytes) -> tuple[int, int]:
 
 
 def compute(step: int, disconnect: Callable[[], None] = lambda: None) -> None:
-    """Take as long as the harness says, and fail as a broken GPU does if it says so."""
-    began_s = time.monotonic()
+    """Take as long as the harness says, and fail as a broken GPU or a bug does if it says so."""
+    began_s, bug = time.monotonic(), _control(BUG + os.environ["RANK"])
+    if bug.exists() and 0 < bug.stat().st_size <= step:
+        raise ValueError("the script has a bug")
     while True:
         _use_device(disconnect)
         left_s = began_s + _control(PACE).stat().st_size / 1000 - time.monotonic()
-        if left_s <= 0 and step < _control(GATE).stat().st_size:
+        hangs = _control(HANG + os.environ["RANK"]).exists()
+        if left_s <= 0 and not hangs and step < _control(GATE).stat().st_size:
             return
         time.sleep(left_s if 0 < left_s < POLL_S else POLL_S)
 

@@ -14,10 +14,13 @@ import distroml
 from chaos.launcher.scripts import model, rank
 
 
-def _build(weight: int) -> tuple[torch.nn.Linear, torch.optim.SGD]:
+def _build(weight: int, ballast_mib: int) -> tuple[torch.nn.Linear, torch.optim.SGD]:
     layer = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
     torch.nn.init.constant_(layer.weight, weight)
-    return layer, torch.optim.SGD(layer.parameters(), lr=1.0)
+    optimizer = torch.optim.SGD(layer.parameters(), lr=1.0)
+    if ballast_mib:
+        optimizer.state[layer.weight]["ballast"] = layer.weight.new_zeros(ballast_mib * 2**17)
+    return layer, optimizer
 
 
 def _step(step: int, network: Any, optimizer: Any, backward: Callable[[Any], object]) -> None:
@@ -27,6 +30,8 @@ def _step(step: int, network: Any, optimizer: Any, backward: Callable[[Any], obj
     backward(network(torch.tensor([share * world], dtype=torch.float64)).sum())
     weight.grad.round_()  # the mean over three ranks is not exact
     optimizer.step()
+    for state in optimizer.state.values():
+        state["ballast"].fill_(step)
     optimizer.zero_grad()
     rank.complete(step, int(weight.item()))
 
@@ -34,9 +39,11 @@ def _step(step: int, network: Any, optimizer: Any, backward: Callable[[Any], obj
 def with_steps(options: argparse.Namespace) -> torch.nn.Linear:
     dist.init_process_group("gloo", timeout=timedelta(seconds=options.timeout))
     done, weight = rank.load(options.resume)
-    layer, optimizer = _build(weight)
+    layer, optimizer = _build(weight, options.ballast)
     network = torch.nn.parallel.DistributedDataParallel(layer)
-    for index in distroml.steps(done, options.steps, model=network, optimizer=optimizer, every=1):
+    for index in distroml.steps(
+        done, options.steps, model=network, optimizer=optimizer, every=options.every
+    ):
         _step(index + 1, network, optimizer, torch.Tensor.backward)
     return layer
 
@@ -45,12 +52,12 @@ def with_epochs(options: argparse.Namespace) -> torch.nn.Linear:
     """Train in two loops in two functions, with a generator around the loader, as most public programs do."""
     dist.init_process_group("gloo", timeout=timedelta(seconds=options.timeout))
     done, weight = rank.load(options.resume)
-    layer, optimizer = _build(weight)
+    layer, optimizer = _build(weight, options.ballast)
     network = torch.nn.parallel.DistributedDataParallel(layer)
     samples: Any = torch.arange(rank.SAVE_EVERY)
     loader = torch.utils.data.DataLoader(samples)
     numbers = range(done // rank.SAVE_EVERY, options.steps // rank.SAVE_EVERY)
-    for epoch in distroml.epochs(numbers, every=1):
+    for epoch in distroml.epochs(numbers, every=options.every):
         _train_one_epoch(epoch, loader, network, optimizer)
     return layer
 
@@ -72,7 +79,7 @@ def with_accelerate(options: argparse.Namespace) -> torch.nn.Linear:
     group = InitProcessGroupKwargs(backend="gloo", timeout=timedelta(seconds=options.timeout))
     accelerator = Accelerator(cpu=True, kwargs_handlers=[group])
     done, weight = rank.load(options.resume)
-    layer, optimizer = _build(weight)
+    layer, optimizer = _build(weight, options.ballast)
     samples: Any = torch.arange(rank.SAVE_EVERY).repeat_interleave(accelerator.num_processes)
     network, optimizer, batches = accelerator.prepare(
         layer, optimizer, torch.utils.data.DataLoader(samples)

@@ -219,3 +219,40 @@ def test_a_kept_run_is_judged_again(story: Story, status: int, tmp_path: Any) ->
     assert "FAULT on m0: step 15: rank-kill" in timeline
     assert "stepped, step 15" in timeline
     assert "stepped, step 14" not in timeline
+
+
+def _ended(kind: Kind, whole: tuple[int, ...], warning: str = "") -> Story:
+    """Return the story of a run with a state of step 4, which ends after step 15 and leaves these states."""
+    fault = Fault(kind=kind, step=15, slots=(0, 1), successor=Successor.SAME_HOST)
+    story = Story(fault, mode=Mode.STEPS, max_restarts=0).add(records.Listed, whole=(4,))
+    story.add(records.Said, machine="m0", text=warning).add(records.Listed, whole=whole)
+    return story.add(records.Exited, machine="m0", code=1).heal()
+
+
+@pytest.mark.parametrize(
+    ("kind", "whole", "resumed", "found"),
+    [
+        (Kind.SIGTERM, (4, 15), 15, []),
+        (Kind.CTRL_C, (4, 14), 14, ["endings"]),
+        (Kind.DEADLINE, (4, 14), 14, ["endings"]),
+        (Kind.EXCEPTION, (4, 12), 12, []),
+        (Kind.HOST_MISSING, (4,), 4, ["endings"]),
+        (Kind.FULL_DISK, (4,), 4, ["endings"]),
+        (Kind.KILL_IN_WRITE, (4,), 4, []),
+        (Kind.KILL_IN_WRITE, (), 0, ["states_kept"]),
+        (Kind.KILL_ALL, (4, 12), 4, ["states_kept"]),
+    ],
+)
+def test_an_ending_costs_only_the_steps_that_its_kind_allows(
+    kind: Kind, whole: tuple[int, ...], resumed: int, found: list[str]
+) -> None:
+    assert _ended(kind, whole).start(2, 0).finish(2, resumed + 1).found() == found
+
+
+def test_a_full_disk_may_cost_steps_if_a_launcher_says_so() -> None:
+    story = _ended(Kind.FULL_DISK, (4,), "the state of step 15 could not be written.")
+    assert not story.start(2, 0).finish(2, 5).found()
+
+
+def test_a_run_with_a_state_directory_must_finish_even_without_restarts() -> None:
+    assert _ended(Kind.SIGTERM, (4, 15)).found() == ["finishes"]

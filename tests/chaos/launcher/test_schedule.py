@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from chaos.launcher.schedule import (
+    ENDINGS,
     LOSSES,
     OURS,
     TORCHRUN,
@@ -14,6 +15,7 @@ from chaos.launcher.schedule import (
     Schedule,
     Successor,
     draw,
+    draw_endings,
 )
 from distroml.launcher import options
 
@@ -34,12 +36,21 @@ def test_every_line_and_fault_is_drawn() -> None:
         (s.static, s.fewest < s.most, s.hosts > s.most, not s.max_restarts) for s in SCHEDULES
     }
     assert len(shapes) == 2**4
-    assert {fault.kind for fault in FAULTS} == set(Kind)
+    assert {fault.kind for fault in FAULTS} == set(Kind) - set(ENDINGS)
     assert {fault.successor for fault in FAULTS if fault.kind in LOSSES} == set(Successor)
     reports = {(fault.kind, fault.lasts_s > 0) for fault in FAULTS}
     assert reports >= {(k, late) for k in (Kind.RANK_KILL, Kind.DEVICE_ERROR) for late in (0, 1)}
     for detail in ("dns_s", "aborts", "twice"):
         assert any(getattr(fault, detail) for fault in FAULTS)
+
+
+def test_every_ending_is_drawn_on_the_same_hosts_and_on_others() -> None:
+    schedules = [draw_endings(seed) for seed in range(100)]
+    drawn = {(fault.kind, fault.successor) for schedule in schedules for fault in schedule.faults}
+    places = Successor.SAME_HOST, Successor.NEW_NAME
+    assert drawn == {(kind, place) for kind in ENDINGS for place in places}
+    assert msgspec.json.decode(msgspec.json.encode(schedules), type=list[Schedule]) == schedules
+    assert "state_dir" in options.parse(schedules[0].command(OURS, 0)[1:], {}).extra
 
 
 def test_what_takes_long_is_rare() -> None:
