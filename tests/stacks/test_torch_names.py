@@ -14,6 +14,9 @@ from tests.stacks.torch_names import Use, problem_of, uses_in
 
 NAMESAKES = {
     "torch.Tensor.index",
+    # Beside torch_compat's own name, only an override uses these, to pass on a call that torch or the script has made.
+    "torch.distributed.ProcessGroup.set_timeout",
+    "torch.distributed.ProcessGroupGloo.set_timeout",
     "torch.distributed.ProcessGroupGloo.resume",
     "torch.distributed.TCPStore.barrier",
 }

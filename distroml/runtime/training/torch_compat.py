@@ -603,7 +603,8 @@ devices_of: Callable[[c10d.ProcessGroup], list[torch.device]] = attrgetter(
 
 def store_of(group: c10d.ProcessGroup) -> c10d.Store | None:
     """Return a group's store, or None if this torch does not show it."""
-    return group.get_group_store() if hasattr(group, "get_group_store") else None
+    get_store: Callable[[], c10d.Store] | None = getattr(group, "get_group_store", None)
+    return None if get_store is None else get_store()
 
 
 _LOADER_SIGNALS: Final = _optional("torch.utils.data._utils.signal_handling")
