@@ -73,6 +73,11 @@ def test_in_place_with_one_rank_names_the_launchers_own_options():
         options.job_document(line, ranks=1)
 
 
+def test_in_place_with_one_rank_and_a_state_directory_makes_a_job_without_survivors():
+    line = options.parse(["--in-place", "--state-dir", "state", "train.py"], {})
+    assert not convert_spec(options.job_document(line, ranks=1)).in_place
+
+
 @pytest.mark.parametrize(
     ("words", "has_key", "is_alone"),
     [

@@ -3,6 +3,7 @@
 import functools
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -48,7 +49,8 @@ class Runs:
     def __init__(self, launch, under_torchrun, folder, framework, ranks=2, **variables):
         self._launch, self._variables, self.work = launch, variables, folder / "work"
         self._expected = functools.partial(under_torchrun, framework, ranks, **variables)
-        self._line = f"--no-standby --in-place --state-dir {folder / 'state'} --nproc-per-node {ranks} {program_of(framework)}"
+        self.state = folder / "state"
+        self._line = f"--no-standby --in-place --state-dir {self.state} --nproc-per-node {ranks} {program_of(framework)}"
         self.work.mkdir()
 
     def start(self, options="", **settings):
@@ -135,3 +137,40 @@ def test_an_error_after_the_training_of_one_rank_repeats_one_step(runs_of):
     runs = runs_of("trainer", 1)
     runs.start(FAIL="end").exits(1)
     assert updates_in(runs.finish().out) == [24]
+
+
+def test_when_all_ranks_are_lost_they_restart_from_memory(runs_of):
+    run = runs_of("accelerate").finish(KILL="0:12 1:12")
+    assert "the state of step 8 comes from memory" in run.err
+
+
+def test_a_hang_after_a_recovery_keeps_the_snapshot_of_the_new_ranks(runs_of):
+    runs = runs_of("accelerate")
+    run = runs.start("--shutdown-timeout 8", KILL="0:4", HANG=9)
+    run.prints("update 9.")
+    run.process.terminate()
+    run.exits(1)
+    assert "rank 0 recovers in place" in run.err
+    assert first_update_of(runs.finish()) in (6, 7)
+
+
+def test_snapshots_give_way_once_a_replay_has_shown_that_they_lack_state(runs_of):
+    run = runs_of("accelerate", HIDDEN="1", SAVE="1").start(KILL="1:12")
+    run.exits(0)
+    assert "a snapshot would lack the same state" in run.err
+    assert updates_in(run.out)[-24:] == ONCE_EACH
+
+
+def test_a_later_checkpoint_of_the_script_wins(runs_of):
+    runs = runs_of("trainer", 1)
+    runs.start(SAVE=4, FAIL=6).exits(1)
+    shutil.copytree(runs.state, earlier := runs.state.with_name("earlier"))
+    later = runs.start(SAVE=4, FAIL=10, RESUME="out/checkpoint-4")
+    later.exits(1)
+    assert "the state of step 4 comes from" in later.err
+    shutil.rmtree(runs.state)
+    earlier.rename(runs.state)
+    last = runs.start(SAVE=4, RESUME="out/checkpoint-8")
+    last.exits(0)
+    assert "is older than the script's own save" in last.err
+    assert updates_in(last.out) == ONCE_EACH[8:]

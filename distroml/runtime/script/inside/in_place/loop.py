@@ -37,6 +37,9 @@ One is not enough, because a survivor may already have passed the first.
 """
 KEPT_EXCHANGES = 4
 """The number of gradient exchanges in two steps that the journal holds on top of ``MAX_KEPT_BYTES``."""
+RANKS_DIFFER = "its ranks have different weights or optimizer states"
+REPLAY_DIFFERS = "The script has state that was not carried, or does not compute the same twice"
+"""Parts of the reasons for a restart after a comparison has failed."""
 
 
 class ResumePoint(NamedTuple):
@@ -235,8 +238,7 @@ class Loop:
             )
         if difference := _difference(operation, signature, lost, rank):
             self.member.restart(
-                f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. The script has "
-                "state that was not carried, or does not compute the same twice"
+                f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. {REPLAY_DIFFERS}"
             )
 
     def check(self, entry: Entry) -> None:
@@ -288,7 +290,7 @@ class Loop:
         if not comparison.are_together:
             self.fall_back("its ranks do not begin and end their steps together")
         elif not comparison.are_equal:
-            reason = f"its ranks have different weights or optimizer states after step {self.step}"
+            reason = f"{RANKS_DIFFER} after step {self.step}"
             if self.member.has_recovered:
                 self.member.restart(reason)
             if not self.has_ended:  # after training, one rank may do to its model what it likes

@@ -85,6 +85,8 @@ class Member:
 
         No newcomer replays that boundary, so all ranks can begin there to exchange messages that no journal has.
         """
+        self.restarts_from = "the script's own save"
+        """Where all ranks resume after a restart, for messages."""
         self.plain_groups = PlainGroups()
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
@@ -363,7 +365,7 @@ class Member:
     def _restart(self, reason: str) -> NoReturn:
         if self._restarting.acquire(blocking=False):
             say(
-                f"distroml: no recovery in place; all ranks restart from the script's own save: {reason}"
+                f"distroml: no recovery in place; all ranks restart from {self.restarts_from}: {reason}"
             )
             _flush_output()
             self._worker.restart(reason)

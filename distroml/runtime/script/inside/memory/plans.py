@@ -50,6 +50,8 @@ class Seat(Struct, frozen=True, kw_only=True):
     """Whether one failed with the error of the failure before, and at no later step."""
     has_save: bool = False
     """Whether the script is known to have made a save of its own."""
+    given_up: str = ""
+    """Why a recovery in place was given up just before this generation, if one was."""
 
 
 class Label(NamedTuple):

@@ -41,6 +41,7 @@ def seat_of(join: Join, spec: JobSpec, store: str, offers: Sequence[Offer] = ())
         has_raised=any(offer.last_start.has_raised for offer in offers),
         failed_again=any(offer.last_start.is_again for offer in offers),
         has_save=any(offer.saves for offer in offers),
+        given_up=max([join.given_up, *(offer.last_start.given_up for offer in offers)]),
     )
 
 

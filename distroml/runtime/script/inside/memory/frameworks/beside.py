@@ -11,9 +11,12 @@ from typing import Final
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place.collectives.peers import Peers
+from distroml.runtime.script.inside.in_place.loop import RANKS_DIFFER, REPLAY_DIFFERS
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.memory.files.keeper import Files, Saved
+from distroml.runtime.script.inside.memory.kept.loading import Loader
 from distroml.runtime.script.inside.memory.network.links import Card, Links
+from distroml.runtime.script.inside.memory.notes import Notes
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.memory.state.tensors import State
 from distroml.runtime.script.inside.memory.training import Reports, Training
@@ -24,6 +27,18 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 MAX_WARNINGS: Final = 4
 _RISKS_TO_SURVIVORS: Final = ("replicas", "collectives")
 """The sources of ``log.at_risk`` that leave a snapshot complete."""
+
+
+def why_disproved(seat: Seat) -> str:
+    """Return why the recovery that was just given up speaks against all snapshots, or an empty string.
+
+    Without a save of its own, a script whose replay has differed would have to begin again.
+    """
+    if RANKS_DIFFER in seat.given_up:
+        return "a snapshot may hold the weights on which the ranks have differed"
+    if REPLAY_DIFFERS in seat.given_up and seat.has_save:
+        return "a snapshot would lack the same state as the new process"
+    return ""
 
 
 class QuietReports(Reports):
@@ -143,3 +158,13 @@ class Beside(Training):
             self.abort(str(error))
             if timeouts.is_timeout(str(error)):
                 self._reports.obstacle("a rank has not come within the script's timeout")
+
+    def _why_suspect(self, known: Notes, loader: Loader | None) -> str:
+        if reason := why_disproved(self.seat):
+            known.resumed_step = 0  # so that all kept states give way too
+            return reason
+        if REPLAY_DIFFERS in self.seat.given_up:
+            self.say(
+                "the script has no save of its own; from a snapshot, its result may differ from an undisturbed run's"
+            )
+        return super()._why_suspect(known, loader)

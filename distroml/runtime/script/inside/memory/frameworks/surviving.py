@@ -132,6 +132,8 @@ class WithSurvivors:
         training = begin(None, make=partial(Beside, group, self._reports))
         assert training is None or isinstance(training, Beside)
         self._training = training
+        if session.member and training and not training.is_on_request:
+            session.member.restarts_from = "a snapshot or the script's own save"
         return training
 
     def _begin(self, state: steps.State, here: steps.ResumePoint) -> None:

@@ -22,6 +22,8 @@ from distroml.runtime.script.inside.memory.snapshots import Snapshots
 
 QUIET_S: Final = 300.0
 """How long no snapshot is taken after a signal. It could hold the script's decision to stop, which a resume would obey."""
+SIGNAL_S: Final = 2.0
+"""How long a rank stays at the boundary of its last snapshot for the signal that was announced."""
 
 
 def connect(seat: Seat, snapshots: Snapshots, peers: Peers) -> Keeping | None:
@@ -107,6 +109,7 @@ class Keeping:
             self._quiet_until_s = time.monotonic() + QUIET_S
         self._send(wire.Pinned(self._snapshots.pin(), self._quiet_until_s is not None))
         if self._quiet_until_s is not None:
+            self._signals.await_one(SIGNAL_S)
             self._signals.release()
         return True
 

@@ -12,6 +12,7 @@ import os
 import re
 import signal
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +22,7 @@ from typing import Any, Final
 from distroml.runtime.training import torch_compat
 
 HELD: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+POLL_S: Final = 0.01
 
 
 class _Holder:
@@ -75,6 +77,12 @@ class Signals:
         self._held[number] = None
         self._on_signal()
         return True
+
+    def await_one(self, timeout_s: float) -> None:
+        """Wait for a signal that is about to come, so that its handler runs here and not amid a step or a collective."""
+        ends_s = time.monotonic() + timeout_s
+        while self._is_holding and not self._held and time.monotonic() < ends_s:
+            time.sleep(POLL_S)
 
     def release(self) -> None:
         """Let the held signals and later ones take effect. Any thread may call this, even if the main thread hangs."""
