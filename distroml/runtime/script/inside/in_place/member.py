@@ -34,7 +34,7 @@ from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainG
 from distroml.runtime.script.inside.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.inside.injected.imports import awaited_by
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, STATE_SOCKET
 from distroml.runtime.script.inside.shared.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.script.inside.shared.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
@@ -85,6 +85,8 @@ class Member:
 
         No newcomer replays that boundary, so all ranks can begin there to exchange messages that no journal has.
         """
+        self.all_keep_state = False
+        """Whether each rank of the last rendezvous has a writer for its state."""
         self.restarts_from = "the script's own save"
         """Where all ranks resume after a restart, for messages."""
         self.plain_groups = PlainGroups()
@@ -287,7 +289,9 @@ class Member:
         """
         group.open()
         met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
-        own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step
+        summary = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle)
+        keeps_state = bool(os.environ.get(STATE_SOCKET))
+        own = msgspec.structs.replace(summary, keeps_state=keeps_state), self.step
         # Between all pairs, as in every version, so that ranks of different versions can read it.
         messages = transport.peers.gather_directly(msgspec.msgpack.encode(own))
         rows = [
@@ -301,6 +305,7 @@ class Member:
             self._restart_together(transport, decision.reason)
         if decision is None and self.is_behind:  # its script has skipped torch's own rendezvous
             self._restart("all survivors were lost before a new process had their state")
+        self.all_keep_state = all(standing.keeps_state for standing, _ in rows)
         source = "scratch"
         if isinstance(decision, Resume):
             # A rank may have come to the boundary after its last one, but cannot pass it during the rendezvous.

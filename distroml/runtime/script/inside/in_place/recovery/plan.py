@@ -48,6 +48,8 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     has_gpu: bool = False
     """Whether the rank exchanges tensors from GPU to GPU."""
     weights_bytes: int = 0
+    keeps_state: bool = False
+    """Whether the rank has a writer for its state. That of an older version has none."""
 
 
 class Restart(NamedTuple):

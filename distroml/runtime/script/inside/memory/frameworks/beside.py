@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,10 +17,11 @@ from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.memory.files.keeper import Files, Saved
 from distroml.runtime.script.inside.memory.kept.loading import Loader
 from distroml.runtime.script.inside.memory.network.links import Card, Links
+from distroml.runtime.script.inside.memory.network.peers import Meeting
 from distroml.runtime.script.inside.memory.notes import Notes
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.memory.state.tensors import State
-from distroml.runtime.script.inside.memory.training import Reports, Training
+from distroml.runtime.script.inside.memory.training import Reports, Training, begin, report
 from distroml.runtime.script.inside.shared import timeouts
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -27,6 +29,24 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 MAX_WARNINGS: Final = 4
 _RISKS_TO_SURVIVORS: Final = ("replicas", "collectives")
 """The sources of ``log.at_risk`` that leave a snapshot complete."""
+
+
+def connect(group: RankGroup, reports: Reports) -> Beside | None:
+    """Return the snapshots of the ranks of ``group``, or None if any of them can take none. All ranks call this."""
+    meeting = _Generation(group)
+    try:
+        training = begin(None, make=partial(Beside, meeting, reports))
+    except (CollectiveBroken, OSError) as error:
+        meeting.abort(str(error))
+        if not group.broken:  # else the next generation tries again
+            reports.obstacle(f"its ranks cannot set up snapshots ({error})")
+        return None
+    if isinstance(training, Beside):
+        return training
+    report("")  # survivors are at no risk
+    reports.obstacle("its worker keeps no snapshots")
+    meeting.decline()
+    return None
 
 
 def why_disproved(seat: Seat) -> str:
@@ -75,16 +95,29 @@ class QuietReports(Reports):
 
 
 class _Generation:
-    """The ``network.peers.Meeting`` of the ranks of ``group``. Their links end with it, so none waits for a lost rank."""
+    """The ``Meeting`` of the ranks of ``group``. Their links end with it, so none waits for a lost rank."""
 
     def __init__(self, group: RankGroup) -> None:
-        self._group = group
+        self._group, self._peers = group, Peers(group.sub(group.ranks, "snapshots"))
+        self._links: Links | None = None
 
     def cards(self, links: Links) -> dict[int, Card]:
-        group = self._group
-        group.accompany(lambda: links.abort(group.broken or ""))
-        rows = Peers(group.sub(group.ranks, "snapshots")).gather(pickle.dumps(links.card))
+        self._links = links
+        self._group.accompany(lambda: self.abort(self._group.broken or ""))
+        if not all(rows := self._peers.gather(pickle.dumps(links.card))):
+            raise CollectiveBroken(f"rank {rows.index(b'')} takes none")
         return dict(enumerate(map(pickle.loads, rows)))
+
+    def decline(self) -> None:
+        """Tell the ranks that wait in ``cards`` that this one has none."""
+        with suppress(CollectiveBroken):
+            self._peers.gather(b"")
+
+    def abort(self, reason: str) -> None:
+        if self._links is None:
+            self.decline()
+        else:
+            self._links.abort(reason)
 
     def timeouts_s(self) -> list[float]:
         return session.timeouts_s()
@@ -103,15 +136,15 @@ class _SetupFiles(Files):
 
 
 class Beside(Training):
-    """The snapshots that the ranks of ``group`` take for a state directory.
+    """The snapshots that the ranks of one generation take for a state directory.
 
     After a recovery, they all make a new one, and call ``take_over`` in place of ``recover``.
     """
 
     def __init__(
-        self, group: RankGroup, reports: Reports, directory: Path, seat: Seat, every: int | None
+        self, meeting: Meeting, reports: Reports, directory: Path, seat: Seat, every: int | None
     ) -> None:
-        super().__init__(directory, seat, every, _Generation(group))
+        super().__init__(directory, seat, every, meeting)
         self._reports = reports
         if recorder := log.undo_log(seat.generation):
             self._files = _SetupFiles(recorder, self.agree)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pickle
-from contextlib import suppress
-from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 from distroml.errors import DistroMLError
@@ -13,13 +11,11 @@ from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.collectives.operation import Kind
 from distroml.runtime.script.inside.in_place.loop import Loop
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.memory.frameworks import parts
+from distroml.runtime.script.inside.memory.frameworks import beside, parts
 from distroml.runtime.script.inside.memory.frameworks.beside import Beside, QuietReports
 from distroml.runtime.script.inside.memory.state import buckets
 from distroml.runtime.script.inside.memory.state.tensors import State
-from distroml.runtime.script.inside.memory.training import begin
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 T = TypeVar("T")
 
@@ -120,7 +116,7 @@ class WithSurvivors:
         if self._has_met or (loop := session.active_loop) is None:
             return
         self._has_met = True
-        if loop.is_joining:
+        if loop.is_joining or not loop.member.all_keep_state:
             return
         session.meet(Kind.AGREEMENT)  # a rank that has fallen back would never come
         training = self._connect(loop.member.group) if session.is_active else None
@@ -129,9 +125,7 @@ class WithSurvivors:
             self._decisions = place.decisions
 
     def _connect(self, group: RankGroup) -> Beside | None:
-        training = begin(None, make=partial(Beside, group, self._reports))
-        assert training is None or isinstance(training, Beside)
-        self._training = training
+        self._training = training = beside.connect(group, self._reports)
         if session.member and training and not training.is_on_request:
             session.member.restarts_from = "a snapshot or the script's own save"
         return training
@@ -146,7 +140,8 @@ class WithSurvivors:
         try:
             self._state = State(*parts.trained_in(state), parts.Parts(state, loop.note_changes))
         except Exception as error:  # the script's objects may raise anything
-            self.fall_back(f"its state cannot be copied ({type(error).__name__}: {error})")
+            reason = f"its state cannot be copied ({type(error).__name__}: {error})"
+            (self._stop if self._goal is None else self.restart)(reason)
         if self._training is not None and self._state is not None:
             self._training.hold(self._state)
             self._training.resume(here.step, self._place(here.position))
@@ -157,9 +152,9 @@ class WithSurvivors:
     def _pass(self, loop: Loop, step: int, position: Any) -> None:
         session.end_step()
         group, first_free_top = loop.member.last_recovery
-        if is_new := loop.top + 1 == first_free_top:
+        if is_new := loop.top + 1 == first_free_top and loop.member.all_keep_state:
             self._connect_again(group, step)
-        if self._training is not None:
+        if self._training is not None and self._state is not None:
             is_due = is_new or self._is_last_step or session.saves > self._saves
             self._training.after(step, self._place(position), is_due=is_due)
 
@@ -167,19 +162,20 @@ class WithSurvivors:
         if (training := self._training) is not None:
             self._training = None
             training.close()
-        assert self._state is not None
-        with suppress(CollectiveBroken):  # the next generation tries again
-            if training := self._connect(group):
-                training.hold(self._state)
-                with training.unless_late():
-                    training.take_over()
-                    training.resume(step)
+        training = self._connect(group)
+        if self._state is None:
+            self._stop("its state cannot be copied")
+        elif training is not None:
+            training.hold(self._state)
+            with training.unless_late():
+                training.take_over()
+                training.resume(step)
 
     def _place(self, position: Any) -> tuple[Any, ...]:
         return tuple(parts.Place(0, position, self._decisions))
 
     def _stop(self, reason: str) -> None:
-        """Take no more snapshots, since the frameworks report no steps after a fallback. Any thread may call this."""
+        """Make all ranks take no more snapshots, as after a fallback, which ends the frameworks' reports of steps."""
         if (training := self._training) is not None:
             training.abort(reason)
             has_ended = session.loop is not None and session.loop.has_ended

@@ -11,11 +11,12 @@ import msgspec
 from msgspec import Struct
 
 from distroml.runtime.checkpoint.kept.lease import Failure
+from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.plans import Label
 
 SOCKET: Final = "state.sock"
-SOCKET_VARIABLE: Final = "DISTROML_STATE_SOCKET"
+SOCKET_VARIABLE: Final = line.STATE_SOCKET
 """The variable with the path of the writer's socket. Without it, no state is kept."""
 
 
