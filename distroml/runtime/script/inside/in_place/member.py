@@ -34,7 +34,7 @@ from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainG
 from distroml.runtime.script.inside.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.inside.injected.imports import awaited_by
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, STATE_SOCKET
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
 from distroml.runtime.script.inside.shared.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.script.inside.shared.worker_link import ORDER_TIMEOUT_S, WorkerLink
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
@@ -87,8 +87,6 @@ class Member:
         """
         self.all_keep_state = False
         """Whether each rank of the last rendezvous has a writer for its state."""
-        self.restarts_from = "the script's own save"
-        """Where all ranks resume after a restart, for messages."""
         self.plain_groups = PlainGroups()
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
@@ -369,8 +367,9 @@ class Member:
 
     def _restart(self, reason: str) -> NoReturn:
         if self._restarting.acquire(blocking=False):
+            snapshot = "a snapshot or " * (self.all_keep_state and LAUNCHER in os.environ)
             say(
-                f"distroml: no recovery in place; all ranks restart from {self.restarts_from}: {reason}"
+                f"distroml: no recovery in place; all ranks restart from {snapshot}the script's own save: {reason}"
             )
             _flush_output()
             self._worker.restart(reason)

@@ -7,6 +7,7 @@ from typing import Any, NoReturn, TypeVar
 
 from distroml.errors import DistroMLError
 from distroml.model.reports import GIVES_WAY
+from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.collectives.operation import Kind
 from distroml.runtime.script.inside.in_place.loop import Loop
@@ -125,10 +126,8 @@ class WithSurvivors:
             self._decisions = place.decisions
 
     def _connect(self, group: RankGroup) -> Beside | None:
-        self._training = training = beside.connect(group, self._reports)
-        if session.member and training and not training.is_on_request:
-            session.member.restarts_from = "a snapshot or the script's own save"
-        return training
+        self._training = beside.connect(group, self._reports)
+        return self._training
 
     def _begin(self, state: steps.State, here: steps.ResumePoint) -> None:
         if self._goal not in (None, here):
@@ -136,6 +135,10 @@ class WithSurvivors:
         if (loop := session.loop) is None or not self.is_active:
             self._stop(session.reason)
             return
+        if loop.is_joining and loop.member.all_keep_state:
+            log.undo_log(
+                loop.member.group.generation
+            )  # it counts what this process appends to logs
         buckets.fixed.update(session.wrappers)
         try:
             self._state = State(*parts.trained_in(state), parts.Parts(state, loop.note_changes))

@@ -20,7 +20,7 @@ ONCE_EACH = list(range(1, 25))
 
 
 def program_of(framework):
-    return Path(__file__).with_name(f"with_{framework}.py")
+    return Path(__file__).with_name("frameworks") / f"with_{framework}.py"
 
 
 @pytest.fixture(scope="session")
@@ -146,11 +146,11 @@ def test_when_all_ranks_are_lost_they_restart_from_memory(runs_of):
 
 def test_a_hang_after_a_recovery_keeps_the_snapshot_of_the_new_ranks(runs_of):
     runs = runs_of("accelerate")
-    run = runs.start("--shutdown-timeout 8", KILL="0:4", HANG=9)
+    run = runs.start("--shutdown-timeout 8", KILL="1:4", HANG=9)
     run.prints("update 9.")
     run.process.terminate()
     run.exits(1)
-    assert "rank 0 recovers in place" in run.err
+    assert "rank 1 recovers in place" in run.err
     assert first_update_of(runs.finish()) in (6, 7)
 
 
