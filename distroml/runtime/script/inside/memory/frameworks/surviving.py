@@ -15,6 +15,7 @@ from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.memory.frameworks import beside, parts
 from distroml.runtime.script.inside.memory.frameworks.beside import Beside, QuietReports
 from distroml.runtime.script.inside.memory.state import buckets
+from distroml.runtime.script.inside.memory.state.edits import end_setup
 from distroml.runtime.script.inside.memory.state.tensors import State
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
@@ -145,6 +146,8 @@ class WithSurvivors:
         except Exception as error:  # the script's objects may raise anything
             reason = f"its state cannot be copied ({type(error).__name__}: {error})"
             (self._stop if self._goal is None else self.restart)(reason)
+        if loop.is_joining and self._state is not None:
+            end_setup(self._state)
         if self._training is not None and self._state is not None:
             self._training.hold(self._state)
             self._training.resume(here.step, self._place(here.position))

@@ -59,6 +59,15 @@ def code_digest() -> str:
     return f"{zlib.crc32(repr(files).encode()):08x}"
 
 
+def end_setup(state: State) -> None:
+    """Note the hyperparameters that the script has given its optimizers, before any other state is loaded."""
+    if (sources := log.sources()) is not None:
+        sources.is_setting_up = False
+        for path, group, key in _hyperparameters(state.optimizers):
+            if path not in settings.noted:
+                settings.note(path, group[key])
+
+
 class Review:
     """One rank's comparison of its script with the one that took the snapshot. All ranks make the same calls.
 
@@ -83,11 +92,8 @@ class Review:
         """Note the script's models and hyperparameters, before a snapshot is loaded."""
         if self._sources is None:
             return
-        self._sources.is_setting_up, self._contents = False, None
-        self._modules, self._optimizers = state.modules, state.optimizers
-        for path, group, key in self._hyperparameters():
-            if path not in settings.noted:
-                settings.note(path, group[key])
+        self._modules, self._optimizers, self._contents = state.modules, state.optimizers, None
+        end_setup(state)
 
     def digests(self) -> list[Digest]:
         """Return the digests of the blobs that describe the script. The first is the same on ranks with the same files."""
@@ -242,7 +248,7 @@ class Review:
         if (found := self.edit) is None:
             return
         changed = {*self._changed}
-        for path, group, key in self._hyperparameters():
+        for path, group, key in _hyperparameters(self._optimizers):
             is_scheduled = key in ("lr", "initial_lr") and "initial_lr" in group
             if path not in changed:
                 continue
@@ -266,14 +272,6 @@ class Review:
             why = "training or a scheduler had set them" if found.is_confirmed else "the run began with others"  # fmt: skip
             self._say(f"the state overrides these new values, since {why}: {_listed(overridden)}")
 
-    def _hyperparameters(self) -> Iterator[tuple[Path, dict[str, Any], str]]:
-        for number, optimizer in enumerate(self._optimizers, 1):
-            name = "optimizer" if number == 1 else f"optimizer {number}"
-            groups = getattr(optimizer, "param_groups", ())
-            for index, group in enumerate(groups):
-                owner = ("__main__", name, index) if len(groups) > 1 else ("__main__", name)
-                yield from (((*owner, key), group, key) for key in [*group] if key != "params")
-
     def _what(self) -> str:
         return first_of(self._files, MAX_NAMED)
 
@@ -291,6 +289,15 @@ class Review:
         if bytes in map(type, values) or max(len(old), len(new)) > MAX_SHOWN_CHARACTERS:
             return f"'{name}'"
         return f"'{name}' ({old}, now {new})"
+
+
+def _hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[Path, dict[str, Any], str]]:
+    for number, optimizer in enumerate(optimizers, 1):
+        name = "optimizer" if number == 1 else f"optimizer {number}"
+        groups = getattr(optimizer, "param_groups", ())
+        for index, group in enumerate(groups):
+            owner = ("__main__", name, index) if len(groups) > 1 else ("__main__", name)
+            yield from (((*owner, key), group, key) for key in [*group] if key != "params")
 
 
 def _blob(fields: tuple[Any, ...]) -> Tensor:
