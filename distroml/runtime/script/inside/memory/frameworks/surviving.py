@@ -77,13 +77,16 @@ class WithSurvivors:
 
     def top_of_step(self, step: int, state: steps.State, position: Any) -> None:
         self._meet()
-        if self._of_loop is None:
+        if is_first := self._of_loop is None:
             self._of_loop = state
             self._begin(state, steps.ResumePoint(step, position))
         elif (loop := session.active_loop) and state is self._of_loop and not loop.has_ended:
             self._pass(loop, step, position)
         self._saves, self._is_last_step = session.saves, False
         session.top_of_step(step, state, position)
+        if is_first and (loop := session.active_loop) and loop.member.all_keep_state:
+            # A newcomer's next snapshot is steps away, and must know which lines of the logs are its own.
+            log.undo_log(loop.member.group.generation)
 
     def before_last_step(self) -> None:
         self._is_last_step = True
@@ -136,10 +139,6 @@ class WithSurvivors:
         if (loop := session.loop) is None or not self.is_active:
             self._stop(session.reason)
             return
-        if loop.is_joining and loop.member.all_keep_state:
-            log.undo_log(
-                loop.member.group.generation
-            )  # it counts what this process appends to logs
         buckets.fixed.update(session.wrappers)
         try:
             self._state = State(*parts.trained_in(state), parts.Parts(state, loop.note_changes))
