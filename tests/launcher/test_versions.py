@@ -1,6 +1,8 @@
 """Edits of a script's files while it runs."""
 
 import os
+import shutil
+from pathlib import Path
 
 import pytest
 
@@ -94,3 +96,25 @@ def test_an_edit_that_reaches_a_spawned_process_is_named(start):
     until(lambda: "script.py changed during the run, and a process of the script" in run.err)
     (run.folder / "named").touch()
     run.exits(0)
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
+def test_survivors_restart_once_with_a_newcomer_that_has_imported_an_edit(launch, tmp_path):
+    programs, work = Path(__file__).parent / "state" / "frameworks", tmp_path / "work"
+    shutil.copytree(programs, work)
+    with (work / "habits.py").open("a") as habits:
+        habits.write(
+            "original = updated\n"
+            "def updated(number):\n"
+            "    while number == 4 and not os.path.exists('edited'): time.sleep(0.02)\n"
+            "    original(number)\n"
+        )
+    line = "--in-place --no-standby --nproc-per-node 2 with_accelerate.py"
+    run = launch(line, "", env={"KILL": "1:6"}, cwd=work)
+    run.prints("update 3.")
+    edit_unseen(work / "habits.py", "result", "RESULT")
+    (work / "edited").touch()
+    run.exits(0)
+    assert run.err.count("habits.py changed during the run, so the ranks would run different") == 1
+    assert run.out.count("RESULT") == 2

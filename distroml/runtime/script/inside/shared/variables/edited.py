@@ -71,7 +71,7 @@ class EditedRestoration(Restoration):
         self.outdated: set[Path] = set()
         """The variables whose entries do not apply to the edited script."""
         self.left_out: list[Path] = []
-        """Those of them that training had changed."""
+        """The outdated variables that training had changed."""
         self._made: set[Path] = set()
         """The objects that come from the snapshot, and so need all of their members."""
 
