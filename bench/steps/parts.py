@@ -161,14 +161,17 @@ async def epochs(bench: Bench[Scale]) -> list[Row]:
 
 async def kept_state(bench: Bench[Scale]) -> list[Row]:
     """Compare the time from a signal to a whole state in ``--state-dir`` with writing as many bytes."""
-    ours, plain = list[float](), list[float]()
+    ours, plain = list[state.Timed](), list[float]()
     for number in range(bench.scale.rounds):
-        seconds, size_bytes = await state.signal_to_disk(bench.directory / f"state-{number}", RANKS)
-        ours.append(seconds)
-        plain.append(state.write_with_fsync_s(bench.directory / "plain", size_bytes))
-        bench.say(f"{size_bytes / 1e9:.2f} GB; ours: {seconds:.2f} s; plain: {plain[-1]:.2f} s")
+        ours.append(await state.signal_to_disk(bench.directory / f"state-{number}", RANKS))
+        plain.append(state.write_with_fsync_s(bench.directory / "plain", ours[-1].size_bytes))
+        bench.say(f"ours: {ours[-1]}; write and fsync: {plain[-1]:.2f} s")
+    snapshots_s, totals_s, _ = zip(*ours, strict=True)
     what, peer = "from SIGTERM to the state on disk, 135 M parameters", "write and fsync"
-    return [compare(what, "s", "lower", ours=ours, peer_name=peer, peer=plain, aim=STATE_AIM)]
+    return [
+        compare(what, "s", "lower", ours=totals_s, peer_name=peer, peer=plain, aim=STATE_AIM),
+        alone("the part of that until the snapshot is taken", snapshots_s, unit="s"),
+    ]
 
 
 async def _pace(launcher: str, place: Path, epochs: int) -> Pace:

@@ -7,20 +7,31 @@ import os
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import torchrun
 from bench.processes import within
 from bench.real.timing import Run
 from distroml.runtime.checkpoint.kept.folder import StateFolder
+from distroml.runtime.checkpoint.kept.format import PACKS
 
 STEPS_BEFORE_SIGNAL = 20
 POLL_S, TIMEOUT_S = 0.02, 300.0
 BLOCK_BYTES = 64 * 2**20
 
 
-async def signal_to_disk(place: Path, ranks: int) -> tuple[float, int]:
-    """Return the seconds from SIGTERM to the launcher until a state is whole, and the size of its files."""
+class Timed(NamedTuple):
+    """The seconds from a signal until the first file is begun and until the state is whole, and the size of its files."""
+
+    snapshot_s: float
+    total_s: float
+    size_bytes: int
+
+
+async def signal_to_disk(place: Path, ranks: int) -> Timed:
+    """Send SIGTERM to the launcher, and time what follows."""
     run, folder = Run(place), StateFolder(str(place / "state"))
     options = ("--nproc-per-node", str(ranks), "--no-standby", "--state-dir", folder.place)
     script = (f"{__package__}.state_script", f"--stamps={run.stamps}")
@@ -32,14 +43,19 @@ async def signal_to_disk(place: Path, ranks: int) -> tuple[float, int]:
             await run.until(lambda stamp: stamp.step >= STEPS_BEFORE_SIGNAL)
             signalled_s = time.monotonic()
             ours.terminate()
-            async with within(TIMEOUT_S, "the state"):
-                while not folder.whole_states():  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
-            seconds = time.monotonic() - signalled_s
+            snapshot_s = await _time_of((place / "state" / PACKS).exists) - signalled_s
+            total_s = await _time_of(folder.whole_states) - signalled_s
     size_bytes = sum(map(folder.store.size, folder.store.list("")))
     shutil.rmtree(folder.place)
     os.sync()
-    return seconds, size_bytes
+    return Timed(snapshot_s, total_s, size_bytes)
+
+
+async def _time_of(condition: Callable[[], object]) -> float:
+    async with within(TIMEOUT_S, "the state"):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+    return time.monotonic()
 
 
 def write_with_fsync_s(path: Path, size_bytes: int) -> float:
