@@ -280,7 +280,7 @@ class Training:
         elif self.label is None and self._files:
             self._files.go_on()
         self.write_notes()
-        self.verifier.recover(self._snapshots.complete)
+        self.verifier.recover(self._snapshots.complete, is_kept=self.is_from_store)
         if self.label is not None:
             self._find_edit(self.label.step)
             if self.label.step > last:

@@ -44,6 +44,8 @@ class _Comparison:
 
     step: int
     record: Record | None
+    is_kept: bool
+    """Whether the snapshot is a kept state, which comes without a record."""
     produced: dict[Subject, _Taken] = dataclasses.field(default_factory=dict)
     replay: str = ""
     is_in_next_step: bool = False
@@ -176,10 +178,10 @@ class Verifier:
 
     # --- after a restart ---
 
-    def recover(self, snapshot: Attempt | None) -> None:
+    def recover(self, snapshot: Attempt | None, *, is_kept: bool = False) -> None:
         """Fetch the lost process's digests for the snapshot to resume from. All ranks call it."""
         record = self._records.recover(snapshot, self._peers)
-        self._comparison = snapshot and _Comparison(snapshot.step, record)
+        self._comparison = snapshot and _Comparison(snapshot.step, record, is_kept)
 
     def begin_steps(self, *, is_resumed: bool) -> None:
         """Note that the script is about to make its next step, from the recovered snapshot or without it."""
@@ -213,7 +215,9 @@ class Verifier:
 
     def _report(self) -> None:
         comparison, self._comparison = self._comparison, None
-        if comparison is not None and comparison.verdict is not None:
+        if comparison is None or comparison.verdict is None:
+            return
+        if comparison.verdict.findings or not comparison.is_kept:
             count, is_exact = len(self._peers.ranks), _has_exact_kernels()
             self._say(verdicts.line(comparison.verdict, comparison.step, count, is_exact=is_exact))
 
