@@ -143,11 +143,9 @@ class StateSaver:
         return -1
 
     def _terms(self, *, must_fetch: bool) -> wire.Terms:
-        # A job is offered no state of another command or number of ranks, so nothing needs confirming.
         return wire.Terms(
             place=str(self._stored.place),
             patience_s=PATIENCE_S,
-            accepts_changes=True,
             only_on_request=True,
             must_fetch=must_fetch,
         )

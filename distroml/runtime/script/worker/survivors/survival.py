@@ -94,7 +94,7 @@ class Survival:
             self._kill()
             offers = [replace(offer, survivor=False) for offer in offers]
         is_restart = self._join.generation > 1
-        is_expected = any(offer.has_fallen_back for offer in offers)
+        is_expected = self._join.has_kept_state or any(offer.has_fallen_back for offer in offers)
         if any(offer.survivor for offer in offers):
             self.is_newcomer, self._has_survivors = self._manager.program is None, True
         elif is_restart and self._join.rank == 0 and (reason or not is_expected):

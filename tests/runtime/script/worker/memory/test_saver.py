@@ -2,15 +2,18 @@
 
 import asyncio
 import fcntl
+import re
+import shutil
 import signal
-import textwrap
+from pathlib import Path
 
 import pytest
 
+import tests
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import until_status
 from tests.runtime.script.inside.memory.runs import Steps, digest_under_torchrun
-from tests.scripts.runs import PATIENCE_S, PATIENT, Run
+from tests.scripts.runs import ENVIRONMENT, PATIENCE_S, PATIENT, Run
 from tests.warm.client import warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -110,39 +113,35 @@ async def test_both_holders_leave_at_once_and_a_stopped_job_is_resubmitted(tmp_p
         assert step >= stopped_at
 
 
+async def test_a_job_that_waits_for_a_lost_nodes_slot_stores_its_copy(tmp_path):
+    cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=3, slots=1, arguments=PATIENT))
+    async with cluster, cluster.client() as client:
+        await client.drain("c")
+        run = await Steps.start(cluster, client, f"{WORDS} --every 1", 2, allowed=5)
+        await run.until_step(5)
+        cluster.nodes["a"].power_off()
+        await until_status(cluster, client, run.job_id, "RECOVERING")
+        await client.pause(run.job_id)
+        paused = await until_status(cluster, client, run.job_id, "PAUSED")
+        assert re.search(r"its state of step [34] is stored", paused["reason"])
+        await client.drain("c", undo=True)
+        await client.resume(run.job_id)
+        await check_result(run, tmp_path)
+        assert resumed_steps(await run.output(), "fetched") in ([3], [4])
+
+
 async def test_a_preempted_script_that_recovers_in_place_goes_on_from_its_step(tmp_path):
-    source = """
-        import os, time, torch
-        from distroml.runtime.script.inside.in_place import steps
-        torch.distributed.init_process_group("gloo")
-        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
-        torch.nn.init.zeros_(model.module.weight)
-        optimizer = torch.optim.SGD(model.parameters(), 1.0)
-        state, resumed = steps.State([model], [optimizer]), steps.steer()
-        for step in range(resumed.step if resumed else 0, 10**6):
-            steps.top_of_step(step, state, step)
-            assert model.module.weight.item() == -step
-            optimizer.zero_grad()
-            model(torch.ones(1)).sum().backward()
-            optimizer.step()
-            time.sleep(0.1)
-    """
-    (code := tmp_path / "code").mkdir()
-    (code / "train.py").write_text(textwrap.dedent(source))
+    code = shutil.copytree(
+        Path(tests.__file__).parent / "launcher/state/frameworks", tmp_path / "code"
+    )
+    fields = {"in_place": True, "standby": False, "env": ENVIRONMENT | {"PAUSE": "0.4"}}
     cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=1, slots=2, arguments=PATIENT))
     async with cluster, cluster.client() as client:
         await client.change_project("default", preemption={"by_priority": True, "min_run_s": 0})
-        run = await Run.submit(cluster, client, "train.py", code, in_place=True, standby=False)  # fmt: skip
-
-        async def until_step(least):
-            job = await cluster.until(lambda: client.job(run.job_id), lambda job: job["step"] >= least, f"step {least}", timeout_s=PATIENCE_S)  # fmt: skip
-            return job["step"]
-
-        reached = await until_step(5)
-        urgent = {"script": "true", "resources": {"workers": 2}, "priority": 10}
-        assert (await client.wait((await client.submit(urgent))["job_id"], PATIENCE_S))["status"] == "COMPLETED"  # fmt: skip
-        await run.until_printed(" comes from ")
+        run = await Run.submit(cluster, client, "with_accelerate.py", code, **fields)
+        await run.until_printed(r"update 3\.")
+        await client.submit({"script": "true", "resources": {"workers": 2}, "priority": 10})
+        job = await client.wait(run.job_id, PATIENCE_S)
+        assert (job["status"], job["generation"], job["restarts"]) == ("COMPLETED", 2, 0)
         (step,) = resumed_steps(await run.output(), "fetched")
-        assert step >= reached
-        await until_step(step + 5)
-        assert not (await client.incidents(run.job_id))["incidents"]
+        assert step >= 3
