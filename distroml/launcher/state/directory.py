@@ -165,19 +165,19 @@ class StateDirectory:
         self._grace_s = scheduler.kill_wait_s(self._environ) or self._grace_s
         self._sleep(lambda: self._listener.is_training)
         self._stepped_s = time.monotonic()
-        while not self._is_closing:
-            self._await_turn()
+        while self._await_turn():
             began_s = time.monotonic()
-            if self._is_closing:
-                return
             if not self._is_stalled() and self._listener.ask(timing.STALL_S):
                 self._waiting_s = time.monotonic() - began_s
             else:
                 self._writer.write()
             self._writer.wait()
 
-    def _await_turn(self) -> None:
-        """Sleep until this host has to act. Without steps no request is answered, so then each host acts by itself."""
+    def _await_turn(self) -> bool:
+        """Sleep until this host has to act, or return False once the run ends.
+
+        Without steps no request is answered, so then each host acts by itself.
+        """
         began_s, announced_at = time.monotonic(), scheduler.announced_at(self._environ)
         last_s = self._time_of_last_write()
 
@@ -193,6 +193,7 @@ class StateDirectory:
 
         self._sleep(is_turn)
         self._is_warned = False
+        return not self._is_closing
 
     def _leads(self) -> bool:
         return 0 in self._listener.node.ranks
@@ -201,7 +202,7 @@ class StateDirectory:
         return time.monotonic() - self._stepped_s >= timing.STALL_S
 
     def _time_of_last_write(self) -> float | None:
-        if not self._leads():
+        if self._is_closing or not self._leads():
             return None
         self._left_s = left_s = scheduler.time_left_s(self._environ)
         if left_s is None:

@@ -119,7 +119,7 @@ class StateFolder:
         if isinstance(store, StagingStore):
             with store.stage(path, size_bytes) as staged:
                 offset = 0
-                for part in map(memoryview, parts):
+                for part in (memoryview(buffer) for buffer in parts):
                     for begin in range(0, len(part), CHUNK_BYTES):
                         staged.write(offset + begin, part[begin : begin + CHUNK_BYTES])
                     offset += len(part)

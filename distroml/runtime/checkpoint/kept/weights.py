@@ -77,7 +77,7 @@ def append(outline: bytearray, table: bytes, sources: Sequence[bytes]) -> None:
 def decode(outline: memoryview) -> tuple[list[Model], list[bytes]]:
     """Return an outline's table and the digests of its sources, or raise ``CorruptCheckpoint``."""
     end = len(outline) - FOOTER.size
-    if end < 0 or outline[-len(_MAGIC) :] != _MAGIC:
+    if end < 0 or bytes(outline[-len(_MAGIC) :]) != _MAGIC:
         raise CorruptCheckpoint("it has no table of its weights.")
     table_bytes, digests_bytes, _ = FOOTER.unpack(outline[end:])
     begin = end - digests_bytes

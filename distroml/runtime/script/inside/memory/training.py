@@ -254,9 +254,9 @@ class Training:
         is_first = self.seat.rank == self._snapshots.network.team[0]
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         known = notes.merged(found, label.generation if label else 0)
-        loader = self._loader = self._keeping and Loader(
-            self._keeping, self._snapshots, self._peers, self.say
-        )
+        if self._keeping is not None:
+            self._loader = Loader(self._keeping, self._snapshots, self._peers, self.say)
+        loader = self._loader
         self.notes.suspect = known.suspect
         if known.attempts and known.resumed_step is None and label is not None:
             known.resumed_step = label.step  # the start that took it has given up
@@ -539,9 +539,10 @@ class Training:
         """Take the snapshot that was requested for this boundary, if any. Return whether no other may be taken here."""
         if self._keeping is None:
             return False
+        is_settled = True
         with self.unless_late():
-            return self._keeping.pass_boundary(partial(self._snapshot_for_sure, position))
-        return True
+            is_settled = self._keeping.pass_boundary(partial(self._snapshot_for_sure, position))
+        return is_settled
 
     def _snapshot_for_sure(self, position: object) -> None:
         self._background.wait()

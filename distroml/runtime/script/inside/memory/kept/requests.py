@@ -49,8 +49,10 @@ class Requests:
         self._targets: list[Target] = []
         """The results that lie ahead. A later one replaces none, since some rank may be at the earlier one already."""
         self._is_broken = False
-        for work in (self._work_off, *(partial(self._listen, peer) for peer in self._neighbors)):
-            threading.Thread(target=work, name="distroml-requests", daemon=True).start()
+        start = partial(threading.Thread, name="distroml-requests", daemon=True)
+        start(target=self._work_off).start()
+        for peer in self._neighbors:
+            start(target=self._listen, args=(peer,)).start()
 
     def ask(self, *, is_last: bool) -> None:
         """Have all ranks take a snapshot soon. Any thread may call this, and so may a signal's handler."""

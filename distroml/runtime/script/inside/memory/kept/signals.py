@@ -89,7 +89,8 @@ class Signals:
         was_holding, self._is_holding = self._is_holding, False
         is_main = threading.current_thread() is threading.main_thread()
         for number, holder in self._holders.items() if was_holding else ():
-            if signal.getsignal(number) is not holder:
+            present: object = signal.getsignal(number)
+            if present is not holder:
                 continue
             if is_main:
                 signal.signal(number, holder.behind)

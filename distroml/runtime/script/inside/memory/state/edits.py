@@ -144,7 +144,9 @@ class Review:
                 texts[ARGUMENTS] = _as_text(saved.arguments), _as_text(sources.arguments)
         count = self._peers.agree(saved.rank_count if saved else 0, max)
         changed = self._peers.agree({*texts}, _union)
-        changed -= self._peers.agree(changed & generated, _union) if changed else set()
+        if changed:
+            own_files: set[str] = self._peers.agree(changed & generated, _union)
+            changed -= own_files
         changes_ranks = count not in (0, len(self._peers.ranks))
         if not (changed or changes_ranks):
             return
