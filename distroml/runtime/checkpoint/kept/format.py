@@ -3,6 +3,9 @@
 A state is one **rank file** for each rank. A rank file lists the rank's blobs and holds the small ones. The others are in
 **packs**, which are named by their contents, so ranks with the same tensors share them. A rank file is written after its
 packs, and a state is whole once it has all its rank files, so its writers need no other agreement.
+
+Later releases must read all of this, including the outline's pickles and the classes that they name. See "Changing what
+is stored" in CONTRIBUTING.md.
 """
 
 from __future__ import annotations

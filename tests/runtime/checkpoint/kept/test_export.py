@@ -16,6 +16,7 @@ from distroml.cli.main import run
 from distroml.runtime.checkpoint.kept import export, weights
 from distroml.runtime.script.inside.shared.snapshots.digests import digests_of
 from tests.runtime.checkpoint.kept.states import keep, state_of
+from tests.runtime.storage.stores.conftest import BUCKET, aws, s3_server  # noqa: F401
 
 ROOT = Path(__file__).parents[4]
 
@@ -182,6 +183,14 @@ def test_what_a_state_directory_cannot_give_is_refused(command, line, words):
     keep("state", state_of(model=nn.Linear(1, 1)))
     assert words in command(line, fails=True)
     assert os.listdir() == ["state"]
+
+
+@pytest.mark.integration
+def test_a_bucket_is_read_like_a_folder(command, s3_server, aws):  # noqa: F811
+    model, url = nn.Linear(90, 70), f"s3://{BUCKET}/exported?endpoint={s3_server}"
+    keep(url, state_of(model=model))
+    command(f"{url} -o out.safetensors")
+    assert_same(load_file("out.safetensors"), model.state_dict())
 
 
 def test_blobs_are_read_a_few_at_a_time(command, monkeypatch):

@@ -1,0 +1,1 @@
+"""Archived state directories of ``distroml-run``, which every later build must continue from and export."""
