@@ -48,3 +48,9 @@ def test_no_promise_is_broken(chaos, name):
 @pytest.mark.skipif(bool(network.missing_for_namespaces()), reason="needs network namespaces")
 def test_the_launcher_breaks_no_promise(chaos):
     assert chaos(f"launcher --seed {LAUNCHER_SEEDS}") == 0
+
+
+@pytest.mark.skipif(bool(network.missing_for_namespaces()), reason="needs network namespaces")
+def test_no_ending_loses_the_work(chaos):
+    """Seed 5 ends a run on two hosts by Ctrl-C, by a kill of everything, and on a full disk."""
+    assert chaos("launcher --endings --seed 5") == 0
