@@ -608,17 +608,20 @@ def store_of(group: c10d.ProcessGroup) -> c10d.Store | None:
 
 
 _LOADER_SIGNALS: Final = _optional("torch.utils.data._utils.signal_handling")
+_SET_LOADER_HANDLERS: Final = _optional(
+    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers"
+)
 
 
 def in_loader_workers(hook: Callable[[], None]) -> None:
     """Call ``hook`` in each worker that a data loader forks from now on, after torch has set its signal handlers."""
-    if set_handlers := getattr(_LOADER_SIGNALS, "_set_worker_signal_handlers", None):
+    if set_handlers := _SET_LOADER_HANDLERS:
 
         def set_handlers_and_call() -> None:
             set_handlers()
             hook()
 
-        _LOADER_SIGNALS._set_worker_signal_handlers = set_handlers_and_call
+        setattr(_LOADER_SIGNALS, set_handlers.__name__, set_handlers_and_call)
 
 
 set_timeout = _optional(f"{_C10D}:_set_pg_timeout")

@@ -2,12 +2,15 @@
 
 import contextlib
 import os
+import secrets
 import signal
 
 import pytest
 
 from tests.launcher.launches import until
 from tests.launcher.state.conftest import UPDATES, updates_in
+from tests.runtime.storage.stores.conftest import aws, s3_server  # noqa: F401
+from tests.runtime.storage.stores.object_server import BUCKET
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 ONCE_EACH = list(range(1, UPDATES + 1))
@@ -90,3 +93,14 @@ def test_the_state_is_written_ahead_of_a_known_deadline(chain, expected, tmp_pat
     until(lambda: "the state of step" in run.err, 20)
     signal_all(run, signal.SIGKILL)
     assert "comes from" in chain.finish(expected).err
+
+
+def test_a_bucket_serves_like_a_folder(chain, s3_server, aws):  # noqa: F811
+    chain.place = f"s3://{BUCKET}/{secrets.token_hex(8)}?endpoint={s3_server}"
+    chain.start(options="--nproc-per-node 1", FAIL=18).exits(1)
+    run = chain.start(options="--nproc-per-node 1")
+    run.exits(0)
+    assert updates_in(run.out)[0] == 16
+    again = chain.start(options="--nproc-per-node 1")
+    again.exits(0)
+    assert "has finished" in again.err
