@@ -80,6 +80,11 @@ _DISTROML_RUN: Final = _TORCHRUN | _options(
     ("--no-standby", Effect.SETTING, "no_standby"),
     ("--on-restart=", Effect.SETTING, "on_restart"),
     ("--hang-limit=", Effect.REFUSED, "give it to 'distroml submit'"),
+    (
+        "--state-dir= --state-every= --accept-changes",
+        Effect.REFUSED,
+        "leave it out, since the cluster stores the state with the job when that is stopped or moved",
+    ),
     ("--set-aside", Effect.NEEDLESS, "half-written saves are always set aside"),
     ("--insecure --key-file= --dashboard-port=", Effect.NEEDLESS, "the cluster runs already"),
 )
