@@ -12,8 +12,13 @@ import pytest
 from tests.deployments.slurm_site import Site
 from tests.deployments.tools import ROOT, program
 from tests.launcher.rendezvous.copies import kill_tree
-from tests.launcher.state.conftest import PROGRAM, UPDATES, results_in, updates_in
-from tests.launcher.state.conftest import expected as results_of_torchrun  # noqa: F401
+from tests.launcher.state.conftest import (
+    PROGRAM,
+    UPDATES,
+    results_in,
+    undisturbed_results,
+    updates_in,
+)
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -325,9 +330,7 @@ def test_distroml_run_outlives_the_first_host_in_the_batch_script_of_the_manual(
     site.until("the end of all processes", lambda: not site.job_processes())
 
 
-def test_a_script_without_checkpoint_code_trains_through_three_time_limits(
-    site, results_of_torchrun
-):  # noqa: F811
+def test_a_script_without_checkpoint_code_trains_through_three_time_limits(site, tmp_path):
     manual = (ROOT / "docs/guides/run/state.md").read_text()
     script = re.search(r"```bash\n(#!.*?)```", manual, re.DOTALL)[1]
     script = script.replace("--nproc-per-node 8", "--nproc-per-node 1")
@@ -348,5 +351,5 @@ def test_a_script_without_checkpoint_code_trains_through_three_time_limits(
         assert site.field(job, "JobState") == ("TIMEOUT" if pause_s else "COMPLETED"), outputs[-1]
     assert all(map(updates_in, outputs[:4])), outputs
     assert updates_in(*outputs) == list(range(1, UPDATES + 1)), outputs
-    assert results_in(outputs[3]) == results_of_torchrun()
+    assert results_in(outputs[3]) == undisturbed_results(tmp_path)
     assert "has finished, so nothing is started" in outputs[4]

@@ -39,7 +39,17 @@ class Launch:
     """One launcher's process. Its folder has the script as ``script.py``."""
 
     def __init__(
-        self, place, temporary, script, words, *, by=OURS, python=None, env=None, cwd=None, **streams
+        self,
+        place,
+        temporary,
+        script,
+        words,
+        *,
+        by=OURS,
+        python=None,
+        env=None,
+        cwd=None,
+        **streams,
     ):
         self.folder, self.temporary, self._place = place / "folder", temporary, place
         self.folder.mkdir(parents=True)

@@ -31,7 +31,9 @@ def seen_by_ranks(run, random):
     ranks = sorted(map(json.loads, run.out.splitlines()), key=lambda seen: seen["RANK"])
     for seen in ranks:
         assert all(seen.pop(name) for name in (*random, "TORCHELASTIC_ERROR_FILE"))
-        seen["PYTHONPATH"] = re.sub("^[^:]*/inside/injected/startup:?", "", seen.get("PYTHONPATH", ""))
+        seen["PYTHONPATH"] = re.sub(
+            "^[^:]*/inside/injected/startup:?", "", seen.get("PYTHONPATH", "")
+        )
     return [{k: v for k, v in seen.items() if not k.startswith("DISTROML_")} for seen in ranks]
 
 

@@ -21,31 +21,23 @@ def updates_in(*outputs):
     return [int(number) for number in re.findall(r"update (\d+)\.", "".join(outputs))]
 
 
+def undisturbed_results(folder):
+    """Return the results of the plain loop under torchrun."""
+    output = subprocess.check_output(
+        [sys.executable, "-m", TORCHRUN, "--standalone", "--nproc-per-node=2", PROGRAM, "plain"],
+        cwd=folder,
+        env=os.environ | {"OMP_NUM_THREADS": "1"},
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+    assert len(results_in(output)) == 2
+    return results_in(output)
+
+
 @pytest.fixture(scope="session")
 def expected(tmp_path_factory):
-    """Return the results of an undisturbed run of the plain loop under torchrun."""
-
-    @functools.cache
-    def compute():
-        output = subprocess.check_output(
-            [
-                sys.executable,
-                "-m",
-                TORCHRUN,
-                "--standalone",
-                "--nproc-per-node=2",
-                PROGRAM,
-                "plain",
-            ],
-            cwd=tmp_path_factory.mktemp("torchrun"),
-            env=os.environ | {"OMP_NUM_THREADS": "1"},
-            text=True,
-            timeout=TIMEOUT_S,
-        )
-        assert len(results_in(output)) == 2
-        return results_in(output)
-
-    return compute
+    """Return a function that gives the ``undisturbed_results``, which are computed once."""
+    return functools.cache(lambda: undisturbed_results(tmp_path_factory.mktemp("torchrun")))
 
 
 class Chain:

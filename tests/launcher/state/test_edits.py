@@ -99,7 +99,9 @@ class Job:
         (self.work / file).write_text(text)
 
     def run(self, code, options="", arguments="", **variables):
-        line = f"--no-standby --max-restarts 0 --state-dir {self.state} {options} train.py {arguments}"
+        line = (
+            f"--no-standby --max-restarts 0 --state-dir {self.state} {options} train.py {arguments}"
+        )
         environment = {"DISTROML_SNAPSHOT_EVERY": "1", "OMP_NUM_THREADS": "1", **variables}
         run = self._launch(line, "", env=environment, cwd=self.work)
         run.exits(code)

@@ -89,7 +89,14 @@ def test_edited_constants_are_found_and_hold_but_values_of_each_start_are_the_st
             os.environ["DRAWN"] = repr((began, folder, noise, token, config["stamp"]))
         drawn, first = repr((began, folder, noise, token, config["stamp"])), os.environ["DRAWN"]
     """
-    edits = "= 0.5", "= 0.75", "= 2, Loss(0.25)", "= 3, Loss(0.125)", '1.0, "old": 3', '2.0, "new": 4'
+    edits = (
+        "= 0.5",
+        "= 0.75",
+        "= 2, Loss(0.25)",
+        "= 3, Loss(0.125)",
+        '1.0, "old": 3',
+        '2.0, "new": 4',
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DRAWN", "")
         new = resume(script, *edits, is_confirmed=True)
