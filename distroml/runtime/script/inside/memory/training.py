@@ -539,10 +539,10 @@ class Training:
         """Take the snapshot that was requested for this boundary, if any. Return whether no other may be taken here."""
         if self._keeping is None:
             return False
-        is_settled = True
+        is_settled = False
         with self.unless_late():
             is_settled = self._keeping.pass_boundary(partial(self._snapshot_for_sure, position))
-        return is_settled
+        return is_settled or self._has_given_up
 
     def _snapshot_for_sure(self, position: object) -> None:
         self._background.wait()
