@@ -139,7 +139,10 @@ def test_changed_values_are_refused_by_name_and_hold_once_confirmed(job):
     job.run(1, FAIL="15")
     job.edit("SCALE = 2", "SCALE = 3", "momentum=0.5", "momentum=0.25")
     job.edit("1.5", "2.5", file="config.json")
-    names = "'SCALE' (2, now 3), 'config.clip' (1.5, now 2.5), 'optimizer.momentum' (0.5, now 0.25)"
+    # A single loop never reads the constant again, so its state has only the argument.
+    scale = "scale" if "steps(" in (job.work / "train.py").read_text() else "SCALE"
+    changes = "'config.clip' (1.5, now 2.5)", "'optimizer.momentum' (0.5, now 0.25)"
+    names = ", ".join(sorted([f"'{scale}' (2, now 3)", *changes]))
     for _ in range(2):  # the same error twice would speak against the state
         job.is_refused(f"would override the new values: {names}")
     confirmed = job.run(1, "--accept-changes", "--rate 0.02", FAIL="17")
