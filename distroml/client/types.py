@@ -867,6 +867,14 @@ class SuspectedGpu(TypedDict):
     index: int
 
 
+class Clues(TypedDict):
+    echoes: NotRequired[list[int]]
+    others: NotRequired[list[int]]
+    is_echo: NotRequired[bool]
+    of_device: NotRequired[bool]
+    of_network: NotRequired[bool]
+
+
 class Cause(TypedDict):
     kind: FailureKind
     rank: NotRequired[int | None]
@@ -881,9 +889,23 @@ class Cause(TypedDict):
     stacks: NotRequired[Stacks | None]
     gpus: NotRequired[list[SuspectedGpu]]
     gpu_finding: NotRequired[str]
+    clues: NotRequired[Clues | None]
 
 
 Remedy = Literal["move", "none", "restart", "roll_back", "stop"]
+
+
+VerdictKind = Literal["crash", "device", "disk_full", "exception", "exit", "hang", "host_lost", "killed", "network", "not_finite", "other", "out_of_memory", "planned", "slow_rank"]
+
+
+class Verdict(TypedDict):
+    kind: VerdictKind
+    ranks: NotRequired[list[int]]
+    hosts: NotRequired[list[str]]
+    summary: str
+    evidence: NotRequired[list[str]]
+    advice: NotRequired[str]
+    echoes: NotRequired[list[int]]
 
 
 class IncidentView(TypedDict):
@@ -905,6 +927,7 @@ class IncidentView(TypedDict):
     phases_ms: dict[str, float]
     remedy: NotRequired[Remedy | None]
     ends_generation: NotRequired[bool]
+    verdict: NotRequired[Verdict | None]
 
 
 class IncidentList(TypedDict):

@@ -32,7 +32,7 @@ from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
 from distroml.model.commands import AnyCommand, Outcome
 from distroml.model.datasets.dataset import DatasetVersion
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.model.reports import NodeReport
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.checkpoint.format.manifest import Manifest

@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster
+from distroml.model.nodes.names import ONLY_NODE
 from distroml.spec.frameworks.torchrun import Line
 
-_SETTINGS: Final = {"name": "local", "node_timeout_ms": 600_000}
+_SETTINGS: Final = {"name": ONLY_NODE, "node_timeout_ms": 600_000}
 """Node settings for a single host. The timeout is long, since declaring the only host lost gains nothing."""
 
 

@@ -17,13 +17,13 @@ from distroml.errors import NotFound, TooManyRequests, Unauthorized, Unavailable
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
-from distroml.launcher.notices import Notices
 from distroml.launcher.private_node.handle import PrivateNode
 from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
+from distroml.launcher.story.notices import Notices
 from distroml.runtime.script.inside.injected.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
 

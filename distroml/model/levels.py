@@ -63,7 +63,8 @@ INTRODUCED: Final[dict[int, str]] = {
     "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
     "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
     18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
-    "the saves of a script without steps count as progress, and a script's state is stored before a planned change",
+    "the saves of a script without steps count as progress, a script's state is stored before a planned change, "
+    "and incidents keep the evidence for their verdicts",
 }
 
 
@@ -175,6 +176,8 @@ class Feature:
     """A script that reports no steps has made progress if it has saved."""
     KEPT_STATES: Final = 18
     """A script's memory snapshot is stored with its job before its ranks leave."""
+    CLUES: Final = 18
+    """An incident keeps the evidence from which its verdict is derived."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -396,6 +399,7 @@ FIELDS: Final[dict[str, int]] = {
     "FailGeneration.has_saved": 18,
     "KeptFolder.states": 18,
     "KeptFolder.states_since": 18,
+    "Cause.clues": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

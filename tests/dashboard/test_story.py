@@ -19,7 +19,7 @@ from distroml.local_cluster import LocalCluster
 from distroml.model import Cause, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
-from distroml.model.jobs.stacks import MAIN_THREAD, Stack, Stacks
+from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
 from distroml.model.layout.script_facts import Recovery, Risk, ScriptFact, StoredSave
 from distroml.model.reports import StepTiming
 from tests.builders import commit, fail, form, members, submit

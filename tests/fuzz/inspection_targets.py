@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from distroml.errors import UNDECODABLE
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, parsed
 from tests.fuzz.target import Target, caught

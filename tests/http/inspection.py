@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from distroml.model import Job
-from distroml.model.jobs.stacks import MAIN_THREAD, Stack, Stacks
+from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
 from distroml.runtime.inspection import wire
 
 

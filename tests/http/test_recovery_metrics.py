@@ -6,7 +6,7 @@ import time
 
 from msgspec.structs import replace
 
-from distroml.cli.progress import traffic
+from distroml.cli.report.progress import traffic
 from distroml.model import Cause, FailureKind
 from distroml.model import commands as c
 from distroml.model.reports import StepTiming

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from distroml.cli.progress import JobProgress
+from distroml.cli.report.progress import JobProgress
 from distroml.client import AsyncClient, Json
 from distroml.local_cluster import LocalCluster
 from tests.integration.dataset_jobs import (

@@ -16,7 +16,7 @@ from distroml.cli.context import (
     print_table,
 )
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.progress import standby, traffic
+from distroml.cli.report.progress import standby, traffic
 from distroml.cli.selectors import EVERY_JOB, JobFilter, Switch, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient

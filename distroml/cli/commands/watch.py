@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, console, print_json_line
 from distroml.cli.lookup import find_job
-from distroml.cli.progress import JobProgress, render
+from distroml.cli.report.progress import JobProgress, render
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.job_document import format_metrics, shown_status

@@ -18,7 +18,7 @@ from distroml.http.server import limits
 from distroml.http.server.limits import Query
 from distroml.http.services import Archive, LatestMetrics, ReadSeries, Series
 from distroml.http.views.checkpoints import CheckpointList
-from distroml.http.views.incidents import IncidentList, incident_view
+from distroml.http.views.incidents import IncidentList, incident_list
 from distroml.http.views.jobs import JobView, Timestamp, job_view, timestamp_or_none
 from distroml.model.accounts import ALL_PROJECTS, Role
 from distroml.model.commands.cluster import EraseRun
@@ -102,8 +102,7 @@ async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
 
 async def get_incidents(call: Call, query: Query) -> web.StreamResponse:
     """List the failures and recoveries of an archived run, oldest first."""
-    job = (await _run_of(call)).job
-    return json_response(IncidentList(job.job_id, list(map(incident_view, job.all_incidents))))
+    return json_response(incident_list((await _run_of(call)).job))
 
 
 async def get_checkpoints(call: Call, query: Query) -> web.StreamResponse:

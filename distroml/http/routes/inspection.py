@@ -23,7 +23,7 @@ from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.commands.inspection import ExecInJob
-from distroml.model.jobs.stacks import Stack, Unanswered
+from distroml.model.jobs.evidence.stacks import Stack, Unanswered
 from distroml.runtime.inspection import wire
 
 MAX_WORDS = 4096

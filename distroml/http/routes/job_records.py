@@ -16,7 +16,7 @@ from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
 from distroml.http.streams.sending import AS_EVENTS, AS_WEBSOCKET, StreamQuery, events, stream
 from distroml.http.views import jobs as views
-from distroml.http.views.incidents import IncidentList, incident_view
+from distroml.http.views.incidents import IncidentList, incident_list
 from distroml.http.views.series import SeriesView, check_steps, series_view
 from distroml.model import Job
 
@@ -127,9 +127,7 @@ async def metrics_response(
 
 async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     """List a job's failures and the recoveries from them, oldest first."""
-    job = job_of(call)
-    incidents = [incident_view(incident) for incident in job.all_incidents]
-    return json_response(IncidentList(job.job_id, incidents))
+    return json_response(incident_list(job_of(call), call.services.settings.launcher_host))
 
 
 ROUTES = (

@@ -104,6 +104,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     certificate: ServerCertificate | None = None
     """The TLS certificate, or None to serve plain HTTP."""
     oidc: OidcSettings | None = None
+    launcher_host: str = ""
+    """This host's name if the node is the private one of a ``distroml-run``, or else empty."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -7,8 +7,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
-from distroml.model import Cause, Incident
+from distroml.model import Cause, Incident, Job
 from distroml.model.jobs.incidents import Remedy
+from distroml.runtime.inspection.verdicts.explaining import verdict_on
+from distroml.runtime.inspection.verdicts.verdict import Verdict
 
 
 class IncidentView(Struct, frozen=True, kw_only=True):
@@ -47,6 +49,9 @@ class IncidentView(Struct, frozen=True, kw_only=True):
     ends_generation: Annotated[
         bool, Meta(description="false for an anomaly that caused no separate recovery")
     ] = True
+    verdict: Annotated[
+        Verdict | None, Meta(description="rank, host and cause in words, with evidence and advice")
+    ] = None
 
 
 class IncidentList(Struct, frozen=True):
@@ -56,7 +61,16 @@ class IncidentList(Struct, frozen=True):
     incidents: list[IncidentView]
 
 
-def incident_view(incident: Incident) -> IncidentView:
+def incident_list(job: Job, launcher_host: str = "") -> IncidentList:
+    """Build the list of a job's incidents with their verdicts. ``launcher_host`` is as in ``HttpSettings``."""
+    views = [
+        incident_view(incident, verdict_on(job, incident, launcher_host))
+        for incident in job.all_incidents
+    ]
+    return IncidentList(job.job_id, views)
+
+
+def incident_view(incident: Incident, verdict: Verdict | None = None) -> IncidentView:
     """Build the API representation of an incident, including the progress of its recovery."""
     return IncidentView(
         number=incident.number,
@@ -77,4 +91,5 @@ def incident_view(incident: Incident) -> IncidentView:
         phases_ms=incident.phases_ms,
         remedy=incident.remedy,
         ends_generation=incident.ends_generation,
+        verdict=verdict,
     )

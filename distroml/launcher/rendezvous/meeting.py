@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import secrets
 import signal
 import time
@@ -26,6 +25,7 @@ from distroml.launcher.rendezvous.transport.keys import Access, access_of
 from distroml.launcher.rendezvous.uniqueness import command_of
 from distroml.launcher.rendezvous.waits import Wait
 from distroml.launcher.signals import Signalled
+from distroml.model.nodes.names import private_name
 from distroml.node.config.own_name import host_name
 from distroml.spec.frameworks.torchrun import Line
 from distroml.spec.node_labels import NODE_RANK_LABEL
@@ -57,7 +57,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             stack.enter_context(network.bound(access.only_at, 0)) for _ in range(2)
         )
         peer = Peer(
-            name=_node_name(options.node_rank),
+            name=private_name(host_name(), options.node_rank, secrets.token_bytes(3)),
             host=host_name(),
             ranks=host.ranks,
             node_rank=options.node_rank,
@@ -117,13 +117,6 @@ def _admitted(calls: StatusExchange, options: Options) -> Run:
         if received.number == signal.SIGINT:
             calls.interrupt()
         raise
-
-
-def _node_name(node_rank: int | None) -> str:
-    """Generate a node name that sorts in torchrun's host order. Like the data directory, it is new at each start."""
-    host = re.sub(r"[^A-Za-z0-9]+", "-", host_name())[-48:].strip("-") or "host"
-    prefix = "" if node_rank is None else f"{node_rank:04}-"
-    return f"{prefix}{host}-{secrets.token_hex(3)}"
 
 
 def _node_settings(member: Status, options: Options, access: Access) -> dict[str, Any]:

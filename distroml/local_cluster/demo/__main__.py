@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.commands.watch import PlainLines
 from distroml.cli.context import console
-from distroml.cli.progress import JobProgress, render
+from distroml.cli.report.progress import JobProgress, render
 from distroml.cli.terminal import prepare
 from distroml.common.text.printable import printable
 from distroml.errors import DistroMLError

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 
 from distroml.cli.commands.watch import follow
-from distroml.cli.progress import JobProgress
+from distroml.cli.report.progress import JobProgress
 from distroml.client import Json
 from distroml.errors import DistroMLError, Unavailable
 from distroml.local_cluster import LocalCluster

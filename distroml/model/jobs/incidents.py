@@ -7,7 +7,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.clues import Clues
+from distroml.model.jobs.evidence.stacks import Stacks
 
 
 class FailureKind(StrEnum):
@@ -116,6 +117,8 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     gpus: tuple[SuspectedGpu, ...] = ()
     gpu_finding: str = ""
     """The result of probing ``gpus``, or empty until it is known."""
+    clues: Clues | None = None
+    """Further evidence, or None below ``Feature.CLUES``."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):

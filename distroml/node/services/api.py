@@ -24,7 +24,9 @@ from distroml.http.server.limits import HttpSettings
 from distroml.http.services import Counter
 from distroml.http.streams.job_events import JobEvents
 from distroml.model.commands import AnyCommand, Outcome
+from distroml.model.nodes.names import LAUNCHER
 from distroml.model.reports import NodeReport
+from distroml.node.config.own_name import host_name
 from distroml.node.disaster_recovery.backups import NodeBackups
 from distroml.node.services.counters import counters_of
 from distroml.node.services.history_access import HistoryAccess
@@ -78,6 +80,7 @@ class NodeServices:
             allowed_hosts=parts.config.allowed_hosts,
             certificate=parts.config.certificate,
             oidc=parts.config.oidc,
+            launcher_host=host_name() if LAUNCHER in os.environ else "",
         )
         self.settings = fit_to_file_limit(settings, open_files.limit())
         self.groups = GroupWaits(parts.replica, self.settings, parts.heartbeats.take)

@@ -13,7 +13,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, DistroMLError, NotFound
 from distroml.model import GONE, FailureKind, Job, NodeStatus
 from distroml.model.commands import MAX_ENTRY_BYTES, AnyCommand, FailGeneration, FinishRun, Outcome
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.model.levels import Feature
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.coordinator.loop import Propose

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from distroml.model.jobs.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
+from distroml.model.jobs.evidence.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
 
 MAX_TEXT_CHARS = 300
 """The length limit of a frame's text and of a thread's name."""

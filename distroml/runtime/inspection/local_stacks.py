@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from distroml.common.host.process_tree import descendants_of
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.masking import Mask

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml.model.jobs.stacks import Stacks
+from distroml.model.jobs.evidence.stacks import Stacks
 
 CHUNK_BYTES = 512 * 1024
 """The most bytes per stream in one message, and roughly the size of the node's buffer."""

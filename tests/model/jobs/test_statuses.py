@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from distroml.cli import progress
+from distroml.cli.report import progress
 from distroml.model import STOPPED, TERMINAL, WAITING, JobStatus
 
 ROOT = Path(__file__).parents[3]

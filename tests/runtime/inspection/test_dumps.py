@@ -4,7 +4,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distroml.model.jobs.stacks import MAIN_THREAD, Stack, Stacks
+from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
 from distroml.runtime.inspection.dumps import fitted, merged, parsed, unanswered
 
 

@@ -77,3 +77,13 @@ def nodes_by_rank(ranges: Sequence[RankRange]) -> dict[int, str]:
     return {
         rank: span.node for span in ranges for rank in range(span.first, span.first + span.count)
     }
+
+
+def nodes_in(timeline: Timeline, generation: int) -> dict[int, str]:
+    """Return the node of each rank of a generation, or nothing if the timeline has dropped it."""
+    nodes = nodes_by_rank(timeline.places)
+    for period in reversed(timeline.periods):
+        if period.generation == generation:
+            return {rank: node for rank, node in nodes.items() if rank < period.world_size}
+        nodes |= nodes_by_rank(period.before)
+    return {}

@@ -26,6 +26,7 @@ from distroml.model import (
 from distroml.model.commands import FailGeneration, MarkCheckpointCorrupt
 from distroml.model.commands.gpu_health import Finding, ReportGpu
 from distroml.model.jobs.incidents import SuspectedGpu
+from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import GpuState
 from distroml.model.nodes.node import find_gpu
 from distroml.model.reports import (
@@ -105,6 +106,8 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     """Return the root cause, or None while only secondary errors are visible and it may yet appear."""
     outgoing = run.job.outgoing
     verdict = blame(evidence, run.generation, turn.now.wall_s, outgoing)
+    if turn.level < Feature.CLUES:
+        verdict = replace(verdict, cause=replace(verdict.cause, clues=None))
     failing_s = sighting_of(run.job, turn.facts).failing_since_s
     policy = _policy_of(turn, run.job)
     # A script's own error would fail the run, so first wait in case it was only caused by a killed peer.

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
+from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
@@ -189,7 +190,7 @@ def blame(
     together = [e.rank for e in evidence if root.of_node and e.of_node and e.node == root.node]
     ranks = all_ranks(generation, outgoing)
     return Blame(
-        cause=_cause(root, alone=len(together) <= 1),
+        cause=replace(_cause(root, alone=len(together) <= 1), clues=_clues(root, evidence)),
         collateral=tuple(rank for rank in ranks if rank not in own_fault),
         culprits=tuple(sorted({e.culprit for e in guilty if e.culprit})[:MAX_CULPRITS]),
         observed_at=min(root.felt_at or root.at, wall_s),
@@ -502,6 +503,18 @@ def _cause(root: Evidence, *, alone: bool) -> Cause:
             shortened(line, MAX_LINE_BYTES)
             for line in (fact.last_lines[-MAX_LAST_LINES:] if fact else ())
         ),
+    )
+
+
+def _clues(root: Evidence, evidence: Sequence[Evidence]) -> Clues:
+    raised = (e.rank for e in evidence if e.echo and e.fact and e.fact.failure)
+    others = (e.rank for e in evidence if not e.echo and e is not root)
+    return Clues(
+        echoes=tuple(sorted(raised)[:MAX_NAMED_RANKS]),
+        others=tuple(sorted(others)[:MAX_NAMED_RANKS]),
+        is_echo=root.echo,
+        of_device=root.of_device,
+        of_network=root.of_network,
     )
 
 

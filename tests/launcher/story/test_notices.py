@@ -1,6 +1,6 @@
 """A launcher says little, and nothing twice."""
 
-from distroml.launcher.notices import Notices
+from distroml.launcher.story.notices import Notices
 
 JOB = {
     "status": "RUNNING",

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from distroml.cli.commands.watch import ending
-from distroml.cli.progress import JobProgress, clock, loss, rate, render
+from distroml.cli.report.progress import JobProgress, clock, loss, rate, render
 from tests.cli.api import job
 
 

@@ -1,0 +1,57 @@
+"""Lays out verdicts and other notices as lines for a terminal. Pure."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import TYPE_CHECKING, Final
+
+from distroml.common.text.printable import printable
+from distroml.common.text.quantities import numbered
+
+if TYPE_CHECKING:
+    from distroml.client.types import Verdict
+
+COLUMNS: Final = 100
+INDENT: Final = "  "
+MAX_EVIDENCE_LINES: Final = 14
+"""The lines of evidence that a terminal shows, so that a whole verdict fits on one screen."""
+
+
+def verdict_lines(
+    verdict: Verdict, lead: str = "", *, columns: int = COLUMNS, is_whole: bool = False
+) -> list[str]:
+    """Return a verdict as lines: its summary after ``lead``, then its evidence, echoes and advice, indented.
+
+    Args:
+        is_whole: whether all evidence is shown.
+    """
+    evidence = [line for text in verdict.get("evidence", ()) for line in _fitted(text, columns)]
+    if not is_whole and (more := len(evidence) - MAX_EVIDENCE_LINES) > 1:
+        evidence[MAX_EVIDENCE_LINES:] = [f"{INDENT}... {more} more lines in 'distroml report'"]
+    closing = []
+    if echoes := verdict.get("echoes"):
+        closing.append(
+            f"The errors of {numbered('rank', echoes)} are echoes of this failure, not its cause."
+        )
+    if advice := verdict.get("advice"):
+        closing.append(f"What to do: {advice}")
+    return [
+        *wrapped(lead + verdict["summary"], columns),
+        *evidence,
+        *(line for text in closing for line in wrapped(INDENT + text, columns)),
+    ]
+
+
+def wrapped(text: str, columns: int = COLUMNS) -> list[str]:
+    """Return printable lines of at most ``columns``, of which all but the first are indented.
+
+    Options and paths stay whole where they fit into a line, so that they can be copied.
+    """
+    return textwrap.wrap(printable(text), columns, subsequent_indent=INDENT, break_on_hyphens=False)
+
+
+def _fitted(text: str, columns: int) -> list[str]:
+    if not text.startswith(INDENT):
+        return wrapped(INDENT + text, columns)
+    line = INDENT + printable(text)
+    return [line if len(line) <= columns else f"{line[: columns - 3]}..."]

@@ -1,0 +1,25 @@
+"""What the coordinator knew about a failure beyond its first error."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+MAX_NAMED_RANKS: Final = 1024
+"""The most ranks in one list of clues."""
+
+
+class Clues(Struct, frozen=True, gc=False, kw_only=True):
+    """The facts about a failed generation from which its verdict is derived."""
+
+    echoes: tuple[int, ...] = ()
+    """The ranks that raised an error only because another rank had failed."""
+    others: tuple[int, ...] = ()
+    """The other ranks that failed for a reason of their own."""
+    is_echo: bool = False
+    """Whether even the first error shows only that a peer or a link was lost."""
+    of_device: bool = False
+    """Whether the first error is a device's."""
+    of_network: bool = False
+    """Whether the first error is a network's or a collective's."""

@@ -1,0 +1,32 @@
+"""Chooses the verdict on an incident."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distroml.model import Incident, Job
+from distroml.model.jobs.accounting.timelines import nodes_in
+from distroml.runtime.inspection.verdicts import hosts
+from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
+
+_EXPLAINERS = (hosts.explain,)
+"""The functions that may have a verdict on an incident. The first that has one counts."""
+
+
+def verdict_on(job: Job, incident: Incident, launcher_host: str = "") -> Verdict:
+    """Return the verdict on one of a job's incidents. ``launcher_host`` is as in ``Setting``."""
+    cause = incident.cause
+    nodes = nodes_in(job.timeline, incident.generation) if job.timeline else {}
+    if cause.rank is not None and cause.node is not None:
+        nodes[cause.rank] = cause.node
+    return explain(incident, Setting(spec=job.spec, nodes=nodes, launcher_host=launcher_host))
+
+
+def explain(incident: Incident, setting: Setting) -> Verdict:
+    """Return the verdict on an incident. If no evidence says more, it restates the incident's reason."""
+    verdicts = (explainer(incident, setting) for explainer in _EXPLAINERS)
+    verdict = next(filter(None, verdicts), None) or hosts.restated(incident, setting)
+    clues = incident.cause.clues
+    if clues is None or verdict.echoes or not (verdict.ranks or verdict.hosts):
+        return verdict
+    return replace(verdict, echoes=tuple(sorted(set(clues.echoes) - set(verdict.ranks))))

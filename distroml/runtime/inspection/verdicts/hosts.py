@@ -1,0 +1,58 @@
+"""Verdicts on hosts that were lost or have left, and on incidents whose reason says all that is known."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.common.text.quantities import numbered
+from distroml.model import FailureKind, Incident
+from distroml.model.nodes.names import in_users_words
+from distroml.model.reports import GROWS, HOST_LEAVES
+from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
+
+_GENERATION: Final = re.compile(r"generation \d+: ")
+
+
+def explain(incident: Incident, setting: Setting) -> Verdict | None:
+    """Return the verdict on an incident of a whole host, or None for any other."""
+    cause, error = incident.cause, incident.cause.error or ""
+    if _reason(incident).startswith(GROWS):
+        return replace(restated(incident, setting), kind=VerdictKind.PLANNED, ranks=(), hosts=())
+    if cause.node is None:
+        return None
+    host = setting.host(cause.node)
+    ranks = [rank for rank, node in setting.nodes.items() if node == cause.node]
+    who = f"host {host}" + (f", with {numbered('rank', ranks)}," if ranks else "")
+    if error == HOST_LEAVES:
+        verdict = setting.verdict(VerdictKind.PLANNED, ranks, f"{who} left: {HOST_LEAVES}")
+    elif cause.kind is FailureKind.NODE_LEFT:
+        verdict = setting.verdict(VerdictKind.PLANNED, ranks, f"{who} {error}")
+    elif cause.kind is FailureKind.NODE_LOST and error.startswith("lost"):
+        verdict = setting.verdict(
+            VerdictKind.HOST_LOST,
+            ranks,
+            f"{who} was {error}",
+            ["From here, a host that is down looks the same as one that is cut off."],
+            "Look at that host's kernel log and network, and at your scheduler's record of it.",
+        )
+    elif cause.kind is FailureKind.NODE_RESTARTED:
+        verdict = setting.verdict(VerdictKind.HOST_LOST, ranks, f"{who} {error}")
+    else:
+        return None
+    return replace(verdict, hosts=(host,))
+
+
+def restated(incident: Incident, setting: Setting) -> Verdict:
+    """Return an incident's own reason as a verdict."""
+    cause = incident.cause
+    is_blamed = cause.rank is not None and not (cause.clues and cause.clues.is_echo)
+    ranks = [cause.rank] if cause.rank is not None and is_blamed else []
+    summary = in_users_words(_reason(incident), setting.launcher_host)
+    return setting.verdict(VerdictKind.OTHER, ranks, summary)
+
+
+def _reason(incident: Incident) -> str:
+    return _GENERATION.sub("", incident.reason, count=1)
