@@ -4,16 +4,40 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
+from collections import deque
+from collections.abc import Sequence
+
+from distroml.cli.report.verdicts import COLUMNS as _TERMINAL_COLUMNS
 
 PROGRAM = "distroml-run"
 FAILED_EXIT = 1
 """torchrun's exit code after any failure or handled signal, whatever the ranks exited with."""
 USAGE_EXIT = 2
+PREFIX = f"{PROGRAM}: "
+COLUMNS = _TERMINAL_COLUMNS - len(PREFIX)
+"""The width to which the lines for ``tell`` are wrapped."""
+MAX_REMEMBERED = 200
+
+_said: deque[tuple[float, tuple[str, ...]]] = deque(maxlen=MAX_REMEMBERED)
 
 
 def say(text: str) -> None:
     """Print a line to standard error, prefixed with the launcher's name."""
-    write(2, f"{PROGRAM}: {text}\n".encode(errors="backslashreplace"))
+    tell([text])
+
+
+def tell(lines: Sequence[str]) -> None:
+    """Print lines that belong together with one write, so that no rank's output comes between them."""
+    if lines:
+        _said.append((time.time(), tuple(lines)))
+        text = "".join(f"{PREFIX}{line}\n" for line in lines)
+        write(2, text.encode(errors="backslashreplace"))
+
+
+def said() -> list[tuple[float, tuple[str, ...]]]:
+    """Return the launcher's newest messages, oldest first, each with its Unix time."""
+    return list(_said.copy())
 
 
 def write(descriptor: int, data: bytes) -> None:
