@@ -1,6 +1,6 @@
 """Requests stack dumps from local processes by signal, with blocking calls.
 
-``script.inside.stacks`` is the responding side. Signals target only its listener thread, so a process without that
+``injected.evidence.stacks`` is the responding side. Signals target only its listener thread, so a process without that
 thread is never signaled.
 """
 
@@ -19,7 +19,7 @@ from distroml.common.host.process_tree import read_proc, state_of, threads_of
 
 ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
-"""Constants duplicated in ``script.inside.stacks``, which cannot import from this package."""
+"""Constants duplicated in ``injected.evidence.stacks``, which cannot import from this package."""
 LIMIT_S = 1.2
 """How long a process may take to respond."""
 GIL_WAIT_S = 0.5

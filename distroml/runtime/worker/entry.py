@@ -37,7 +37,7 @@ from distroml.runtime.control.worker_side.error_text import clip, printed, summa
 from distroml.runtime.control.worker_side.link import ControlLink, Position, end_process, hello_of
 from distroml.runtime.control.worker_side.user_code import loaded
 from distroml.runtime.datasets.cache.address import variables_of
-from distroml.runtime.script.inside.injected import stacks
+from distroml.runtime.script.inside.injected.evidence import stacks
 from distroml.runtime.script.worker.execs import own_launch, start_exec
 from distroml.runtime.training.adapter.ddp_hints import explaining_ddp_leftovers
 from distroml.runtime.training.communication.backends.gloo import RankGroup

@@ -12,7 +12,8 @@ import os
 import sys
 import time
 
-from . import launchers, stacks
+from . import launchers
+from .evidence import stacks
 from .imports import Imports, wrap
 from .in_place import loading
 from .line import (

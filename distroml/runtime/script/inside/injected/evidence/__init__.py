@@ -1,0 +1,1 @@
+"""What a script's process reveals about itself, as evidence for a verdict on a failure or a warning."""
