@@ -867,12 +867,56 @@ class SuspectedGpu(TypedDict):
     index: int
 
 
+class Raised(TypedDict):
+    at: float
+    traceback: str
+    exit_code: NotRequired[int | None]
+
+
+Proof = Literal["counter", "innocent", "log", "unknown", "unsure"]
+
+
+MemorySample = list[Any]
+
+
+MemoryUser = list[Any]
+
+
+class Kill(TypedDict):
+    proof: Proof
+    limit_mib: NotRequired[int]
+    is_cgroup: NotRequired[bool]
+    victim_mib: NotRequired[int]
+    shared_mib: NotRequired[int]
+    curve: NotRequired[list[MemorySample]]
+    users: NotRequired[list[MemoryUser]]
+
+
+class Disk(TypedDict):
+    mount: str
+    size_bytes: int
+    free_bytes: int
+    inodes: NotRequired[int]
+    free_inodes: NotRequired[int]
+    path: NotRequired[str]
+
+
+class Ending(TypedDict):
+    raised: NotRequired[Raised | None]
+    kill: NotRequired[Kill | None]
+    disk: NotRequired[Disk | None]
+    crash: NotRequired[str]
+    last_words: NotRequired[list[str]]
+
+
 class Clues(TypedDict):
     echoes: NotRequired[list[int]]
     others: NotRequired[list[int]]
     is_echo: NotRequired[bool]
     of_device: NotRequired[bool]
     of_network: NotRequired[bool]
+    alike: NotRequired[list[int]]
+    ending: NotRequired[Ending | None]
 
 
 class Cause(TypedDict):

@@ -8,6 +8,7 @@ reported. Reports never enter the log.
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Iterable
 from enum import StrEnum
 
@@ -41,6 +42,18 @@ AGAIN = "again after a resume from a snapshot: "
 """The beginning of an error that the script had before, if the next start goes further back."""
 STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one after a restart"
 """The error of a script that has sent a query which its worker's store does not know."""
+LEFT_EARLY = (
+    "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
+    "every collective: look for an exit or return that only some of them reach"
+)
+"""The error of a script whose peers failed because it had ended."""
+CRASHES = frozenset({signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE})
+"""The signals that a process brings upon itself."""
+KILLS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGHUP})
+"""The signals that come from outside."""
+_SHELL_OFFSET = 128
+"""The offset that a shell adds to a fatal signal's number to form its own exit code."""
+_LOADER_WORKER = re.compile(r"DataLoader worker \(pid (\d+)\) is killed by signal: ([A-Za-z -]+)")
 
 
 class WorkerPhase(StrEnum):
@@ -463,3 +476,19 @@ def is_peer_connection_error(error: str) -> bool:
         r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed"
     )
     return re.search(pattern, error, re.IGNORECASE) is not None
+
+
+def fatal_signal(exit_code: int) -> signal.Signals | None:
+    """Return the signal that an exit code stands for, also if a shell has passed on a crash or a kill."""
+    if exit_code > 0:
+        return next((sent for sent in CRASHES | KILLS if sent + _SHELL_OFFSET == exit_code), None)
+    return next((number for number in signal.Signals if number == -exit_code), None)
+
+
+def killed_loader_worker(error: str) -> tuple[int, signal.Signals] | None:
+    """Return the pid and the fatal signal of the DataLoader worker that one of torch's errors names, if any."""
+    if match := _LOADER_WORKER.search(error):
+        for number in CRASHES | KILLS:
+            if signal.strsignal(number) == match[2].strip():
+                return int(match[1]), number
+    return None

@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from distroml.model.jobs.evidence.ends import Ending
+
 MAX_NAMED_RANKS: Final = 1024
 """The most ranks in one list of clues."""
 
@@ -23,3 +25,7 @@ class Clues(Struct, frozen=True, gc=False, kw_only=True):
     """Whether the first error is a device's."""
     of_network: bool = False
     """Whether the first error is a network's or a collective's."""
+    alike: tuple[int, ...] = ()
+    """The ranks among ``others`` that failed with the same error as the first."""
+    ending: Ending | None = None
+    """What the first rank's process and host showed, if it ran a script."""

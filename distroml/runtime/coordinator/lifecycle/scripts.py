@@ -18,6 +18,8 @@ from distroml.model.levels import Feature
 from distroml.model.reports import (
     GIVEN_UP,
     GIVES_WAY,
+    KILLS,
+    LEFT_EARLY,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
     REFUSES,
@@ -25,6 +27,7 @@ from distroml.model.reports import (
     WorkerFact,
     WorkerOutcome,
     WorkerPhase,
+    fatal_signal,
 )
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
@@ -32,7 +35,6 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     Blame,
     Evidence,
     ranks_text,
-    signal_name,
 )
 from distroml.runtime.coordinator.monitoring.facts import (
     FirstSeen,
@@ -49,10 +51,6 @@ MAX_STALLED_ATTEMPTS: Final = 2
 """The limit on recovery attempts if the last one stalled, since each stall costs minutes."""
 _STALLS: Final = (FailureKind.HANG, FailureKind.START_TIMEOUT)
 HANG_LIMIT_FACTOR = 4
-_KILLS: Final = frozenset({"SIGKILL", "SIGTERM", "SIGHUP"})
-"""Signals that come from outside. A process raises SIGSEGV, SIGABRT and the like by itself."""
-_SHELL_OFFSET: Final = 128
-"""The offset that a shell adds to a fatal signal's number to form its own exit code."""
 OUTAGE_S: Final = 2.0
 """How long a host must have been suspect to explain an error. A busy host is suspect for a moment."""
 EXIT_S: Final = 10.0
@@ -65,10 +63,6 @@ CATCH_UP_S: Final = 1.5
 """The time that a host or worker gets after a silence to notice and report what has happened."""
 MAX_SAVED_RESTARTS: Final = 200
 """The number of restarts after which saves alone no longer count as progress; the script may never load them."""
-_LEFT_EARLY = (
-    "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
-    "every collective: look for an exit or return that only some of them reach"
-)
 
 
 def holds_state(fact: WorkerFact) -> bool:
@@ -98,13 +92,13 @@ def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
         pid=None,
         exit_code=0,
         signal=None,
-        error=_LEFT_EARLY,
+        error=LEFT_EARLY,
     )
     return replace(
         verdict,
         cause=cause,
         collateral=tuple(sorted(run.ranks.keys() - set(done))),
-        reason=f"the script of {ranks_text(done[:8])} {_LEFT_EARLY}",
+        reason=f"the script of {ranks_text(done[:8])} {LEFT_EARLY}",
         echoes_only=False,
     )
 
@@ -117,7 +111,7 @@ def fatal_reason(run: RunView, verdict: Blame, highest_step: int) -> str | None:
     job, cause = run.job, verdict.cause
     before = job.incidents[-1] if job.incidents else None
     stuck = before and before.cause.error == cause.error and highest_step <= before.highest_step + 1
-    if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == _LEFT_EARLY and stuck):
+    if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == LEFT_EARLY and stuck):
         return verdict.reason
     return None
 
@@ -190,7 +184,7 @@ def refused_restart(
             return None
         return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
     is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
-    is_excused = verdict.cause.error != _LEFT_EARLY and _is_infrastructure(evidence)
+    is_excused = verdict.cause.error != LEFT_EARLY and _is_infrastructure(evidence)
     return verdict.reason if is_own and not is_excused else None
 
 
@@ -205,8 +199,7 @@ def _is_external(evidence: Evidence) -> bool:
     if evidence.fact is None or evidence.fact.program_end is None:
         return not evidence.echo  # its host or worker is gone
     end = evidence.fact.program_end
-    code = _SHELL_OFFSET - end.exit_code if end.exit_code > _SHELL_OFFSET else end.exit_code
-    was_killed = code < 0 and signal_name(code) in _KILLS
+    was_killed = fatal_signal(end.exit_code) in KILLS
     is_ours = end.error in (STORE_OUTDATED, NO_SAVE_YET) or GIVES_WAY in end.error
     return was_killed or evidence.of_device or is_ours
 

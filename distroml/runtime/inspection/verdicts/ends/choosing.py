@@ -1,0 +1,42 @@
+"""Chooses the verdict on a rank that has ended."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from distroml.model import FailureKind, Incident
+from distroml.model.reports import (
+    GIVEN_UP,
+    GIVES_WAY,
+    GROWS,
+    HOST_LEAVES,
+    NO_SAVE_YET,
+    REFUSES,
+    STORE_OUTDATED,
+)
+from distroml.runtime.inspection.verdicts.ends import crashes, errors, kills
+from distroml.runtime.inspection.verdicts.ends.end import end_of
+from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
+
+_KINDS: Final = (FailureKind.EXIT, FailureKind.ERROR, FailureKind.GPU)
+_DECISIONS: Final = (GIVEN_UP, GIVES_WAY, GROWS, HOST_LEAVES, NO_SAVE_YET, REFUSES, STORE_OUTDATED)
+"""The errors with which DistroML itself ends a script. They say all that there is to say."""
+_EXPLAINERS: Final = (
+    errors.early_exit,
+    crashes.crash,
+    kills.kill,
+    errors.exception,
+    errors.exit_code,
+)
+"""The functions that may have a verdict on an end, the most specific first."""
+
+
+def explain(incident: Incident, setting: Setting) -> Verdict | None:
+    """Return the verdict on an incident in which a rank's process ended, or None for any other."""
+    cause = incident.cause
+    if cause.kind not in _KINDS or any(text in (cause.error or "") for text in _DECISIONS):
+        return None
+    if cause.rank is None or (cause.clues and cause.clues.is_echo and cause.exit_code != 0):
+        return None
+    end = end_of(cause, cause.rank, setting)
+    return next(filter(None, (explainer(end) for explainer in _EXPLAINERS)), None)

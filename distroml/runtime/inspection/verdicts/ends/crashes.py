@@ -1,0 +1,70 @@
+"""Verdicts on ranks and loader workers that crashed in native code."""
+
+from __future__ import annotations
+
+from signal import Signals
+from typing import Final
+
+from distroml.model.reports import CRASHES
+from distroml.runtime.inspection.verdicts.ends.end import MAX_QUOTED_CHARACTERS, End
+from distroml.runtime.inspection.verdicts.ends.tracebacks import (
+    Frame,
+    brief,
+    errors_in,
+    own_place,
+    quoted,
+)
+from distroml.runtime.inspection.verdicts.verdict import Verdict, VerdictKind
+
+_USUAL_ADVICE: Final = (
+    "Check the arguments of the native call, and that compiled packages match the installed torch. "
+    "A core dump (ulimit -c unlimited) shows the native frames."
+)
+_MEANINGS: Final = {
+    Signals.SIGSEGV: ("segmentation fault", _USUAL_ADVICE),
+    Signals.SIGABRT: ("abort", _USUAL_ADVICE),
+    Signals.SIGFPE: ("arithmetic error", "Look for an integer division by zero, as by an empty size."),
+    Signals.SIGILL: (
+        "illegal instruction",
+        "A package may be built for a newer CPU than this host's. Install a build that suits it.",
+    ),
+    Signals.SIGBUS: (
+        "bus error",
+        "Look for a memory-mapped file that was shortened or replaced, or whose file system is full or away.",
+    ),
+}  # fmt: skip
+
+
+def crash_frames(end: End) -> list[Frame]:
+    """Return the Python frames of the thread that crashed, outermost first."""
+    dump = end.ending.crash
+    if end.clues.ending is None:  # an adapter's worker dumps its threads into its log
+        threads = "\n".join(end.cause.last_lines).partition("Current thread")[2]
+        dump = threads.partition("\nThread ")[0]
+    return [frame for error in errors_in(dump) for frame in error.frames][::-1]
+
+
+def crash(end: End) -> Verdict | None:
+    """Return the verdict on a crash, or None if there was none, or it only followed an exception."""
+    number = end.fatal_signal
+    if number is None or number not in CRASHES:
+        return None
+    if end.victim == end.who and any(error.frames for error in end.errors):
+        is_at_exit = end.ending.raised is not None or not crash_frames(end)
+        if is_at_exit:
+            return None
+    meaning, advice = _MEANINGS[number]
+    frames, evidence = crash_frames(end), []
+    if end.ending.last_words:
+        message = brief(" ".join(end.ending.last_words), MAX_QUOTED_CHARACTERS)
+        evidence.append(f"The last message of native code, which may be older: {message}")
+    if frames:
+        evidence[:0] = quoted(frames)
+    elif end.clues.ending is not None:
+        evidence.append(
+            "No Python line is known: the thread ran no Python, or the script handles this signal itself."
+        )
+    summary = (
+        f"{end.victim} crashed in native code with {number.name} ({meaning}){own_place(frames)}"
+    )
+    return end.verdict(VerdictKind.CRASH, summary, evidence, advice)
