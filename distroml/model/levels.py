@@ -64,6 +64,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "nodes without torch, jobs that wait for their store, version 4 of the arithmetic, and strict jobs",
     18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
     "the saves of a script without steps count as progress, a script's state is stored before a planned change, "
+    "the time before a script's first step is not counted as training, "
     "and incidents keep the evidence for their verdicts",
 }
 
@@ -174,6 +175,8 @@ class Feature:
     """At the limit of nodes, a drained node that still runs is forgotten only if no node that is gone can be."""
     SAVES_AS_PROGRESS: Final = 18
     """A script that reports no steps has made progress if it has saved."""
+    FIRST_STEPS: Final = 18
+    """The time before a script's first step counts as starting or recovering."""
     KEPT_STATES: Final = 18
     """A script's memory snapshot is stored with its job before its ranks leave."""
     CLUES: Final = 18
@@ -247,6 +250,7 @@ COMMANDS: Final[dict[str, int]] = {
     "NoteUnstored": 17,
     "CommitState": 18,
     "DropStates": 18,
+    "MarkFirstStep": 18,
     "RecordLooseFiles": 17,
     "RecordLooseCopy": 17,
     "CopyLooseFiles": 17,
@@ -397,6 +401,8 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.dropped_leftovers": 17,
     "JobHealth.faulty_gpus": 17,
     "FailGeneration.has_saved": 18,
+    "Generation.awaits_step": 18,
+    "Generation.stepped_at": 18,
     "KeptFolder.states": 18,
     "KeptFolder.states_since": 18,
     "Cause.clues": 18,

@@ -1044,6 +1044,9 @@ COMMANDS = st.one_of(
     ),
     st.builds(lambda i: node("b", slots=2, incarnation=i), st.integers(1, 2)),
     st.builds(
+        lambda j, g: c.MarkFirstStep(job_id=j, generation=g, stepped_at=1.0), _JOB, _GENERATION
+    ),
+    st.builds(
         lambda j, g: c.MarkStepped(job_id=j, generation=g, stepped_at=1.0), _JOB, _GENERATION
     ),
     st.builds(

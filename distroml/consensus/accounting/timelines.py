@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.timesheets import part_of, timesheet_of
+from distroml.consensus.accounting.timesheets import part_of, start_ended_at, timesheet_of
 from distroml.model import Generation, Job
 from distroml.model.jobs.accounting.timelines import (
     FailureMark,
@@ -69,6 +69,8 @@ def recorded(level: int, before: Job, job: Job) -> Job:
         timeline = _bounded(_with_period(timeline, before, job, ranks))
     elif ranks and before.training_generation and ranks.reason != before.training_generation.reason:
         timeline = _with_reason(timeline, ranks)
+    if (trains_since := start_ended_at(before, job)) is not None:
+        timeline = _with_last_period_since(timeline, max(trains_since, last.since))
     if job.checkpoints is not before.checkpoints and _has_committed(before, job):
         commits = (*timeline.commits, (job.changed_at, job.committed_step))
         timeline = replace(timeline, commits=commits[-MAX_COMMITS:])
@@ -108,6 +110,11 @@ def _with_period(timeline: Timeline, before: Job, job: Job, ranks: Generation | 
     if job.failures > before.failures:
         period = replace(period, failure=_mark(before, job))
     return replace(timeline, periods=(*timeline.periods, period), places=places)
+
+
+def _with_last_period_since(timeline: Timeline, since: float) -> Timeline:
+    *earlier, last = timeline.periods
+    return replace(timeline, periods=(*earlier, replace(last, since=since)))
 
 
 def _mark(before: Job, job: Job) -> FailureMark:

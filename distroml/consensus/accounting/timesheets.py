@@ -34,17 +34,43 @@ _PART_BY_STATUS: Final[dict[JobStatus, TimePart | None]] = {
     **dict.fromkeys(TERMINAL),
 }
 _AFTER_FAILURE: Final = (TimePart.WAITING, TimePart.RECOVERING)
+MAX_UNSETTLED_S: Final = 3600.0
+"""The most time that a script's first step can turn from training into starting. Changing it needs a new level."""
 
 
 def part_of(job: Job) -> TimePart | None:
-    """Return the category that a job's time currently counts toward, or None if it has finished."""
+    """Return the category that a job's time currently counts toward, or None if it has finished.
+
+    A script that has shown steps before trains from its next step on. Any other may never show one, so it counts as
+    training at once; see ``unsettled_s``.
+    """
     if job.waits_for_store and job.status in ASSIGNED:
         return TimePart.WAITING
+    if _awaits_step(job) and job.highest_step:
+        return _start_part(job)
     if job.status in _PART_BY_STATUS:
         return _PART_BY_STATUS[job.status]
     if job.training_generation is not None and job.training_generation.running_at is not None:
         return TimePart.TRAINING
-    return TimePart.RECOVERING if _follows_failure(job) else TimePart.STARTING
+    return _start_part(job)
+
+
+def unsettled_s(job: Job, until: float) -> float:
+    """Return how much of the training time in ``elapsed`` would count as starting if a first step came at ``until``."""
+    if not _awaits_step(job) or part_of(job) is not TimePart.TRAINING:
+        return 0.0
+    return min(max(0.0, until - timesheet_of(job).since), MAX_UNSETTLED_S)
+
+
+def start_ended_at(before: Job, job: Job) -> float | None:
+    """Return the time from which a script counts as training, if the change to ``job`` records its first step."""
+    stepped_at = job.generation.stepped_at if job.generation else None
+    if stepped_at is None or not _awaits_step(before) or part_of(job) is not TimePart.TRAINING:
+        return None
+    since, until = timesheet_of(before).since, min(stepped_at, job.changed_at)
+    if part_of(before) is TimePart.TRAINING:
+        return since + unsettled_s(before, until)
+    return max(since, until)
 
 
 def timesheet_of(job: Job) -> Timesheet:
@@ -55,8 +81,10 @@ def timesheet_of(job: Job) -> Timesheet:
 def elapsed(job: Job, until: float) -> Totals:
     """Return the totals that the job's current period adds if it ends at ``until``."""
     part = part_of(job)
-    if part is None:
-        return Totals()
+    return Totals() if part is None else _spent_on(part, job, until)
+
+
+def _spent_on(part: TimePart, job: Job, until: float) -> Totals:
     seconds = max(0.0, until - timesheet_of(job).since)  # two nodes' clocks may differ
     if part in _AFTER_FAILURE and job.incidents and not job.waits_for_store:
         return Totals({part: seconds}, {job.incidents[-1].cause.kind: Loss(seconds=seconds)})
@@ -72,7 +100,10 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
     if state.level < Feature.TIMESHEETS or before.terminal:
         return state, job
     sheet, added = timesheet_of(before), Totals()
-    if part_of(job) is not part_of(before):
+    if (trains_since := start_ended_at(before, job)) is not None:
+        added += _spent_on(_start_part(before), before, trains_since)
+        sheet = replace(sheet, since=trains_since)
+    elif part_of(job) is not part_of(before):
         added += elapsed(before, job.changed_at)
         sheet = replace(sheet, since=job.changed_at)
     if job.failures > before.failures:
@@ -93,6 +124,15 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
         project = _with_queue_time(project, sheet.totals.seconds.get(TimePart.QUEUED, 0.0))
     state = replace(state, project_totals={**state.project_totals, job.project: project})
     return state, replace(job, timesheet=sheet)
+
+
+def _awaits_step(job: Job) -> bool:
+    ranks = job.training_generation
+    return ranks is not None and ranks.awaits_step and job.status in ASSIGNED
+
+
+def _start_part(job: Job) -> TimePart:
+    return TimePart.RECOVERING if _follows_failure(job) else TimePart.STARTING
 
 
 def _follows_failure(job: Job) -> bool:
@@ -151,9 +191,11 @@ def _resumption(job: Job, setback: Setback, so_far: Totals) -> Totals:
 def _warm_up_s(job: Job) -> float:
     """Return the time from a script's restart to its first step.
 
-    The script already counts as training during this time, although it is still loading its state.
+    Below ``Feature.FIRST_STEPS``, the script already counts as training during this time.
     """
-    last = job.incidents[-1]
+    last, ranks = job.incidents[-1], job.generation
+    if ranks is not None and (ranks.awaits_step or ranks.stepped_at is not None):
+        return 0.0
     if job.spec.script is None or last.first_step_at is None or last.recovered_at is None:
         return 0.0
     return max(0.0, min(job.changed_at, last.first_step_at) - last.recovered_at)

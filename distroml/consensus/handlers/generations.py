@@ -44,6 +44,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model import commands as c
+from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.jobs.owners import owners_problem
 from distroml.model.levels import Feature
@@ -257,8 +258,12 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
             recovered = replace(recovered, source=source)
         incidents = (*incidents[:-1], recovered)
     vacated = job.generation.vacated or job.should_release_slots
+    is_script = job.spec.script is not None and not is_dataset_job(job.spec)
+    awaits_step = is_script and state.level >= Feature.FIRST_STEPS and job.outgoing is None
     changes: dict[str, Any] = {
-        "generation": replace(job.generation, running_at=context.at, vacated=vacated),
+        "generation": replace(
+            job.generation, running_at=context.at, vacated=vacated, awaits_step=awaits_step
+        ),
         "outgoing": None,
         "incidents": incidents,
         "total_steps": command.total_steps,
@@ -270,6 +275,15 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
     if is_restart:
         reason = restarts.pending(reason)
     return with_status(state, job, context, S.RUNNING, reason, **changes)
+
+
+def _mark_first_step(state: ClusterState, context: Context, command: c.MarkFirstStep) -> Change:
+    job = current_job(state, command.job_id, command.generation, *ASSIGNED)
+    assert job.generation is not None  # its number was just compared with one that is >= 1
+    if not job.generation.awaits_step:
+        raise Refused("wrong-status", f"generation {command.generation} awaits no first step")
+    generation = replace(job.generation, awaits_step=False, stepped_at=command.stepped_at)
+    return Change(updated(state, job, context, generation=generation), job_id=job.job_id)
 
 
 def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped) -> Change:
@@ -430,6 +444,7 @@ HANDLERS: Final[Handlers] = {
     c.VacateGeneration: _vacate_generation,
     c.MarkRunning: _mark_running,
     c.MarkStepped: _mark_stepped,
+    c.MarkFirstStep: _mark_first_step,
     c.FailGeneration: _fail_generation,
     c.FinishRun: _finish_run,
     c.LimitRun: _limit_run,

@@ -12,7 +12,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from distroml.consensus.accounting.timesheets import elapsed, part_of, timesheet_of
+from distroml.consensus.accounting.timesheets import elapsed, part_of, timesheet_of, unsettled_s
 from distroml.consensus.state import ClusterState
 from distroml.http.metrics.jobs import JOB_LABELS, job_labels, shown_jobs
 from distroml.http.metrics.projects import ProjectJobs
@@ -46,14 +46,14 @@ def timesheet_metrics(state: ClusterState, projects: ProjectJobs, now: float) ->
     until, shown = now - LAG_S, shown_jobs(state)
     yield _current_parts(shown, now)
     by_job: dict[Sequence[str], Totals] = {
-        job_labels(job): _NO_TIME + timesheet_of(job).totals + elapsed(job, until) for job in shown
+        job_labels(job): _NO_TIME + timesheet_of(job).totals + _settled(job, until) for job in shown
     }
     yield from _counters("job", JOB_LABELS, by_job)
 
     by_project: dict[Sequence[str], Totals] = {}
     for project, jobs in projects:
         ended = state.project_totals.get(project.name, ProjectTotals()).totals
-        current = sum((elapsed(job, until) for job in jobs if not job.terminal), Totals())
+        current = sum((_settled(job, until) for job in jobs if not job.terminal), Totals())
         by_project[project.name,] = _NO_TIME + _NO_LOSSES + ended + current
     yield from _counters("project", ("project",), by_project)
     yield from _queues(state, projects, now)
@@ -67,6 +67,11 @@ def node_failures(state: ClusterState) -> Metric:
     for name in sorted(state.nodes):
         failures.add_metric((name,), state.node_failures.get(name, 0))
     return failures
+
+
+def _settled(job: Job, until: float) -> Totals:
+    """Return the time of a job's current activity, without what may yet count otherwise: a counter must not fall."""
+    return elapsed(job, until - unsettled_s(job, until))
 
 
 def _current_parts(jobs: Sequence[Job], now: float) -> Metric:

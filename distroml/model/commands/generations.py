@@ -49,6 +49,14 @@ class MarkStepped(Command, frozen=True, gc=False, kw_only=True):
     """The step from which the ranks resumed, if that was not known earlier."""
 
 
+class MarkFirstStep(Command, frozen=True, gc=False, kw_only=True):
+    """Record that a script's start is over, because a rank has completed a step. One rank may be all that shows steps."""
+
+    job_id: str
+    generation: int
+    stepped_at: float
+
+
 class PlaceSpares(Command, frozen=True, gc=False, kw_only=True):
     """Replace the spares of a generation without changing its ranks."""
 
@@ -119,6 +127,7 @@ GenerationCommand = (
     FormGeneration
     | MarkRunning
     | MarkStepped
+    | MarkFirstStep
     | PlaceSpares
     | FailGeneration
     | VacateGeneration

@@ -64,6 +64,10 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """The run's health record, fixed at formation so that all ranks agree. None disables the checks, as below
     ``Feature.HEALTH_CHECKS``.
     """
+    awaits_step: bool = False
+    """Whether the ranks run a script, and none has been seen to complete a step yet."""
+    stepped_at: float | None = None
+    """When ``awaits_step`` ended."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:

@@ -31,6 +31,7 @@ from distroml.model.commands import (
     FailGeneration,
     FinishRun,
     FormGeneration,
+    MarkFirstStep,
     MarkRunning,
     MarkStepped,
     RetireCheckpoints,
@@ -299,7 +300,24 @@ def _on_starting(turn: Turn, job: Job) -> list[Decision]:
 
 def _on_running(turn: Turn, job: Job) -> list[Decision]:
     """Return the decisions for a RUNNING or CHECKPOINTING job."""
-    run, work = running(job, turn.facts), at_work(job, turn.facts)
+    run = running(job, turn.facts)
+    # First, since the generation may end in this turn.
+    return _mark_first_step(run) + _while_running(turn, job, run)
+
+
+def _mark_first_step(run: RunView) -> list[Decision]:
+    if not run.generation.awaits_step:
+        return []
+    times = [at for fact in run.ranks.values() if (at := fact.marks.stepped_at) is not None]
+    if not times:
+        return []
+    number = run.generation.number
+    command = MarkFirstStep(job_id=run.job.job_id, generation=number, stepped_at=min(times))
+    return [Decision(action=command, reason=f"generation {number}: its script completed a step")]
+
+
+def _while_running(turn: Turn, job: Job, run: RunView) -> list[Decision]:
+    work = at_work(job, turn.facts)
     checkpoints = progress(turn, work)
     leaves = run.generation.vacated or has_no_successor(turn, run)
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes

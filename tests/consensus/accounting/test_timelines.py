@@ -121,6 +121,7 @@ def test_what_came_of_a_scripts_restart_is_added() -> None:
     log = training(script="python train.py")
     log.ok(fail("job-1", 1, observed_at=200.0), at=200.0)
     start(log, 2, 200.0)
+    log.ok(c.MarkFirstStep(job_id="job-1", generation=2, stepped_at=213.0), 214.0)
     log.ok(c.MarkStepped(job_id="job-1", generation=2, stepped_at=213.0, resume_step=5), 214.0)
     assert shown(log).periods[-2].reason.endswith("it resumed from step 5")
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from distroml.consensus.accounting.timesheets import MAX_UNSETTLED_S, unsettled_s
 from distroml.consensus.state import decode_state, encode_state
 from distroml.model import Cause, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.model.commands.projects import CreateProject, RemoveProject
 from distroml.model.jobs.accounting.timesheets import Loss
+from distroml.model.levels import Feature
 from distroml.model.projects import Project
 from tests.builders import Log, commit, fail, form, members, node, submit
 
@@ -70,11 +74,59 @@ def test_a_hang_does_not_make_the_repeated_steps_look_slow() -> None:
     assert totals(log).losses == {"hang": Loss(1, 600 + 10 + 50, 50)}
 
 
-def test_a_script_has_lost_steps_only_once_it_shows_where_it_resumed() -> None:
+def first_step(log: Log, generation: int, at: float) -> None:
+    """A first step, of which the leader learns a second later."""
+    log.ok(c.MarkFirstStep(job_id="job-1", generation=generation, stepped_at=at), at + 1)
+
+
+def periods(log: Log) -> list[tuple[str | None, float]]:
+    return [(period.part, period.since) for period in log.job().timeline.periods[1:]]
+
+
+def test_a_script_starts_and_recovers_until_its_first_step() -> None:
     log = training(script="python train.py")
+    first_step(log, 1, 150.0)
+    log.ok(fail("job-1", 1, observed_at=200.0, highest_step=50), at=200.0)
+    start(log, 2, 200.0)
+    assert periods(log)[-1] == ("recovering", 200)
+    first_step(log, 2, 240.0)
+    log.ok(c.MarkStepped(job_id="job-1", generation=2, stepped_at=240.0, resume_step=45), 241.0)
+    log.ok(CANCEL, at=300.0)
+    parts = {"queued": 30, "starting": 60, "training": 110, "waiting": 0, "recovering": 40}
+    assert totals(log).seconds == parts
+    assert totals(log).losses == {"exit": Loss(1, 40 + 5, 5)}
+    assert [since for part, since in periods(log) if part == "training"] == [150, 240]
+
+
+def test_a_script_that_shows_no_step_trains_all_along() -> None:
+    log = training(script="python train.py")
+    log.ok(fail("job-1", 1, observed_at=200.0, highest_step=0), at=200.0)
+    start(log, 2, 200.0)
+    log.ok(CANCEL, at=300.0)
+    assert totals(log).seconds["training"] == 100 + 90
+
+
+@pytest.mark.parametrize(
+    ("stepped_at", "trains_since"), [(20.0, 100), (150.0, 150), (9000.0, 100 + MAX_UNSETTLED_S)]
+)
+def test_a_first_step_takes_back_only_unsettled_time(
+    stepped_at: float, trains_since: float
+) -> None:
+    log = training(script="python train.py")
+    unsettled = unsettled_s(log.job(), stepped_at)
+    first_step(log, 1, stepped_at)
+    assert periods(log) == [("starting", 90), ("training", trains_since)]
+    assert totals(log).seconds["starting"] == 10 + unsettled
+
+
+@pytest.mark.parametrize("level", [Feature.FIRST_STEPS - 1, Feature.FIRST_STEPS])
+def test_a_script_has_lost_steps_only_once_it_shows_where_it_resumed(level: int) -> None:
+    log = training(Log(level=level), script="python train.py")
     log.ok(fail("job-1", 1, observed_at=200.0, highest_step=50), at=200.0)
     start(log, 2, 200.0)
     assert totals(log).losses["exit"].steps == 0
+    if level >= Feature.FIRST_STEPS:
+        first_step(log, 2, 213.0)
     for _ in range(2):
         log.ok(c.MarkStepped(job_id="job-1", generation=2, stepped_at=213.0, resume_step=45), 214.0)
     assert totals(log).losses == {"exit": Loss(1, 10 + 3 + 10, 5)}

@@ -22,6 +22,8 @@ HOLDS = Marks(holds_state=True, stepped_at=5000.0)
 def training(nodes: str, where: str, marks: Marks = HOLDS, slots: int = 3, **fields: Any) -> Scene:
     scene = Scene(*nodes, slots=slots).running(*where, script="train.py", in_place=True, **fields)
     scene.train(marks=marks)
+    if marks.stepped_at is not None:
+        assert only(scene.step(), c.MarkFirstStep).stepped_at == marks.stepped_at
     return scene
 
 
