@@ -32,7 +32,7 @@ _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 
 Commands must handle these errors themselves when they come from any other operation.
 """
-_NOT_ON_WINDOWS = frozenset({"up", "down", "slurm", "replay", "drill"})
+_NOT_ON_WINDOWS = frozenset({"run", "up", "down", "slurm", "replay", "drill"})
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
@@ -74,6 +74,7 @@ app = App(
 # heading -> what to import -> one line of help; the modules are only imported for the command that is called
 _GROUPS = {
     "Run jobs": {
+        "run:run": "Run a script here, without a cluster: distroml-run, which replaces torchrun.",
         "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
         "resubmit:resubmit": "Resubmit a script with its files, and changed code or arguments.",
         "drill:drill": "Test a program's recovery locally: run a few steps, then repeat with a kill.",
@@ -309,6 +310,10 @@ def _fail(message: str, code: int) -> int:
 
 def main() -> None:
     """Entry point of ``distroml``."""
+    if sys.argv[1:2] == ["run"] and sys.platform != "win32":  # its words are not ours to parse
+        from distroml.cli.commands.run import run as run_script
+
+        run_script(*sys.argv[2:])
     prepare()
     sys.exit(run(sys.argv[1:]))
 
