@@ -6,6 +6,7 @@ import re
 
 MAX_KINDS = 16
 """The most messages of different kinds that are remembered for one job."""
+COSTS = "a failure now would cost"
 NOT_IN_PLACE = "this script does not recover in place, and restarts after a failure"
 NO_SNAPSHOTS = "this script takes no snapshots in memory"
 

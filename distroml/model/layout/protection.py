@@ -27,6 +27,7 @@ _GENERAL_ADVICE: Final = "keep to what docs/guides/scripts/in-place.md lists, or
 _RESUME_ADVICE: Final = "have the script load its newest save, or name that with --on-restart"
 _FROM_STATE_DIR: Final = "it would resume from the state in its --state-dir"
 _NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "raise max_restarts")
+_NO_RESTARTS_OF_LAUNCHER: Final = Risk("the run would end", "leave out --max-restarts 0")
 
 
 class Loss(StrEnum):
@@ -50,7 +51,10 @@ class Protection(Struct, frozen=True, kw_only=True):
     ]
     reason: Annotated[str, Meta(description="human-readable explanation")]
     advice: Annotated[
-        str, Meta(description="human-readable advice on what to change; may be empty")
+        str,
+        Meta(
+            description="human-readable advice on what to change; may be empty; several pieces are separated by semicolons, the most effective first"
+        ),
     ]
     may_change_result: Annotated[
         bool,
@@ -64,6 +68,9 @@ class Protection(Struct, frozen=True, kw_only=True):
             description="null unless DistroML holds a script's state, and knows what writing it costs"
         ),
     ] = None
+    is_provisional: Annotated[
+        bool, Meta(description="whether the ranks have yet to show how they would recover")
+    ] = False
 
 
 def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
@@ -88,9 +95,9 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
     scripts = [worker.script for worker in ranks if worker.script is not None]
     if not scripts:
         return None
-    protection = _of_script(
-        job.spec, generation, scripts, first_risk(ranks), _from_disk(job, scripts)
-    )
+    risk = first_risk(ranks)
+    protection = _of_script(job.spec, generation, scripts, risk, _from_disk(job, scripts))
+    protection = replace(protection, is_provisional=not (risk or is_settled(job, ranks)))
     costs = [script.writing for script in scripts if script.writing is not None]
     return replace(protection, state_write=state_write_of(job.spec, costs))
 
@@ -122,6 +129,16 @@ def has_begun(generation: Generation, ranks: Sequence[WorkerFact]) -> bool:
     """Return whether all ranks of an adapter job have restored the state."""
     restored = sum(worker.marks.restored_at is not None for worker in ranks)
     return generation.running_at is not None or restored == len(generation.members)
+
+
+def is_settled(job: Job, ranks: Sequence[WorkerFact]) -> bool:
+    """Return whether a job's start or recovery is over, so that its protection is not a passing state."""
+    assert job.training_generation is not None
+    if job.spec.script is None:
+        return has_begun(job.training_generation, ranks)
+    known = [fact.script.recovery for fact in ranks if fact.script is not None]
+    protected = known.count(Recovery.SURVIVORS) + known.count(Recovery.MEMORY)
+    return Recovery.RESTART in known or protected == len(job.training_generation.members)
 
 
 # --- adapters --------------------------------------------------------------------------------------------------
@@ -182,14 +199,34 @@ def _of_script(
         if rereading_s := max(script.rereading_s for script in scripts):
             delay = rereading(rereading_s)
             protection = _adding(protection, delay.reason, delay.advice)
-        return _with_node_loss(protection, restart, spec, generation)
+        return _with_loss_of_all(protection, restart, spec, generation, scripts)
     if risk := risk or _why_it_restarts(spec, generation, scripts):
         return _because(risk, restart)
     interval = _copied_by_script(spec, max(script.copy_every_n_steps for script in scripts))
     protection = _from_survivors(
         "a new process would get the state from a survivor", restart, interval
     )
-    return _with_node_loss(protection, restart, spec, generation)
+    return _with_loss_of_all(protection, restart, spec, generation, scripts)
+
+
+def _with_loss_of_all(
+    protection: Protection,
+    restart: Protection,
+    spec: JobSpec,
+    generation: Generation,
+    scripts: list[ScriptFact],
+) -> Protection:
+    """Add what the loss of all ranks would cost. Under ``distroml-run``, any early end of the run is one."""
+    if not scripts[0].is_launched:
+        return _with_node_loss(protection, restart, spec, generation)
+    is_elastic = any(script.resumption is Resumption.BUILT_IN for script in scripts)
+    if is_elastic or scripts[0].has_state_dir:
+        return protection
+    return _adding(
+        protection,
+        "but that state ends with the run",
+        "to continue after a time limit or a bug, add --state-dir DIR",
+    )
 
 
 def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
@@ -213,16 +250,25 @@ def _why_it_restarts(
     spec: JobSpec, generation: Generation, scripts: list[ScriptFact]
 ) -> Risk | None:
     if not spec.max_restarts:
-        return _NO_RESTARTS
+        return _NO_RESTARTS_OF_LAUNCHER if scripts[0].is_launched else _NO_RESTARTS
     ready = sum(script.recovery is Recovery.SURVIVORS for script in scripts)
     if ready == len(generation.members):
         lacks_copies = spec.distributed.copies == 1 and any(script.has_pieces for script in scripts)
         return _lack_of_holders(spec, generation, lacks_copies=lacks_copies)
     if ready or spec.in_place or all(script.recovery is Recovery.UNKNOWN for script in scripts):
         return Risk("not all ranks are known to have passed a first step")
-    more = " on two workers or more" if len(generation.members) == 1 else ""
-    advice = f"to lose fewer steps, wrap its loops in distroml.epochs and distroml.batches, or use --in-place{more}"
-    return Risk("the script would run again from the top", advice)
+    return Risk("the script would run again from the top", _best_change(generation, scripts))
+
+
+def _best_change(generation: Generation, scripts: list[ScriptFact]) -> str:
+    """Return the change that protects a script best, if it restarts from its own saves so far."""
+    if not any(script.has_framework for script in scripts):
+        return "to lose fewer steps, wrap its loops in distroml.epochs and distroml.batches"
+    if len(generation.members) > 1:
+        return "to lose no step, add --in-place"
+    if scripts[0].is_launched:
+        return "to lose fewer steps, add --in-place and --state-dir DIR"
+    return "to lose no step, use --in-place on two workers or more"
 
 
 def _from_disk(job: Job, scripts: list[ScriptFact]) -> Protection:
@@ -240,13 +286,15 @@ def _from_disk(job: Job, scripts: list[ScriptFact]) -> Protection:
 def _from_save(spec: JobSpec, scripts: list[ScriptFact]) -> Protection:
     """Assess what a script job loses if it has only its own saves."""
     known = {script.resumption for script in scripts}
-    saves = [script.save for script in scripts if script.save is not None]
+    saves = [save for script in scripts if (save := script.save or script.other_save)]
     if not saves:
         if Resumption.FROM_ELSEWHERE in known:
             return _since_save(None, "it has resumed from a save outside of its working directory")
         advice = (
             "" if Resumption.BUILT_IN in known else "save into the working directory at intervals"
         )
+        if scripts[0].is_launched:
+            return _everything("no save of it has been seen", advice and "save at intervals")
         return _everything("no save in its working directory is finished and stored", advice)
     step = _newest_step(saves)
     if Resumption.BUILT_IN in known:
@@ -269,8 +317,8 @@ def _from_save(spec: JobSpec, scripts: list[ScriptFact]) -> Protection:
 def _advice_for_trainer(script: str) -> str:
     # After its configuration file, LLaMA-Factory takes no options with dashes.
     if "llamafactory" in script and (".yaml" in script or ".yml" in script):
-        return "submit it with --on-restart='resume_from_checkpoint=OUTPUT_DIR/checkpoint-*'"
-    return "submit it with --on-restart='--resume_from_checkpoint OUTPUT_DIR/checkpoint-*', or use get_last_checkpoint"
+        return "add --on-restart='resume_from_checkpoint=OUTPUT_DIR/checkpoint-*'"
+    return "add --on-restart='--resume_from_checkpoint OUTPUT_DIR/checkpoint-*', or use get_last_checkpoint"
 
 
 def _newest_step(saves: list[StoredSave]) -> int | None:

@@ -86,3 +86,10 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether the script may start from a memory snapshot, of which it has not made a second copy yet."""
     storing: Storing | None = None
     writing: Writing | None = None
+    is_launched: bool = False
+    """Whether the script runs under ``distroml-run``, whose options differ from those of ``submit``."""
+    has_state_dir: bool = False
+    has_framework: bool = False
+    """Whether a framework that can recover in place makes the script's steps."""
+    other_save: StoredSave | None = None
+    """Under ``distroml-run``, the last file that torch has saved, wherever it is."""

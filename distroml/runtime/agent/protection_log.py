@@ -9,10 +9,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from distroml.common.text.losses import NO_SNAPSHOTS, NOT_IN_PLACE, add_kind, cost_text, kind_of
+from distroml.common.text.losses import (
+    COSTS,
+    NO_SNAPSHOTS,
+    NOT_IN_PLACE,
+    add_kind,
+    cost_text,
+    kind_of,
+)
 from distroml.model import Job
-from distroml.model.layout.protection import Loss, first_risk, has_begun, protection_of, state_risk
-from distroml.model.layout.script_facts import Recovery
+from distroml.model.layout.protection import Loss, first_risk, is_settled, protection_of, state_risk
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 
@@ -47,7 +53,7 @@ class Announcer:
         """
         protection, risk = protection_of(job, ranks), first_risk(ranks)
         has_ended = any(fact.phase in _ENDED for fact in ranks)
-        if protection is None or not (risk or _is_settled(job, ranks) or (is_over and has_ended)):
+        if protection is None or not (risk or is_settled(job, ranks) or (is_over and has_ended)):
             return []
         lines = []
         if risk and add_kind(self._risks, risk.reason):
@@ -62,7 +68,7 @@ class Announcer:
         cost = cost_text(
             protection.loses, protection.save_step, may_change_result=protection.may_change_result
         )
-        line = f"distroml: a failure now would cost {cost}: {protection.reason}"
+        line = f"distroml: {COSTS} {cost}: {protection.reason}"
         line += f". Advice: {protection.advice}" if protection.advice else ""
         if line != self._last and self._is_due(line, protection.loses, now_s):
             self._last = line
@@ -141,16 +147,6 @@ def _is_at_work(fact: WorkerFact, job: Job) -> bool:
 
 def _is_first_rank(fact: WorkerFact, job: Job) -> bool:
     return fact.rank == 0 and _is_at_work(fact, job)
-
-
-def _is_settled(job: Job, ranks: Sequence[WorkerFact]) -> bool:
-    """Return whether startup or recovery is over; transient states before that are not logged."""
-    assert job.training_generation is not None
-    if job.spec.script is None:
-        return has_begun(job.training_generation, ranks)
-    known = [fact.script.recovery for fact in ranks if fact.script is not None]
-    protected = known.count(Recovery.SURVIVORS) + known.count(Recovery.MEMORY)
-    return Recovery.RESTART in known or protected == len(job.training_generation.members)
 
 
 def _take_turn(times_s: deque[float], now_s: float) -> bool:

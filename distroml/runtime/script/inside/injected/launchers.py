@@ -13,7 +13,7 @@ import sys
 import time
 
 from .imports import wrap
-from .line import AMONG_SURVIVORS, DIRECTORY
+from .line import AMONG_SURVIVORS, DIRECTORY, LAUNCHER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,7 +59,9 @@ def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> No
     workers, (fewest, most) = int(size), nodes
     if fewest <= workers <= most:
         return  # each worker is one of the launcher's nodes
-    reason = f"it asks for {most * per_node} ranks, and the job has --workers {workers}"
+    is_launched = LAUNCHER in os.environ
+    has = f"distroml-run has {workers}" if is_launched else f"the job has --workers {workers}"
+    reason = f"it asks for {most * per_node} ranks, and {has}"
     if fewest * per_node <= workers <= most * per_node:
         number = _count_launch()
         if AMONG_SURVIVORS in os.environ:  # survivors passed their launchers long ago
@@ -69,9 +71,11 @@ def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> No
             if rank == "0":
                 _say(f"the {workers} workers share the launcher's ranks, and each runs one")
             _become_rank(command, rank, size, number)
+    advice = "To make each rank a worker, submit the launcher's line itself"
+    if is_launched:
+        advice = "To protect each rank, replace that launcher by distroml-run"
     _say(
-        f"the launcher on this worker starts {per_node} ranks of its own, since {reason}. To make each rank a worker, submit the "
-        "launcher's line itself"
+        f"the launcher on this worker starts {per_node} ranks of its own, since {reason}. {advice}"
     )
 
 

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
 """The length limits that let an escaped reason and its advice fit into one line of the pipe."""
 MAX_UNTOLD_STEPS = 16
+_FRAMEWORKS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.", "accelerate.")
 _NEEDED_AT_RELEASE = (
     "ctypes",
     "fcntl",
@@ -483,7 +484,7 @@ class Rank:
             self._wait("trains")
             if is_first:
                 now_ns = time.clock_gettime_ns(FILE_CLOCK)
-                self._line.tell("Trains", now_ns, _needs_resume_argument())
+                self._line.tell("Trains", now_ns, _needs_resume_argument(), _has_framework())
                 launchers.note_rank()
             if self._is_saving:
                 self._is_saving = False
@@ -517,6 +518,14 @@ def _needs_resume_argument() -> bool:
             return False
         frame = frame.f_back
     return in_trainer
+
+
+def _has_framework() -> bool:
+    """Return whether Trainer, Lightning's Trainer or Accelerate makes this step."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS):
+        frame = frame.f_back
+    return frame is not None
 
 
 def _is_started_by_script() -> bool:

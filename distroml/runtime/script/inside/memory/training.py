@@ -106,7 +106,8 @@ def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
     distributed = torch.distributed
     ranks = distributed.get_world_size() if distributed.is_initialized() else None
     if line.is_under_torchrun() or (seat and ranks not in (None, len(seat.nodes))):
-        return "it starts its own ranks; let DistroML start them, with --workers"
+        option = "--nproc-per-node" if line.LAUNCHER in os.environ else "--workers"
+        return f"it starts its own ranks; let DistroML start them, with {option}"
     if seat is None or not seat.store:
         return (
             "its worker keeps no snapshots for this version of torch or DistroML; upgrade the nodes"

@@ -117,7 +117,7 @@ class Program:
         self.risk: Risk | None = None
         self.new_risks: deque[Risk] = deque(maxlen=MAX_KINDS)
         """The risks that nobody has taken out yet, including those that were withdrawn since."""
-        self.needs_resume_argument = False
+        self.needs_resume_argument = self.has_framework = False
         self.elastic_loop: ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
@@ -225,6 +225,7 @@ class Program:
                 self.new_risks += filter(None, [self.risk])
             elif isinstance(message, Trains):
                 self.needs_resume_argument = message.needs_resume_argument
+                self.has_framework = message.has_framework
             elif isinstance(message, ElasticLoop):
                 self.elastic_loop = message
             elif isinstance(message, InMemory):

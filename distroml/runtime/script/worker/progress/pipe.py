@@ -74,6 +74,7 @@ class Trains(_News, frozen=True):
 
     at_ns: int
     needs_resume_argument: bool
+    has_framework: bool = False
 
 
 class SaveBegins(_News, frozen=True):

@@ -43,5 +43,5 @@ def restart_outcome(progress: ScriptProgress, *, has_files: bool) -> str:
         return "started over at step 0: the working directory has no save"
     return (
         "started over at step 0, according to its optimizer, although the working directory has files of an earlier start. "
-        "Have the script load its newest save from a path that stays the same, or submit it with --on-restart"
+        "Have the script load its newest save from a path that stays the same, or name the save with --on-restart"
     )

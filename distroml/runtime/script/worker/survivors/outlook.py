@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import time
 
+from msgspec.structs import replace
+
 from distroml.common.text.losses import NO_SNAPSHOTS
 from distroml.model.layout.protection import rereading
 from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
+from distroml.runtime.script.inside.injected.line import STATE_SOCKET
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.progress.resuming import resumption_shown
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
@@ -46,6 +49,20 @@ class RecoveryEvidence:
         self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
     ) -> ScriptFact:
         """Return the script's current recovery mechanism, risk and newest checkpoint."""
+        fact = self._assess(program, progress, survival, has_ended=has_ended)
+        is_launched, saves = bool(program.launch.streams), progress.saves
+        other = StoredSave(*max(saves.items())) if is_launched and saves and not fact.save else None
+        return replace(
+            fact,
+            is_launched=is_launched,
+            has_state_dir=is_launched and STATE_SOCKET in program.launch.environment,
+            has_framework=program.has_framework,
+            other_save=other,
+        )
+
+    def _assess(
+        self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
+    ) -> ScriptFact:
         save = self._newest_save(progress)
         if self._is_restart and (progress.counted or progress.has_ignored_saves):
             self._resumption = resumption_shown(
