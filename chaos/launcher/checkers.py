@@ -47,8 +47,8 @@ COUNTS = "counts"
 REPEATED_STEPS = {Mode.STEPS: 2, Mode.EPOCHS: 2, Mode.IN_PLACE: 1}
 """How many steps the modes that keep their state in memory promise to repeat at most."""
 _WARNINGS = (
-    "a failure would",
-    "a failure now would",
+    "a failure now would cost everything",
+    "a failure now would cost the steps",
     "does not recover in place",
     "takes no snapshots",
 )

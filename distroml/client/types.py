@@ -84,6 +84,7 @@ class Protection(TypedDict):
     advice: str
     may_change_result: NotRequired[bool]
     state_write: NotRequired[StateWrite | None]
+    is_provisional: NotRequired[bool]
 
 
 class PlatformView(TypedDict):

@@ -11,9 +11,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from distroml.cli.report.summary import is_failure
 from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
-from distroml.errors import NotFound, TooManyRequests, Unauthorized, Unavailable
+from distroml.errors import Unavailable
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
@@ -23,7 +24,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
-from distroml.launcher.story.notices import Notices
+from distroml.launcher.story.teller import Teller
 from distroml.runtime.script.inside.injected.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
@@ -52,14 +53,14 @@ class Run:
         self._state, has_state = state, state is not None and state.has_state
         greeting = greeting_for(line, host, cluster, sys.executable, has_state=has_state)
         self._logs = Logs(line, host, cluster.run_id)
-        self._notices, self._suspension = Notices(), Suspension()
+        self._teller, self._suspension = Teller(line.script), Suspension()
         self._ranks = RankServer(
             host.directory,
             greeting,
             self._logs,
             are_wrapped=line.no_python,
             on_end=node.keeper.mend,
-            on_warning=self._warn,
+            on_warning=self._teller.warn,
         )
         # Start the node last: if another host has already submitted the job, its workers connect at once.
         self._settings = options.node_settings(line, host.ranks)
@@ -74,11 +75,11 @@ class Run:
         Raises:
             DistroMLError: the node or the cluster cannot continue.
         """
-        job, number = None, signal.SIGTERM
+        job, number, outcome = None, signal.SIGTERM, "was interrupted"
         try:
             job = self._watch(self._submit())
         except Signalled as received:
-            number = received.number
+            number, outcome = received.number, f"was ended by {received.number.name}"
             say(f"received {number.name}, and passes it on to the ranks")
             with contextlib.suppress(Signalled):
                 self._cluster.signalled(number)
@@ -87,12 +88,14 @@ class Run:
             raise
         except RendezvousRestart:
             number = signal.SIGKILL  # a final save could overwrite that of hosts that continued
+            outcome = "has lost its other hosts"
             raise
         finally:
             self._shut_down(number, job)
+            self._teller.sum_up(self._client, "" if job else outcome, "")
         exit_code = 0 if job and job["status"] == "COMPLETED" else FAILED_EXIT
         if job and exit_code:
-            self._report_failure(job)
+            self._write_error_file(job)
         self._cluster.leave(self._client, job, exit_code)
         return exit_code
 
@@ -132,7 +135,9 @@ class Run:
             if "monitor_interval" in line.given
             else POLL_S
         )
-        while (job := self._poll(job_id)) is None or job["finished_at"] is None:
+        while (job := self._teller.poll(self._client, job_id)) is None or job[
+            "finished_at"
+        ] is None:
             self._node.check()
             self._cluster.check(self._client, job)
             if self._state is not None and job is not None:
@@ -141,32 +146,12 @@ class Run:
             # This also forgets the pids of ended scripts before they can be reused.
             others = set(self._ranks.running()) - self._suspension.pids
             suspended = [pid for pid in sorted(others) if state_of(pid) == "T"]
-            for text in self._notices.about_suspended(suspended, time.monotonic()):
-                say(text)
+            self._teller.note_suspended(suspended)
             is_urgent = time.monotonic() < urgent_until_s
             if self._ranks.has_news.wait(URGENT_POLL_S if is_urgent else usual_s):
                 self._ranks.has_news.clear()
                 urgent_until_s = time.monotonic() + URGENT_S
         return job
-
-    def _poll(self, job_id: str) -> JobView | None:
-        """Fetch and return the job, printing any new notices.
-
-        Return ``None`` if the node does not respond, or has yet to receive the state of a revived cluster.
-        """
-        try:
-            job = self._client.job(job_id)
-            is_due = self._notices.needs_incidents(job)
-            incidents = self._client.incidents(job_id)["incidents"] if is_due else []
-        except (Unavailable, TooManyRequests, NotFound, Unauthorized):
-            return None
-        for text in self._notices.about(job, incidents, time.monotonic()):
-            say(text)
-        return job
-
-    def _warn(self, text: str) -> None:
-        if self._notices.is_new_warning(text):
-            say(text)
 
     def _shut_down(self, number: signal.Signals, job: JobView | None) -> None:
         """End this host's ranks, and keep their state. ``job`` is None unless it has finished."""
@@ -175,7 +160,7 @@ class Run:
             number = signal.SIGKILL  # they may have been replaced, and must not save any more
         if state is not None:
             self._ranks.hold(number)
-            if job and job["status"] == "FAILED" and (incident := self._last_incident(job)):
+            if job and job["status"] == "FAILED" and (incident := self._last_failure()):
                 state.note_failure(incident["cause"].get("error") or "", incident["highest_step"])
             try:
                 state.before_signal(may_step=job is None and number != signal.SIGKILL)
@@ -189,16 +174,13 @@ class Run:
         if state is not None:
             state.end(has_completed=job is not None and job["status"] == "COMPLETED")
 
-    def _last_incident(self, job: JobView) -> IncidentView | None:
-        with contextlib.suppress(Unavailable, IndexError):
-            return self._client.incidents(job["job_id"])["incidents"][-1]
-        return None
+    def _last_failure(self) -> IncidentView | None:
+        return next(filter(is_failure, reversed(self._teller.incidents)), None)
 
-    def _report_failure(self, job: JobView) -> None:
-        """Print the cause of a job's failure, and write it to ``TORCHELASTIC_ERROR_FILE`` if that is set."""
-        say(f"{self._line.script} {job['status']}: {job['reason']}")
+    def _write_error_file(self, job: JobView) -> None:
+        """Write the cause of a job's failure to ``TORCHELASTIC_ERROR_FILE``, if that is set."""
         path = self._host.environ.get("TORCHELASTIC_ERROR_FILE")
-        if path and (incident := self._last_incident(job)):
+        if path and (incident := self._last_failure()):
             with contextlib.suppress(OSError):
                 cause = incident["cause"]
                 details = {

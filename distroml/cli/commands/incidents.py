@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from distroml.cli.commands.stacks import print_stacks
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import find_job
+from distroml.cli.report.verdicts import verdict_lines
 from distroml.cli.terminal import log_line, say
 from distroml.client import AsyncClient
 from distroml.errors import NotFound
@@ -21,7 +22,7 @@ COLUMNS = ("#", "GENERATION", "REASON", "STATE FROM", *_NUMBERS)
 
 
 def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -> int:
-    """List a job's failures and recoveries, with the stacks of its last hang.
+    """List a job's failures and recoveries, with the verdict on the last and the stacks of its last hang.
 
     Args:
         stacks: show only the stacks of the incident with this number.
@@ -46,6 +47,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
         _print_hang(stacks, hangs[stacks])
     else:
         print_incidents(page["incidents"], job)
+        _print_last_verdict(page["incidents"])
         _print_first_error(page["incidents"])
         if hangs:
             say()
@@ -98,6 +100,13 @@ def _not_finite_text(job: types.JobView) -> str:
 def _print_hang(number: int, stacks: types.Stacks) -> None:
     say(f"Incident {number}, the stacks before the ranks were ended (most recent call last):")
     print_stacks(stacks)
+
+
+def _print_last_verdict(rows: Sequence[types.IncidentView]) -> None:
+    if rows and (verdict := rows[-1].get("verdict")):
+        say()
+        for line in verdict_lines(verdict, f"Incident {rows[-1]['number']}: ", is_whole=True):
+            say(line)
 
 
 def _print_first_error(rows: Sequence[types.IncidentView]) -> None:

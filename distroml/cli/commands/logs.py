@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from collections.abc import Mapping
 from contextlib import aclosing
@@ -16,17 +17,24 @@ from distroml.cli.commands.watch import NOW, exit_code
 from distroml.cli.context import Ctx, JobReference, print_json, print_json_line
 from distroml.cli.durations import parse_duration
 from distroml.cli.lookup import find_job
+from distroml.cli.report.following import PREFIX, Follower
+from distroml.cli.report.verdicts import COLUMNS, wrapped
 from distroml.cli.terminal import has_colours, log_line, note
 from distroml.client import AsyncClient
 from distroml.client.job_document import shown_status
+from distroml.common.text.losses import COSTS
 from distroml.errors import InvalidRequest, Unavailable
 from distroml.model import TERMINAL, WAITING, JobStatus
+from distroml.model.nodes.names import in_users_words
 
 if TYPE_CHECKING:
     from distroml.client import types
 
 DEFAULT_TAIL = 200
 LINES_PER_PAGE = 5000
+_TOLD_ELSEWHERE = (JobStatus.QUEUED, JobStatus.RECOVERING, *TERMINAL)
+_FAILURE = re.compile(r"generation \d+: ")
+"""The beginning of a reason that only repeats the failure from which a job recovers."""
 
 
 class _Wanted(TypedDict):
@@ -165,18 +173,24 @@ async def follow_logs(
 async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
     """Print a job's output from its first line until it finishes, and return the exit code.
 
-    Status changes go to standard error. With ``as_json``, every event goes to standard output instead.
+    Status changes and the job's story go to standard error. With ``as_json``, every event goes to standard output instead.
     """
     job_id, shown = job["job_id"], ""
     status: str = job["status"]
+    follower = Follower(client, job)
     try:
         async with aclosing(client.stream(job_id, types=("log", "state", "resource"))) as events:
             async for event in events:
-                _show(event, None, as_json)
+                if as_json:
+                    print_json_line(event)
+                    continue
+                if event["type"] == "log":
+                    _print_within_columns(event)
                 status = event["status"] if event["type"] == "state" else status
-                if not as_json and (reason := _news(event, status)) and reason != shown:
+                if (reason := _news(event, status)) and reason != shown:
                     shown = reason
-                    note(f"{status}: {shown}")
+                    _note_status(status, reason)
+                await follower.hear(event)
     except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
         note(
             f"The job keeps running; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
@@ -184,18 +198,36 @@ async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: boo
         raise
     job = await client.job(job_id)
     if not as_json:
-        note(f"{shown_status(job)}: {job['reason']}")
+        _note_status(shown_status(job), job["reason"])
+        await follower.sum_up(job)
     return exit_code(job)
+
+
+def _note_status(status: str, reason: str) -> None:
+    for line in wrapped(f"{status}: {in_users_words(reason, '')}"):
+        note(line)
+
+
+def _print_within_columns(entry: types.LogLineView) -> None:
+    """Print a line of the log. DistroML's own are wrapped, or left out if the story tells the same."""
+    text = entry["line"]
+    if not text.startswith(PREFIX):
+        _print_line(entry, None)
+    elif not text.startswith(PREFIX + COSTS):
+        for line in wrapped(text, COLUMNS - len(f"[{entry['rank']}] ")):
+            _print_line({**entry, "line": line}, None)
 
 
 def _news(event: types.StreamMessage, status: str) -> str | None:
     """Return an event's reason for a status change or a wait, if it should be printed.
 
-    Submission and completion are reported separately.
+    Submission, failures and completion are reported separately.
     """
-    if event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL):
-        return event["reason"]
-    return event.get("reason") if event["type"] == "resource" and status in WAITING else None
+    if event["type"] == "state" and status not in _TOLD_ELSEWHERE:
+        is_restart = event["generation"] > 1 and status == JobStatus.RUNNING
+        return None if is_restart else event["reason"]
+    reason = event.get("reason") if event["type"] == "resource" and status in WAITING else None
+    return None if status == JobStatus.RECOVERING and _FAILURE.match(reason or "") else reason
 
 
 def _identity(line: Mapping[str, object]) -> tuple[object, ...]:

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from distroml.cli.commands.logs import follow_script
 from distroml.cli.commands.tracking import tracking_fields
-from distroml.cli.commands.watch import watch_job
 from distroml.cli.context import Context, Ctx, print_json, print_json_line
 from distroml.cli.durations import parse_duration
 from distroml.cli.selectors import Repeated, Switch
@@ -213,6 +211,10 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
     if not stays:
         await _warn_if_unschedulable(client, job)  # a followed job prints why it waits
         return 0
+    # Imported late, so that a job that is not followed is submitted sooner.
+    from distroml.cli.commands.logs import follow_script
+    from distroml.cli.commands.watch import watch_job
+
     show = follow_script if submission.document.get("script") else watch_job
     return await show(client, job, as_json=as_json)
 

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, console, print_json_line
 from distroml.cli.lookup import find_job
+from distroml.cli.report.following import Follower
 from distroml.cli.report.progress import JobProgress, render
+from distroml.cli.report.verdicts import wrapped
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.job_document import format_metrics, shown_status
@@ -43,28 +45,33 @@ def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 async def watch_job(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
     """Show the progress of ``job`` until it finishes, and return the exit code."""
-    progress = JobProgress(job)
+    progress, follower = JobProgress(job), Follower(client, job)
     try:
         if as_json:
             await follow(client, progress, lambda _, event: print_json_line(event))
         elif sys.stdout.isatty():
-            await _draw(client, progress)
+            await _draw(client, progress, follower)
         else:
-            await follow(client, progress, PlainLines().show)
+            await follow(client, progress, PlainLines().show, follower)
     except (KeyboardInterrupt, asyncio.CancelledError):
         note(f"The job keeps running; see 'distroml watch {job['job_id']}'.")
         raise
     if not as_json:
+        await follower.sum_up(progress.job)
         say(ending(progress.job))
     return exit_code(progress.job)
 
 
-async def follow(client: AsyncClient, progress: JobProgress, show: Show) -> None:
+async def follow(
+    client: AsyncClient, progress: JobProgress, show: Show, follower: Follower | None = None
+) -> None:
     """Feed ``progress`` from the stream of its job and call ``show`` with each event, until the end event."""
     job_id = progress.job["job_id"]
     async for event in client.stream(job_id, NOW, types=TYPES):
         progress.apply(event)
         show(progress, event)
+        if follower is not None:
+            await follower.hear(event)
     progress.refresh(await client.job(job_id))
 
 
@@ -104,10 +111,11 @@ class PlainLines:
 
     def say(self, text: str, at: str | None = None) -> None:
         """Print one line, prefixed with its timestamp."""
-        say(f"{self._stamp(at)} {text}")
+        for line in wrapped(f"{self._stamp(at)} {text}"):
+            say(line)
 
 
-async def _draw(client: AsyncClient, progress: JobProgress) -> None:
+async def _draw(client: AsyncClient, progress: JobProgress, follower: Follower) -> None:
     from rich.live import Live
 
     with Live(
@@ -115,7 +123,7 @@ async def _draw(client: AsyncClient, progress: JobProgress) -> None:
         console=console(),
         refresh_per_second=REFRESHES_PER_S,
     ):
-        await follow(client, progress, lambda _progress, _event: None)
+        await follow(client, progress, lambda _progress, _event: None, follower)
 
 
 def ending(job: types.JobView) -> str:

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
 
-from distroml.cli.report.verdicts import COLUMNS, wrapped
+from distroml.cli.report.verdicts import COLUMNS, INDENT, verdict_of, wrapped
+from distroml.common.text.quantities import counted, duration
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView, TimelineView
+
+MAX_ENTRIES: Final = 6
+"""The number of incidents that a summary lists: the first, which may explain the others, and the last ones."""
+_USED_UP: Final = re.compile(r"\(after \d+ of (\d+) restarts\)$")
+_GAVE_UP: Final = re.compile(
+    r"^gave up after \d+ restarts? without progress|(?<=; )[^;]*no retry can help$"
+)
 
 
 def summary_lines(
@@ -17,6 +27,99 @@ def summary_lines(
     timeline: TimelineView | None = None,
     *,
     columns: int = COLUMNS,
+    subject: str = "the run",
+    outcome: str = "",
+    omits: IncidentView | None = None,
 ) -> list[str]:
-    """Return the lines that sum a run up: its state and totals, and then one entry for each incident."""
-    return wrapped(f"{job['status'].lower()} at step {job['step']}", columns)
+    """Return the lines that sum a run up: its outcome and totals, and then one entry for each incident.
+
+    Args:
+        outcome: what ended a job that has not finished, such as ``was ended by SIGINT``.
+        omits: an incident that gets no entry, since its whole verdict follows.
+    """
+    failures = timeline["failures"] if timeline else []
+    costs = {failure["number"]: failure["lost_s"] for failure in failures}
+    entries = [
+        _entry(incident, costs.get(incident["number"]))
+        for incident in incidents
+        if incident is not omits
+    ]
+    if (hidden := len(entries) - MAX_ENTRIES) > 1:
+        entries[1 : 1 + hidden] = [f"({hidden} more)"]
+    head = f"{subject} {outcome or _outcome(job)}{_totals(job, incidents, timeline)}"
+    listed = (line for entry in entries for line in wrapped(f"- {entry}", columns - len(INDENT)))
+    return [*wrapped(head, columns), *(INDENT + line for line in listed)]
+
+
+def final_failure(job: JobView, incidents: Sequence[IncidentView]) -> IncidentView | None:
+    """Return the incident with which a job has failed, if it has failed with one."""
+    failures = [incident for incident in incidents if is_failure(incident)]
+    if job["status"] != "FAILED" or not failures or failures[-1]["next_generation"] is not None:
+        return None
+    last = failures[-1]
+    return last if last["reason"] in job["reason"] or job["reason"] in last["reason"] else None
+
+
+def why_final(job: JobView) -> str:
+    """Return why a failed job was not restarted again, if its reason says so."""
+    if used_up := _USED_UP.search(job["reason"]):
+        return f"--max-restarts {used_up[1]} allows no further restart"
+    return match[0] if (match := _GAVE_UP.search(job["reason"])) else ""
+
+
+def is_failure(incident: IncidentView) -> bool:
+    """Return whether an incident interrupted the ranks, as opposed to a warning."""
+    return incident.get("ends_generation", True)
+
+
+def after_step(step: int) -> str:
+    """Return `` after step N``, or nothing for a script whose steps have not begun or cannot be seen."""
+    return f" after step {step:,}" if step else ""
+
+
+def repeated(steps: int) -> str:
+    """Return the cost in steps, as in ``15 steps repeated``."""
+    return f"{counted(steps, 'step') if steps else 'no step'} repeated"
+
+
+def _outcome(job: JobView) -> str:
+    status = job["status"].lower()
+    return status if job["finished_at"] else f"was last seen {status}"
+
+
+def _totals(job: JobView, incidents: Sequence[IncidentView], timeline: TimelineView | None) -> str:
+    final = final_failure(job, incidents)
+    text = after_step(max(job["step"], final["highest_step"] if final else 0))
+    until = job["finished_at"] or (timeline["as_of"] if timeline else None)
+    if job["started_at"] and until:
+        lasted = datetime.fromisoformat(until) - datetime.fromisoformat(job["started_at"])
+        text += f" {'and' if text else 'after'} {duration(lasted.total_seconds())}"
+    if restarts := _restarts(job, incidents):
+        losses = timeline["losses"] if timeline else []
+        steps = round(sum(loss["steps"] for loss in losses))
+        lost = [counted(steps, "step")] if steps else []
+        if lost_s := sum(loss["seconds"] for loss in losses):
+            lost.append(duration(lost_s))
+        text += f"; {counted(restarts, 'restart')}" + (
+            f" cost {' and '.join(lost)}" if lost else ""
+        )
+    return text
+
+
+def _restarts(job: JobView, incidents: Sequence[IncidentView]) -> int:
+    recoveries = sum(incident["next_generation"] is not None for incident in incidents)
+    return max(recoveries, job["restarts"] - (job["status"] == "FAILED"))
+
+
+def _entry(incident: IncidentView, lost_s: float | None) -> str:
+    summary = verdict_of(incident)["summary"]
+    if not is_failure(incident):
+        return f"warning: {summary}"
+    costs = []
+    if incident["next_generation"] is not None:
+        if incident["steps_lost"] is not None and incident["highest_step"]:
+            costs.append(repeated(incident["steps_lost"]))
+        if lost_s:
+            costs.append(f"{duration(lost_s)} lost")
+    when = after_step(incident["highest_step"]).lstrip()
+    return (f"{when}: " if when else "") + summary + (f" ({', '.join(costs)})" if costs else "")

@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.printable import printable
 from distroml.common.text.quantities import numbered
+from distroml.model.nodes.names import in_users_words
 
 if TYPE_CHECKING:
-    from distroml.client.types import Verdict
+    from distroml.client.types import IncidentView, Verdict
 
 COLUMNS: Final = 100
 INDENT: Final = "  "
 MAX_EVIDENCE_LINES: Final = 14
 """The lines of evidence that a terminal shows, so that a whole verdict fits on one screen."""
+_INSEPARABLE: Final = re.compile(
+    r"(?<=\d) (?=(?:m?s|min|h|[kKMGT]i?B|steps?)\b|%)|(?:(?<=rank)|(?<=ranks)|(?<=step)) (?=\d)"
+)
+"""The spaces between a number and its unit or noun, at which no line should end."""
+_GLUE: Final = "\0"
+
+
+def verdict_of(incident: IncidentView) -> Verdict:
+    """Return an incident's verdict. An older node has none, so its reason stands in."""
+    return incident.get("verdict") or {
+        "kind": "other",
+        "summary": in_users_words(incident["reason"], ""),
+    }
 
 
 def verdict_lines(
@@ -47,7 +62,9 @@ def wrapped(text: str, columns: int = COLUMNS) -> list[str]:
 
     Options and paths stay whole where they fit into a line, so that they can be copied.
     """
-    return textwrap.wrap(printable(text), columns, subsequent_indent=INDENT, break_on_hyphens=False)
+    glued = _INSEPARABLE.sub(_GLUE, printable(text))
+    lines = textwrap.wrap(glued, columns, subsequent_indent=INDENT, break_on_hyphens=False)
+    return [line.replace(_GLUE, " ") for line in lines]
 
 
 def _fitted(text: str, columns: int) -> list[str]:

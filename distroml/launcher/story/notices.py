@@ -1,55 +1,44 @@
-"""Selection of the status messages that a launcher prints about a running job. It does no I/O."""
+"""The launcher's messages about waits, suspended ranks and its scripts' warnings. It does no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.losses import add_kind
-from distroml.model.reports import GROWS
+from distroml.model.nodes.names import in_users_words
 
 if TYPE_CHECKING:
-    from distroml.client.types import IncidentView, JobView
+    from distroml.client.types import JobView
 
 SETTLED_S: Final = 5.0
 """Time that a condition, such as a queued job or a suspended rank, must persist before it is reported."""
-STALL_S: Final = 60.0
-STALL_FACTOR: Final = 3
-"""The factor by which a pause must exceed the longest earlier one to be reported as a stall.
-
-Periodic evaluations are therefore reported at most once.
-"""
 _WAITING: Final = ("QUEUED", "RECOVERING", "PAUSED")
 
 
 class Notices:
-    """A source of messages about a job's failures, waits and stalls, each of which is returned only once."""
+    """A source of messages about lasting conditions, each of which is returned only once.
 
-    def __init__(self) -> None:
+    Args:
+        host: the name of this host.
+    """
+
+    def __init__(self, host: str) -> None:
+        self._host = host
         self._said: set[object] = set()
         self._warnings: set[str] = set()
-        self._has_seen_job = False
-        self._condition, self._condition_since_s = "", 0.0
-        self._position, self._moved_s, self._longest_pause_s = (0, 0), 0.0, 0.0
+        self._wait, self._wait_since_s = "", 0.0
         self._suspended_since_s: dict[int, float] = {}
 
-    def needs_incidents(self, job: JobView) -> bool:
-        """Return whether the last failure, or the recovery from it, has yet to be reported."""
-        is_reported = ("recovered", job["generation"]) in self._said
-        return job["status"] == "RECOVERING" or (job["incidents"] > 0 and not is_reported)
-
-    def about(self, job: JobView, incidents: Sequence[IncidentView], now_s: float) -> list[str]:
-        """Return the messages about a job's recoveries, waits and stalls that have not been reported yet."""
-        if not self._has_seen_job:  # a host that joins late skips recoveries that are already over
-            self._has_seen_job = True
-            past = [incident for incident in incidents if _is_over(incident, job)]
-            self._said.update(key for key, _ in _recoveries(job, past))
-        notices = (
-            *_recoveries(job, incidents),
-            *self._lasting(job, now_s),
-            *self._stall(job, now_s),
-        )
-        return self._unsaid(notices)
+    def about_wait(self, job: JobView, now_s: float) -> list[str]:
+        """Return why a job waits, if it has waited for long and that is news."""
+        status = job["status"]
+        wait = f"the run is {status.lower()}: {job['reason']}" if status in _WAITING else ""
+        if wait != self._wait:
+            self._wait, self._wait_since_s = wait, now_s
+        if not wait or now_s - self._wait_since_s < SETTLED_S:
+            return []
+        return self._unsaid([((status, job["generation"]), in_users_words(wait, self._host))])
 
     def about_suspended(self, pids: Sequence[int], now_s: float) -> list[str]:
         """Return new messages about local ranks that remain suspended by a signal.
@@ -74,71 +63,3 @@ class Notices:
         lines = [text for key, text in notices if key not in self._said]
         self._said.update(key for key, _ in notices)
         return lines
-
-    def _lasting(self, job: JobView, now_s: float) -> Iterator[tuple[object, str]]:
-        is_catching_up = job["status"] not in _WAITING and self.needs_incidents(job)
-        condition = "" if is_catching_up else _condition_of(job)
-        if condition != self._condition:
-            self._condition, self._condition_since_s = condition, now_s
-        elif condition and now_s - self._condition_since_s >= SETTLED_S:
-            yield (job["status"], job["generation"]), condition
-
-    def _stall(self, job: JobView, now_s: float) -> Iterator[tuple[object, str]]:
-        position, pause_s = (job["generation"], job["step"]), now_s - self._moved_s
-        trains = job["status"] == "RUNNING" and self._position[1] > 0
-        if position != self._position or not trains:
-            self._longest_pause_s = max(self._longest_pause_s, pause_s if trains else 0.0)
-            self._position, self._moved_s = position, now_s
-        elif pause_s >= max(STALL_S, STALL_FACTOR * self._longest_pause_s):
-            text = f"no step since step {job['step']}, {pause_s:.0f} s ago; the dashboard shows each rank's stack"
-            advice = (
-                ""
-                if job["spec"].get("hang_limit_s")
-                else ", and --hang-limit restarts a run that hangs"
-            )
-            yield position, text + advice
-
-
-def _is_over(incident: IncidentView, job: JobView) -> bool:
-    """Return whether a recovery has ended. That of a script without steps is known to have only once another follows."""
-    following = incident["next_generation"]
-    is_followed = following is not None and (
-        following < job["generation"] or job["status"] == "RECOVERING"
-    )
-    return is_followed or incident["first_step_at"] is not None
-
-
-def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tuple[object, str]]:
-    for incident in incidents:
-        if incident["next_generation"] is not None or job["status"] == "RECOVERING":
-            reason = incident["reason"]
-            growth = reason.partition(": ")[2]
-            text = growth if growth.startswith(GROWS) else f"recovering from {reason}"
-            yield ("failed", incident["number"]), text
-        if incident["first_step_at"] is not None:
-            step = incident["resume_step"]
-            where = "" if step is None else f" from step {step}" if step else " from the beginning"
-            yield ("recovered", incident["next_generation"]), f"training again{where}"
-
-
-def _condition_of(job: JobView) -> str:
-    """Describe why a job is waiting or could lose steps despite ``--in-place``, or return an empty string."""
-    if job["status"] in _WAITING:
-        return f"the run is {job['status'].lower()}: {job['reason']}"
-    protection = job.get("protection")
-    if (
-        job["spec"].get("in_place")
-        and job["step"] > 1
-        and protection
-        and protection["loses"] != "no_step"
-    ):
-        return "; ".join(
-            filter(
-                None,
-                [
-                    f"a failure would lose steps despite --in-place: {protection['reason']}",
-                    protection["advice"],
-                ],
-            )
-        )
-    return ""

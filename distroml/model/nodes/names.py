@@ -10,6 +10,7 @@ ONLY_NODE: Final = "local"
 LAUNCHER: Final = "DISTROML_LAUNCHER"
 """The variable that a private node has in its environment. ``injected.line``, which imports nothing, repeats it."""
 _PRIVATE: Final = re.compile(r"(?:(\d{4})-)?(.+)-[0-9a-f]{6}")
+_GENERATION: Final = re.compile(r"\bgeneration \d+: ")
 _WORKER: Final = re.compile(r"\bworker (\d+) on node")
 _NODE: Final = re.compile(rf"\bnode '?({ONLY_NODE}|[\w-]+-[0-9a-f]{{6}})\b'?")
 
@@ -31,12 +32,12 @@ def host_of(node: str, own_host: str) -> str:
 
 
 def in_users_words(reason: str, own_host: str) -> str:
-    """Reword one of the coordinator's reasons with ranks and hosts in place of workers and nodes.
+    """Reword one of the coordinator's reasons with ranks and hosts in place of workers and nodes, and no generations.
 
     Args:
         own_host: this host's name under ``distroml-run``. Without it, nodes keep their names.
     """
-    reason = _WORKER.sub(r"rank \1 on node", reason)
+    reason = _WORKER.sub(r"rank \1 on node", _GENERATION.sub("", reason))
     if not own_host:
         return reason
     return _NODE.sub(lambda match: f"host {host_of(match[1], own_host)}", reason)

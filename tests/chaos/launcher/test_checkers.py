@@ -128,14 +128,16 @@ def test_memory_loses_no_more_than_promised(mode: Mode, first: int, found: list[
 
 @pytest.mark.parametrize(("first", "found"), [(11, []), (1, ["protection"])])
 def test_without_memory_the_save_protects(first: int, found: list[str]) -> None:
-    warned = Story(mode=Mode.IN_PLACE, warning="a failure would lose steps despite --in-place")
+    warned = Story(
+        mode=Mode.IN_PLACE, warning="a failure now would cost everything despite --in-place"
+    )
     assert warned.start(2, 10).finish(2, first).found() == found
     assert Story(mode=Mode.STEPS).start(2, 10, "m1").finish(2, first, "m1").found() == found
 
 
 def test_a_warning_after_the_fault_is_too_late() -> None:
     story = Story(mode=Mode.STEPS).add(
-        records.Said, machine="m0", text="a failure would lose steps"
+        records.Said, machine="m0", text="a failure now would cost the steps since the last save"
     )
     assert story.recover().found() == ["protection"]
 

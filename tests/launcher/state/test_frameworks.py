@@ -103,7 +103,7 @@ def test_survivors_outlast_a_kill_before_and_after_a_signal(runs_of):
     for run in (first, last):
         assert "rank 1 recovers in place" in run.err
         assert "copies all weights" not in run.err
-        assert "would lose steps" not in run.err
+        assert "despite --in-place" not in run.err
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 from msgspec.structs import replace
 
 from distroml.common.text.quantities import numbered
@@ -13,13 +10,11 @@ from distroml.model.nodes.names import in_users_words
 from distroml.model.reports import GROWS, HOST_LEAVES
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
-_GENERATION: Final = re.compile(r"generation \d+: ")
-
 
 def explain(incident: Incident, setting: Setting) -> Verdict | None:
     """Return the verdict on an incident of a whole host, or None for any other."""
     cause, error = incident.cause, incident.cause.error or ""
-    if _reason(incident).startswith(GROWS):
+    if error.startswith(GROWS):
         return replace(restated(incident, setting), kind=VerdictKind.PLANNED, ranks=(), hosts=())
     if cause.node is None:
         return None
@@ -50,9 +45,5 @@ def restated(incident: Incident, setting: Setting) -> Verdict:
     cause = incident.cause
     is_blamed = cause.rank is not None and not (cause.clues and cause.clues.is_echo)
     ranks = [cause.rank] if cause.rank is not None and is_blamed else []
-    summary = in_users_words(_reason(incident), setting.launcher_host)
+    summary = in_users_words(incident.reason, setting.launcher_host)
     return setting.verdict(VerdictKind.OTHER, ranks, summary)
-
-
-def _reason(incident: Incident) -> str:
-    return _GENERATION.sub("", incident.reason, count=1)

@@ -1,0 +1,153 @@
+"""The story of a job on a terminal, told by ``distroml-run`` and ``distroml submit --follow``. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from distroml.cli.report.exposure import Exposure
+from distroml.cli.report.summary import (
+    after_step,
+    final_failure,
+    is_failure,
+    repeated,
+    summary_lines,
+    why_final,
+)
+from distroml.cli.report.verdicts import INDENT, verdict_lines, verdict_of, wrapped
+from distroml.common.text.quantities import duration
+from distroml.model.nodes.names import in_users_words
+
+if TYPE_CHECKING:
+    from distroml.client.types import IncidentView, JobView, TimelineView
+
+Message = list[str]
+"""Lines that are printed together."""
+_UNSETTLED: Final = ("QUEUED", "STARTING", "RECOVERING")
+
+
+class Story:
+    """A source of messages about a job's protection, failures, recoveries and end, each of which comes once.
+
+    Args:
+        subject: what the summary calls the job.
+        launcher_host: this host's name under ``distroml-run``.
+    """
+
+    def __init__(self, subject: str, columns: int, launcher_host: str = "") -> None:
+        self._subject, self.columns, self._launcher_host = subject, columns, launcher_host
+        self.exposure = Exposure(columns)
+        self._told: set[tuple[str, int]] = set()
+        self._seen: tuple[object, ...] | None = None
+        """What the job showed when its incidents were last passed in."""
+        self._is_recovering = False
+        self._step_s = 0.0
+        self._last_summary = ""
+
+    def needs_incidents(self, job: JobView) -> bool:
+        """Return whether the job's incidents may have changed since they were last passed to ``about``."""
+        if not job.get("incidents"):
+            return False
+        return self._seen != _outline(job) or (self._is_recovering and job["step"] > 0)
+
+    def about(
+        self, job: JobView, incidents: Sequence[IncidentView] | None, now_s: float
+    ) -> list[Message]:
+        """Return the new messages about a job. ``incidents`` is None if they were not fetched."""
+        if self._seen is None and incidents:  # a host that joins late skips what is over
+            past = [incident for incident in incidents if _is_over(incident, job)]
+            self._told.update((what, i["number"]) for i in past for what in ("began", "ended"))
+        messages = []
+        if incidents is not None or self._seen is None:
+            self._seen = _outline(job)
+            messages += [line for incident in incidents or () for line in self._of(incident, job)]
+            last = next(filter(is_failure, reversed(incidents or ())), None)
+            self._is_recovering = last is not None and last["first_step_at"] is None
+        if not self._is_recovering:
+            timings = filter(None, (worker.get("timing") for worker in job.get("workers", ())))
+            self._step_s = min((timing["step_s"] for timing in timings), default=self._step_s)
+        is_settled = job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
+        return messages + self.exposure.about(job if is_settled else None, now_s)
+
+    def ending(
+        self,
+        job: JobView,
+        incidents: Sequence[IncidentView],
+        timeline: TimelineView | None,
+        outcome: str = "",
+    ) -> Message:
+        """Return the summary and the verdict on a final failure, or nothing if nothing has happened.
+
+        ``outcome`` is as in ``summary_lines``.
+        """
+        has_failed = bool(job["finished_at"]) and job["status"] != "COMPLETED"
+        if not incidents and not has_failed:
+            return []
+        final = final_failure(job, incidents)
+        lines = summary_lines(
+            job,
+            incidents,
+            timeline,
+            columns=self.columns,
+            subject=self._subject,
+            outcome=outcome,
+            omits=final,
+        )
+        if final is not None:
+            lines += verdict_lines(verdict_of(final), "cause: ", columns=self.columns)
+            if why := why_final(job):
+                lines += wrapped(f"{INDENT}No restart follows: {why}.", self.columns)
+        elif has_failed:
+            reason = in_users_words(job["reason"], self._launcher_host)
+            lines += wrapped(f"cause: {reason}", self.columns)
+        return lines
+
+    def _of(self, incident: IncidentView, job: JobView) -> Iterator[Message]:
+        is_recovery = incident["next_generation"] is not None or job["status"] == "RECOVERING"
+        if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
+            yield self._beginning(incident)
+        if incident["first_step_at"] is not None and self._is_new("ended", incident):
+            yield wrapped(_resumption(incident, self._step_s), self.columns)
+
+    def _is_new(self, what: str, incident: IncidentView) -> bool:
+        is_new = (what, incident["number"]) not in self._told
+        self._told.add((what, incident["number"]))
+        return is_new
+
+    def _beginning(self, incident: IncidentView) -> Message:
+        verdict = verdict_of(incident)
+        lead = f"recovering from a failure{after_step(incident['highest_step'])}: "
+        if not is_failure(incident):
+            lead = "warning: "
+        elif verdict["kind"] == "planned" and not verdict.get("hosts"):
+            lead = ""
+        if verdict["summary"] == self._last_summary:
+            verdict = {**verdict, "advice": ""}
+        self._last_summary = verdict["summary"]
+        return verdict_lines(verdict, lead, columns=self.columns)
+
+
+def _outline(job: JobView) -> tuple[object, ...]:
+    return job.get("incidents"), job.get("generation"), job["status"]
+
+
+def _is_over(incident: IncidentView, job: JobView) -> bool:
+    """Return whether a recovery has ended. That of a script without steps is known to have only once another follows."""
+    following = incident["next_generation"]
+    is_followed = following is not None and (
+        following < job["generation"] or job["status"] == "RECOVERING"
+    )
+    return is_followed or incident["first_step_at"] is not None
+
+
+def _resumption(incident: IncidentView, step_s: float) -> str:
+    """Describe where a job has resumed, and what that cost. ``step_s`` is 0 if the time of a step is unknown."""
+    step, steps = incident["resume_step"], incident["steps_lost"]
+    where = "" if step is None else f" from step {step}" if step else " from the beginning"
+    paused_s = incident["phases_ms"].get("total", 0.0) / 1000
+    if steps is None:
+        return f"training again after {duration(paused_s)}; it is not known from which step"
+    if steps and not step_s:
+        return f"training again{where} after {duration(paused_s)}: {repeated(steps)}"
+    lost = duration(paused_s + steps * step_s)
+    return f"training again{where}: {repeated(steps)}, {'about ' if steps else ''}{lost} lost"

@@ -1,0 +1,81 @@
+"""Follows the job through the node's API, and tells its story on the launcher's terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from distroml.cli.report.story import Story
+from distroml.cli.report.verdicts import wrapped
+from distroml.errors import NotFound, TooManyRequests, Unauthorized, Unavailable
+from distroml.launcher.console import COLUMNS, say, tell
+from distroml.launcher.story.notices import Notices
+
+if TYPE_CHECKING:
+    from distroml.client.blocking import Client
+    from distroml.client.types import IncidentView, JobView
+
+_NO_ANSWER: Final = (Unavailable, TooManyRequests, NotFound, Unauthorized)
+"""The errors of a node that does not respond, or has yet to receive the state of a revived cluster."""
+
+
+class Teller:
+    """The launcher's voice while its job runs, and at the end.
+
+    Args:
+        script: the script as the command line names it.
+    """
+
+    def __init__(self, script: str) -> None:
+        host = socket.gethostname().partition(".")[0]
+        self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
+        self._job: JobView | None = None
+        self.incidents: Sequence[IncidentView] = ()
+        """The job's incidents, as of the last poll."""
+
+    def poll(self, client: Client, job_id: str) -> JobView | None:
+        """Fetch and return the job, and print what is new about it. Return None if the node has no answer."""
+        try:
+            job = client.job(job_id)
+            is_due = self._story.needs_incidents(job)
+            incidents = client.incidents(job_id)["incidents"] if is_due else None
+        except _NO_ANSWER:
+            return None
+        self._job, self.incidents = job, self.incidents if incidents is None else incidents
+        for message in self._story.about(job, incidents, time.monotonic()):
+            tell(message)
+        for text in self._notices.about_wait(job, time.monotonic()):
+            tell(wrapped(text, COLUMNS))
+        return job
+
+    def note_suspended(self, pids: Sequence[int]) -> None:
+        """Take the pids of the ranks that a signal from outside has suspended, and report those that remain so."""
+        for text in self._notices.about_suspended(pids, time.monotonic()):
+            say(text)
+
+    def warn(self, text: str) -> None:
+        """Print a worker's warning about its script, unless one of its kind was printed."""
+        if self._notices.is_new_warning(text):
+            self._story.exposure.overhear(text)
+            say(text)
+
+    def sum_up(self, client: Client, outcome: str, hint: str) -> None:
+        """Print the run's summary, if anything has happened.
+
+        Args:
+            outcome: what ended the run if its job has not finished.
+            hint: the command that shows the run's record, if it has one.
+        """
+        job, timeline = self._job, None
+        if job is None:
+            return
+        if self.incidents:
+            with contextlib.suppress(*_NO_ANSWER):
+                timeline = client.timeline(job["job_id"])
+        lines = self._story.ending(job, self.incidents, timeline, outcome)
+        if lines and hint:
+            lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
+        tell(lines)

@@ -1,0 +1,141 @@
+"""The terminal tells a job's story in a few lines, and nothing twice."""
+
+from distroml.cli.report.story import Story
+from distroml.cli.report.verdicts import verdict_lines
+
+JOB = {
+    "status": "RUNNING",
+    "reason": "",
+    "generation": 1,
+    "restarts": 0,
+    "step": 0,
+    "incidents": 0,
+    "started_at": "2027-01-01T10:00:00Z",
+    "finished_at": None,
+    "workers": [],
+    "spec": {},
+}
+KILLED = {"kind": "killed", "summary": "rank 1 on host b was killed", "echoes": [0, 2, 3]}
+UNSAVED = {
+    "loses": "everything",
+    "save_step": None,
+    "reason": "it has no save",
+    "advice": "wrap its loops; save at intervals",
+}
+
+
+def incident(number=1, **changes):
+    return {
+        "number": number,
+        "next_generation": number + 1,
+        "reason": f"generation {number}: a kill",
+        "verdict": KILLED,
+        "highest_step": 35,
+        "first_step_at": None,
+        "resume_step": None,
+        "steps_lost": None,
+    } | changes
+
+
+def recovered(number=1):
+    resumed = {"first_step_at": "now", "resume_step": 20, "steps_lost": 15}
+    return incident(number, **resumed, phases_ms={"total": 4000})
+
+
+def text(messages):
+    return " ".join(line.strip() for lines in messages for line in lines)
+
+
+def begun(job=JOB):
+    story = Story("train.py", 100)
+    story.about(job, None, 0)
+    return story
+
+
+def test_a_failure_is_told_with_its_cause_its_echoes_and_its_cost():
+    story = begun(JOB | {"workers": [{"timing": {"step_s": 0.2}}]})
+    job = JOB | {"generation": 2, "incidents": 1, "step": 20}
+    assert story.needs_incidents(job)
+    assert story.about(job, [incident()], 1) == [
+        [
+            "recovering from a failure after step 35: rank 1 on host b was killed",
+            "  The errors of ranks 0, 2-3 are echoes of this failure, not its cause.",
+        ]
+    ]
+    assert story.needs_incidents(job)
+    assert story.about(job, [recovered()], 2) == [
+        ["training again from step 20: 15 steps repeated, about 7.0 s lost"]
+    ]
+    assert not story.needs_incidents(job)
+
+
+def test_a_late_host_skips_the_recoveries_that_are_over():
+    job = JOB | {"generation": 4, "incidents": 3}
+    incidents = [recovered(1), incident(2), incident(3, highest_step=0, verdict=None)]
+    assert Story("", 100).about(job, incidents, 0) == [["recovering from a failure: a kill"]]
+
+
+def test_neither_growth_nor_a_warning_nor_a_final_failure_is_called_a_recovery():
+    incidents = [
+        incident(1, verdict={"kind": "planned", "summary": "the run grows"}),
+        incident(2, next_generation=None, ends_generation=False),
+        incident(3, next_generation=None),
+    ]
+    told = begun().about(JOB | {"incidents": 3}, incidents, 1)
+    assert [lines[0] for lines in told] == ["the run grows", f"warning: {KILLED['summary']}"]
+
+
+def test_the_cost_of_a_failure_is_told_once_with_one_change_and_again_when_it_changes():
+    saved = {"loses": "steps_since_save", "reason": "it may load its save"}
+    story, told = begun(), {}
+    for at_s in range(40):
+        protection = UNSAVED | (saved | {"save_step": at_s} if at_s >= 20 else {})
+        job = JOB | {"protection": protection | {"is_provisional": at_s < 10}}
+        told[at_s] = text(story.about(job, None, at_s))
+    assert {at_s: said for at_s, said in told.items() if said} == {
+        14: "a failure now would cost everything: it has no save Wrap its loops.",
+        24: "a failure now would cost the steps since the save of step 24: it may load its save",
+    }
+
+
+def test_the_cost_is_not_told_during_a_recovery_and_repeats_no_warning():
+    story = begun()
+    story.exposure.overhear("no snapshots: it has no save; wrap its loops")
+    job = JOB | {"protection": UNSAVED, "spec": {"in_place": True}, "step": 5, "incidents": 1}
+    story.about(job, [incident()], 0)
+    assert not any(story.about(job, [incident()], at_s) for at_s in (10, 20))
+    story.about(job, [recovered()], 21)
+    assert text(story.about(job, None, 30)) == "a failure now would cost everything despite --in-place"  # fmt: skip
+
+
+def test_a_calm_run_gets_no_summary_and_a_troubled_one_a_bounded_one():
+    job = JOB | {"status": "COMPLETED", "step": 60, "finished_at": "2027-01-01T10:03:20Z"}
+    assert not begun().ending(job, [], None)
+    timeline = {
+        "losses": [{"steps": 300.0, "seconds": 100.0}],
+        "failures": [{"number": 1, "lost_s": 5.0}],
+    }
+    lines = begun().ending(job, [recovered(n) for n in range(1, 21)], timeline)
+    assert lines[:2] == [
+        "train.py completed after step 60 and 3 min 20 s; 20 restarts cost 300 steps and 1 min 40 s",
+        "  - after step 35: rank 1 on host b was killed (15 steps repeated, 5.0 s lost)",
+    ]
+    assert (len(lines), lines[2]) == (8, "  - (14 more)")
+
+
+def test_the_verdict_on_a_final_failure_comes_last_with_why_nothing_restarts():
+    reason = "a kill (after 1 of 1 restarts)"
+    job = JOB | {"status": "FAILED", "reason": reason, "finished_at": JOB["started_at"]}
+    lines = begun().ending(job, [recovered(), incident(2, next_generation=None, reason=reason)], None)  # fmt: skip
+    assert lines[0].startswith("train.py failed after step 35")
+    assert lines[2] == "cause: rank 1 on host b was killed"
+    assert lines[-1] == "  No restart follows: --max-restarts 1 allows no further restart."
+
+
+def test_a_verdict_fits_a_screen_and_cannot_steer_the_terminal():
+    verdict = KILLED | {"summary": "x\x1b[2J " * 40, "evidence": ["  " + "frame" * 50] * 40}
+    lines = verdict_lines(verdict)
+    assert max(map(len, lines)) == 100
+    assert len(lines) <= 20
+    assert "\x1b" not in "".join(lines)
+    assert len(verdict_lines(verdict, is_whole=True)) > 40
