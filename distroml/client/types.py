@@ -1730,6 +1730,7 @@ class SavedViewList(TypedDict):
 class SessionView(TypedDict):
     accounts: bool
     caller: CallerView | None
+    launcher_host: NotRequired[str]
 
 
 class OidcView(TypedDict):

@@ -44,7 +44,7 @@ class HttpServer:
         self._admission = Admission(services, self._openapi)
         self.shared = self._admission.shared
         self._counts = self.shared.telemetry.requests
-        self._router = Router(ROUTES)
+        self._router = Router(ROUTES, has_tickets=bool(services.settings.launcher_host))
         self._runner: web.ServerRunner | None = None
         self._tls: TlsListener | None = None
         self._handler = self._serve

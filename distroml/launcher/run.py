@@ -125,7 +125,7 @@ class Run:
         except Unavailable:
             node.check()  # if the node has exited, its log explains more
             raise
-        say(f"dashboard at {node.url}, token in {node.token_file}")
+        say(f"dashboard at {node.url_with_ticket}, token in {node.token_file}")
         return job_id
 
     def _watch(self, job_id: str) -> JobView:

@@ -23,11 +23,12 @@ from distroml.errors import DistroMLError, TooManyRequests, Unauthorized, Unavai
 from distroml.http.auth.attempts import Attempts
 from distroml.http.auth.browser import BrowserSignIn
 from distroml.http.auth.lease import LEASE_S, RENEW_AFTER_S, Lease
+from distroml.http.auth.own_user import OWN_SESSION, is_from_own_user
 from distroml.model import Event, levels
 from distroml.model.accounts import ANYBODY, NOBODY, Caller, Token, TokenStatus
 from distroml.model.commands import Entry, Outcome
 from distroml.model.commands.accounts import InstallAdminToken
-from distroml.security import tokens
+from distroml.security import tickets, tokens
 
 COOKIE: Final = "distroml_session"
 USE_RESOLUTION_S: Final = 600.0
@@ -161,7 +162,9 @@ class Authenticator:
         if not (self._node.caught_up() and self._node.state().accounts.required):
             raise self._not_ready()
         if header is None:
-            cookie = request.cookies.get(self.cookie)
+            cookie = request.cookies.get(self.cookie, "")
+            if cookie.startswith(OWN_SESSION) and not await is_from_own_user(request):
+                return NOBODY
             return await self._of_cookie(cookie) if cookie else NOBODY
         scheme, _, bearer = header.partition(" ")
         bearer = bearer.strip() if scheme.lower() == "bearer" else ""
@@ -172,6 +175,27 @@ class Authenticator:
         if last is not None and header.isascii():
             last.header, last.token, last.caller = header, token, caller
         return caller
+
+    async def of_ticket(self, request: web.BaseRequest, ticket: str) -> Caller:
+        """Return the caller of the cluster's first token, for its ticket from this node's own Unix user.
+
+        Raises:
+            Unauthorized: the user or the ticket is another, or the token was revoked.
+            Unavailable: this node cannot validate credentials now.
+        """
+        # The user comes first, so that others learn nothing about a ticket.
+        if not await is_from_own_user(request):
+            raise Unauthorized(
+                "This address opens only for the user who started the run, on its host or through 'ssh -L'."
+            )
+        if not (self._lease.holds(LEASE_S) or await self._lease.renew()):
+            raise self._cut_off()
+        token = next(iter(self._node.state().accounts.tokens.values()), None)
+        if token is None or not self._node.caught_up():
+            raise self._not_ready()
+        if not hmac.compare_digest(ticket, tickets.ticket_of(token.sha256)):
+            raise Unauthorized("This address is not the one that this run has printed.")
+        return self._use(token)
 
     def missing(self) -> DistroMLError:
         """Return the error for a request that needs credentials and has none."""

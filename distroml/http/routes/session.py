@@ -9,23 +9,37 @@ from __future__ import annotations
 
 import math
 import secrets
+from typing import Annotated
 
 from aiohttp import web
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, PermissionDenied, TooManyRequests, Unauthorized, Unavailable
+from distroml.http.auth.own_user import OWN_SESSION
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
-from distroml.http.handling.writes import propose_or_raise
+from distroml.http.handling.writes import body_as, propose_or_raise
 from distroml.http.server import limits
 from distroml.http.server.addresses import network_of
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.accounts import CallerView, SessionView, caller_view
 from distroml.model.accounts import NOBODY, Caller
 from distroml.model.commands.accounts import CloseSession, OpenSession
-from distroml.security import tokens
+from distroml.security import tickets, tokens
 
 SESSION_S = 12 * 3600
+
+
+class TicketRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """The ticket of a run of distroml-run."""
+
+    ticket: Annotated[
+        str,
+        Meta(
+            pattern=f"^{tickets.PATTERN}$", description="path of the address that the run printed"
+        ),
+    ]
 
 
 async def whoami(call: Call, query: Read) -> web.StreamResponse:
@@ -40,7 +54,8 @@ async def get_session(call: Call, query: Query) -> web.StreamResponse:
     """
     caller = await _caller(call)
     view = None if caller is NOBODY else caller_view(caller)
-    return json_response(SessionView(accounts=call.services.authenticator.required, caller=view))
+    required, host = call.services.authenticator.required, call.settings.launcher_host
+    return json_response(SessionView(accounts=required, caller=view, launcher_host=host))
 
 
 async def sign_in(call: Call, query: Query) -> web.StreamResponse:
@@ -53,12 +68,27 @@ async def sign_in(call: Call, query: Query) -> web.StreamResponse:
     return await open_session(call, call.caller)
 
 
-async def open_session(call: Call, caller: Caller, lasts_s: float | None = None) -> web.Response:
+async def sign_in_with_ticket(call: Call, query: Query) -> web.StreamResponse:
+    """Exchange the ticket in the address that distroml-run prints for a session cookie.
+
+    Both work only on connections from the Unix user who started the run. A cluster's nodes accept no ticket.
+    """
+    body = await body_as(call, TicketRequest)
+    if not call.settings.launcher_host:
+        raise Conflict("Only distroml-run has tickets; sign in with a token.")
+    caller = await call.services.authenticator.of_ticket(call.request, body.ticket)
+    return await open_session(call, caller, prefix=OWN_SESSION)
+
+
+async def open_session(
+    call: Call, caller: Caller, lasts_s: float | None = None, *, prefix: str = ""
+) -> web.Response:
     """Open a browser session and return the response that sets its cookie.
 
     Without ``lasts_s``, the session lasts ``SESSION_S`` or until the credentials expire, whichever is sooner.
+    Its secret begins with ``prefix``.
     """
-    now, secret = call.now, secrets.token_hex(tokens.SECRET_BYTES)
+    now, secret = call.now, prefix + secrets.token_hex(tokens.SECRET_BYTES)
     expires_at = now + lasts_s if lasts_s else min(now + SESSION_S, caller.expires_at or math.inf)
     caller = replace(caller, session=tokens.digest(secret), expires_at=expires_at)
     await propose_or_raise(call, OpenSession(caller=caller, by=caller.actor(call.address)))
@@ -141,6 +171,19 @@ ROUTES = (
         proposes=True,
         responses=(ResponseSpec(200, "The caller", CallerView, headers=("Set-Cookie",)),),
         errors=(PermissionDenied,),
+    ),
+    Route(
+        method="POST",
+        path="/api/session/ticket",
+        name="signInWithTicket",
+        summary="Sign a browser in with the address that distroml-run printed",
+        tag="accounts",
+        access=Access.PUBLIC,
+        handler=sign_in_with_ticket,
+        body=TicketRequest,
+        proposes=True,
+        responses=(ResponseSpec(200, "The caller", CallerView, headers=("Set-Cookie",)),),
+        errors=(Conflict, Unauthorized, Unavailable),
     ),
     Route(
         method="DELETE",

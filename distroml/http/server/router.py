@@ -6,15 +6,20 @@ import re
 from collections.abc import Iterable
 
 from distroml.http.handling.table import Route
+from distroml.security.tickets import without_ticket
 
 METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 """The HTTP methods that get their own label in metrics and traces."""
 
 
 class Router:
-    """Finds the route for a request. Literal paths take precedence; patterns are tried in table order."""
+    """Finds the route for a request. Literal paths take precedence; patterns are tried in table order.
 
-    def __init__(self, routes: Iterable[Route]) -> None:
+    With ``has_tickets``, every route is also found below a ticket, as in the address that ``distroml-run`` prints.
+    """
+
+    def __init__(self, routes: Iterable[Route], *, has_tickets: bool = False) -> None:
+        self._has_tickets = has_tickets
         self._plain: dict[tuple[str, str], Route] = {}
         self._patterns: dict[str, list[tuple[re.Pattern[str], Route]]] = {}
         for route in routes:
@@ -33,6 +38,8 @@ class Router:
         Args:
             path: decoded, except for ``%2F`` and ``%25``.
         """
+        if self._has_tickets:
+            path = without_ticket(path)
         if route := self._plain.get((method, path)):
             return route, {}
         for pattern, route in self._patterns.get(method, ()):

@@ -37,6 +37,9 @@ class SessionView(Struct, frozen=True, kw_only=True):
     caller: Annotated[
         CallerView | None, Meta(description="the signed-in caller; null if sign-in is required")
     ]
+    launcher_host: Annotated[
+        str, Meta(description="this host's name under distroml-run; empty on a cluster's node")
+    ] = ""
 
 
 class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -17,6 +17,7 @@ import distroml
 from distroml.errors import Unavailable
 from distroml.launcher.private_node import directory
 from distroml.launcher.private_node.keeper import Keeper
+from distroml.security import tickets, tokens
 
 LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 600.0
@@ -35,6 +36,7 @@ class PrivateNode:
     def __init__(self, environ: Mapping[str, str]) -> None:
         self.directory, self._lock = directory.make()
         self.token_file = self.directory / "token"
+        self._ticket = ""
         self._log = (self.directory / "node.log").open("a+b")
         # Bound but not listening, which keeps the kernel from handing the port out as a free one.
         self._port = socket.socket()
@@ -56,6 +58,11 @@ class PrivateNode:
     def url(self) -> str:
         return f"http://{LOOPBACK}:{self._port.getsockname()[1]}"
 
+    @property
+    def url_with_ticket(self) -> str:
+        """The address that opens the job in its user's browser. The API responds below it too."""
+        return f"{self.url}/{self._ticket}"
+
     def start(self, settings: Mapping[str, Any], token: str, port: int = 0) -> None:
         """Start the node with its API at ``port``, or at a free one.
 
@@ -70,6 +77,7 @@ class PrivateNode:
             ) from None
         self.token_file.touch(0o600)
         self.token_file.write_text(f"{token}\n")
+        self._ticket = tickets.ticket_of(tokens.hash_of(token))
         self._send(settings)
 
     def move_to(self, settings: Mapping[str, Any]) -> None:

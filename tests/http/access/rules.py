@@ -134,6 +134,7 @@ returnFromProvider         303      303  303    303   303  303
 finishSignIn               409      409  409    409   409  409
 getSession                 200      200  200    200   200  200
 signIn                     401      200  200    200   200  200
+signInWithTicket           409      409  409    409   409  409
 signOut                    204      204  204    204   204  204
 whoami                     401      200  200    200   200  200
 listTokens                 401      200  403    403   200  200
@@ -250,6 +251,7 @@ SAMPLES = {
     ),
     "leaveWorkerGroup": Sample(_WORKER, _VISION),
     "removeWorkerGroup": Sample(query=_VISION),
+    "signInWithTicket": Sample({"ticket": "0" * 12}),
     "finishSignIn": Sample({"state": "s", "code": "c"}),
     "createProject": Sample({"name": "fresh"}),
     "changeProject": Sample({"weight": 2}),
