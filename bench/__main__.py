@@ -214,6 +214,7 @@ def _run(work: Callable[[Path, Say], Awaitable[T]]) -> T:
         return await work(place, say)
 
     with tempfile.TemporaryDirectory(prefix="distroml-bench-") as scratch:
+        os.environ["XDG_STATE_HOME"] = scratch  # or its runs would displace the user's records
         return asyncio.run(cancellable(Path(scratch)))
 
 

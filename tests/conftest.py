@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
+import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,6 +34,10 @@ settings.load_profile("shared")
 os.environ["DISTROML_CREDENTIALS_FILE"] = f"{os.devnull}/credentials.json"
 for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP", "PROJECT"):
     os.environ.pop(f"DISTROML_{_name}", None)
+
+# The records of the tests' runs must not displace those of whoever runs them.
+os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-of-tests-")
+atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
 
 LONG = (
     "scripts",

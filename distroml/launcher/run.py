@@ -24,6 +24,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
+from distroml.launcher.story.recorder import Recorder
 from distroml.launcher.story.teller import Teller
 from distroml.runtime.script.inside.injected.line import SILENCE
 from distroml.spec.frameworks.torchrun import Line
@@ -67,6 +68,7 @@ class Run:
         port = line.extra.get("dashboard_port", 0)
         node.start(self._settings | cluster.settings, cluster.token, port)
         self._client = Client(node.url, token=cluster.token, timeout_s=CALL_TIMEOUT_S)
+        self._recorder = Recorder(line, host, cluster, node.url, self._logs.root, state)
         cluster.attach(self)
 
     def complete(self) -> int:
@@ -91,8 +93,9 @@ class Run:
             outcome = "has lost its other hosts"
             raise
         finally:
+            self._recorder.end(job, outcome, sys.exception())
             self._shut_down(number, job)
-            self._teller.sum_up(self._client, "" if job else outcome, "")
+            self._teller.sum_up(self._client, "" if job else outcome, self._recorder.hint())
         exit_code = 0 if job and job["status"] == "COMPLETED" else FAILED_EXIT
         if job and exit_code:
             self._write_error_file(job)
@@ -113,6 +116,7 @@ class Run:
             (self._host.directory / SILENCE).touch()
 
     def close(self) -> None:
+        self._recorder.close()
         self._ranks.close()
         self._client.close()
 
@@ -138,6 +142,7 @@ class Run:
         while (job := self._teller.poll(self._client, job_id)) is None or job[
             "finished_at"
         ] is None:
+            self._recorder.note(job)
             self._node.check()
             self._cluster.check(self._client, job)
             if self._state is not None and job is not None:

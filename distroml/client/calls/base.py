@@ -48,6 +48,11 @@ class Calls:
         return cast(_Response, response)
 
 
+async def document_at(client: Calls, path: str) -> dict[str, Any]:
+    """Return the answer to a GET request whose path already has its query, as the requests of a record do."""
+    return await client._transport.call("GET", path)
+
+
 def blocking(
     method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[Any, _P], _T]:

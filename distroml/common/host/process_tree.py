@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum, auto
 from pathlib import Path
@@ -64,6 +65,15 @@ def stat_of(pid: int) -> ProcessStat | None:
 def state_of(pid: int) -> str:
     """Return a process's state letter, or "" if the process no longer exists."""
     return stat.state if (stat := stat_of(pid)) else ""
+
+
+def pid_space() -> str:
+    """Return the kernel's boot id and this process's pid namespace, within which a pid names one process."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return f"unknown {os.getpid()} {socket.gethostname()}"
 
 
 def cleaner_of(pid: int) -> Cleaner | None:

@@ -35,16 +35,17 @@ class Logs:
     def __init__(self, line: Line, host: Host, run_id: str) -> None:
         self._line = line
         self._tees: dict[tuple[int, int], Tee] = {}
-        self._root = None if line.log_dir == os.devnull else _make_root(line, host, run_id)
-        self._is_temporary = self._root == host.directory / _TEMPORARY
+        self.root = None if line.log_dir == os.devnull else _make_root(line, host, run_id)
+        """This launcher's folder of logs, if it has one."""
+        self._is_temporary = self.root == host.directory / _TEMPORARY
         self._folders: dict[int, Path] = {}
         """The folder of each local rank's latest start."""
 
     def open(self, start: Starting) -> LogFiles:
         """Create the files for one start of a rank, and follow those that also go to the console."""
-        if self._root is None:
+        if self.root is None:
             return LogFiles()
-        folder = self._root / f"attempt_{start.attempt}" / str(start.local_rank)
+        folder = self.root / f"attempt_{start.attempt}" / str(start.local_rank)
         self._end_earlier_start(start.local_rank)
         self._folders[start.local_rank] = folder
         try:

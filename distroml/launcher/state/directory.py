@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from distroml import __version__
+from distroml.cli.report.record.format import StateUse, tag_of
 from distroml.errors import Conflict, DistroMLError
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host
@@ -47,7 +48,7 @@ class StateDirectory:
     """
 
     def __init__(self, line: Line, host: Host, cluster: Cluster, admitted: Admitted) -> None:
-        folder = self._folder = admitted.folder
+        folder = self.folder = admitted.folder
         admission.check_ranks(line, admitted, cluster.rank_counts or range(host.ranks, host.ranks + 1))  # fmt: skip
         try:
             self._lease = lease = Lease(folder.store, cluster.key, say)
@@ -56,6 +57,7 @@ class StateDirectory:
             raise Ended(FAILED_EXIT, text) from None
         self._failure_before = lease.failure_before()
         self.has_state = admitted.state is not None
+        self._admitted_step = admitted.state.name.step if admitted.state else None
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
@@ -80,6 +82,13 @@ class StateDirectory:
         )
         self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
         threading.Thread(target=self._keep_time, name="state-clock", daemon=True).start()
+
+    def use(self) -> StateUse:
+        """Return this run's number and the step that it continues from, which is older if a state was unusable."""
+        resumed, step = self._listener.resumed, self._admitted_step
+        if resumed is not None and step is not None:
+            step = resumed.step
+        return StateUse(directory=tag_of(self.folder.place), number=self._lease.number, from_step=step)  # fmt: skip
 
     def note_step(self, step: int, *, is_first_start: bool) -> None:
         """Follow the job's progress, and warn once if it trains without a loop whose state DistroML holds."""
@@ -146,19 +155,19 @@ class StateDirectory:
             self._say_step(written.step)
         elif is_first:
             outlook = timing.outlook(self._cost, self._grace_s, has_deadline=self._left_s is not None)  # fmt: skip
-            say(f"the state of step {written.step} is in {self._folder.place}; {outlook}")
+            say(f"the state of step {written.step} is in {self.folder.place}; {outlook}")
 
     def _say_step(self, step: int) -> None:
         if step != self._said_step:
             self._said_step = step
-            say(f"the state of step {step} is in {self._folder.place}")
+            say(f"the state of step {step} is in {self.folder.place}")
 
     def _say_what_is_kept(self) -> None:
         with suppress(DistroMLError):  # the writer has reported it
-            if states := self._folder.whole_states():
+            if states := self.folder.whole_states():
                 say(f"the same command continues from step {states[0].name.step}")
             else:
-                say(f"{self._folder.place} has no whole state, so the same command starts over")
+                say(f"{self.folder.place} has no whole state, so the same command starts over")
 
     def _keep_time(self) -> None:
         """Ask for a snapshot at each interval, before a deadline, and after a warning."""

@@ -111,7 +111,11 @@ def _pickled_in(folder: StateFolder) -> Iterator[str]:
 def _run(folder: Path, launcher: str, options: str, kind: str, **variables: str) -> str:
     shutil.copytree(ARCHIVES / "scripts", folder)
     command = [sys.executable, "-m", launcher, *options.split(), f"with_{kind}.py"]
-    environ = os.environ | variables | {"DISTROML_SNAPSHOT_EVERY": "1"}
+    environ = (
+        os.environ
+        | variables
+        | {"DISTROML_SNAPSHOT_EVERY": "1", "XDG_STATE_HOME": str(folder.parent)}
+    )
     return subprocess.run(
         command, cwd=folder, env=environ, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_S
     ).stdout

@@ -14,13 +14,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from distroml.common.host.process_tree import state_of
+from distroml.common.host.process_tree import pid_space, state_of
 from distroml.errors import UNDECODABLE, Conflict, StoreError
 from distroml.runtime.checkpoint.kept.format import PACKS, STATES
 from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, exists
@@ -140,7 +139,7 @@ class Lease:
     def _await_end(self, run: str) -> list[str]:
         """Return the files of a run's hosts once all of them are known to be gone, or raise ``Conflict``."""
         first = self._heartbeats(run)
-        elsewhere = {path for path, beat in first.items() if beat.machine != _machine()}
+        elsewhere = {path for path, beat in first.items() if beat.machine != pid_space()}
         watched = elsewhere | {path for path in first if state_of(first[path].pid) not in ("", "Z")}
         if watched:
             self._say(f"waiting up to {EXPIRY_S:g} s to see whether an earlier run still uses --state-dir")  # fmt: skip
@@ -171,7 +170,7 @@ class Lease:
         beat = Heartbeat(
             run=self._run,
             host=socket.gethostname(),
-            machine=_machine(),
+            machine=pid_space(),
             pid=os.getpid(),
             count=self._count,
         )
@@ -204,12 +203,3 @@ def _finished_path(number: int) -> str:
 
 def _failed_path(number: int) -> str:
     return f"{RUNS}/{number:04}.failed"
-
-
-def _machine() -> str:
-    """Return the kernel's boot id and this process's pid namespace."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return f"unknown {os.getpid()} {socket.gethostname()}"

@@ -1,0 +1,235 @@
+"""Turns the records of a story into the lines of ``distroml report``. Pure, apart from the local time zone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from distroml.cli.report.record.format import Launcher, Record
+from distroml.cli.report.summary import (
+    after_step,
+    final_failure,
+    is_failure,
+    repeated,
+    summary_lines,
+    why_final,
+)
+from distroml.cli.report.verdicts import COLUMNS, INDENT, verdict_lines, verdict_of, wrapped
+from distroml.cli.terminal import log_line
+from distroml.common.text.printable import printable
+from distroml.common.text.quantities import counted, duration, first_of
+from distroml.model.nodes.names import in_users_words
+
+if TYPE_CHECKING:
+    from distroml.client.types import IncidentView
+
+MAX_HOSTS: Final = 4
+MAX_MESSAGES: Final = 20
+
+
+class Fate(NamedTuple):
+    """What has become of a run."""
+
+    kind: Literal["finished", "running", "ended", "silent"]
+    """``ended`` if its launcher has left before the job had finished, and ``silent`` if it has just stopped writing."""
+    outcome: str
+    """A clause such as ``is still running``, or nothing if the job's status tells."""
+    remark: str
+
+
+class Totals(NamedTuple):
+    """The sums over the runs of a story."""
+
+    runs: int
+    step: int
+    running_s: float
+    restarts: int
+    steps_repeated: int
+
+
+def fate_of(record: Record, is_running: Callable[[Launcher], bool]) -> Fate:
+    """Judge a run by its job and its launchers. The launcher that was heard last speaks for the others."""
+    job, launchers = record.job, sorted(record.launchers, key=lambda each: each.heard_at)
+    running = [launcher for launcher in launchers if is_running(launcher)]
+    silent = [each for each in launchers if each.ending is None and each not in running]
+    remarks = [_about_silence(silent)] if silent else []
+    if job is not None and job["finished_at"]:
+        return Fate("finished", "", " ".join(remarks))
+    if not launchers:
+        return Fate("running", "", "The job has not finished.")
+    last = (running or launchers)[-1]
+    if running:
+        still = f"The run was still going at {_local(last.heard_at)}, when it last wrote its record."  # fmt: skip
+        return Fate("running", "is still running", " ".join([still, *remarks]))
+    hosts = {worker["node"] for worker in job.get("workers", ())} if job else set()
+    if len(hosts) > len(launchers):
+        remarks.append(
+            f"This report has the records of {len(launchers)} of {len(hosts)} hosts; the others may have gone on."
+        )
+    if last.ending is None:
+        remarks.append("The run may have got further than this report shows.")
+        return Fate("silent", "was last heard of", " ".join(remarks))
+    outcome, reason = last.ending.outcome or "was interrupted", last.ending.reason
+    ended = f"On {last.host}, the run {outcome} at {_local(last.ending.at)}"
+    ended += f": {reason.rstrip('.')}." if reason else "."
+    return Fate("ended", outcome, " ".join([ended, *remarks]))
+
+
+def totals_of(story: Sequence[Record]) -> Totals:
+    """Sum up a story. A run that continues from an earlier step than the one before had reached repeats steps."""
+    spans, losses = _spans(story), [loss for run in story if run.timeline for loss in run.timeline["losses"]]  # fmt: skip
+    between = sum(max(0, spans[at][1] - spans[at + 1][0]) for at in range(len(spans) - 1))
+    return Totals(
+        runs=len(story),
+        step=spans[-1][1],
+        running_s=sum(map(_lasted_s, story)),
+        restarts=sum(entry["next_generation"] is not None for run in story for entry in run.incidents),
+        steps_repeated=between + round(sum(loss["steps"] for loss in losses)),
+    )  # fmt: skip
+
+
+def story_lines(story: Sequence[Record], fates: Sequence[Fate], detailed: int) -> list[str]:
+    """Return the report: an overview if there are several runs, and then the newest ``detailed`` ones in full."""
+    parts = [_overview(story, fates)] if len(story) > 1 else []
+    for record, fate in list(zip(story, fates, strict=True))[-detailed:]:
+        parts.append(_summary(record, fate, is_numbered=len(story) > 1))
+        parts += map(_verdict, record.incidents)
+        parts.append(_messages(record))
+    return [line for part in parts if part for line in ("", *part)][1:]
+
+
+def started_at(record: Record) -> float:
+    if record.launchers or (job := record.job) is None:
+        return min((launcher.started_at for launcher in record.launchers), default=0.0)
+    return _unix(job["created_at"])
+
+
+def _overview(story: Sequence[Record], fates: Sequence[Fate]) -> list[str]:
+    totals = totals_of(story)
+    lines = wrapped(
+        f"{totals.runs} runs continued one state up to step {totals.step:,}, in {duration(totals.running_s)} "
+        f"with {counted(totals.restarts, 'restart')} and {repeated(totals.steps_repeated)}"
+    )
+    before = None
+    for record, fate, (first, last) in zip(story, fates, _spans(story), strict=True):
+        assert record.state is not None  # or it would be a story by itself
+        number, job = record.state.number, record.job
+        if (first and before is None) or (before is not None and number > before + 1):
+            lines.append(f"{INDENT}- (runs whose records are gone, and which are not counted)")
+        outcome = fate.outcome or (job["status"].lower() if job else "")
+        if fate.kind == "silent":
+            outcome = "ended without a word"
+        entry = f"- run {number}, {_local(started_at(record))}: steps {first:,} to {last:,} in {duration(_lasted_s(record))}; {outcome}"  # fmt: skip
+        lines += (INDENT + line for line in wrapped(entry, COLUMNS - len(INDENT)))
+        before = number
+    return lines
+
+
+def _spans(story: Sequence[Record]) -> list[tuple[int, int]]:
+    """Return the first and last step of each run. Its state may be newer than the last step that it has recorded."""
+    firsts = [(record.state and record.state.from_step) or 0 for record in story]
+    return [
+        (first, max(first, following, record.job["step"] if record.job else 0))
+        for record, first, following in zip(story, firsts, [*firsts[1:], 0], strict=True)
+    ]
+
+
+def _lasted_s(record: Record) -> float:
+    until = max((launcher.heard_at for launcher in record.launchers), default=None)
+    if until is None:
+        until = _unix((record.job and record.job["finished_at"]) or record.recorded_at)
+    return max(0.0, until - started_at(record))
+
+
+def _summary(record: Record, fate: Fate, *, is_numbered: bool) -> list[str]:
+    job, use, started = record.job, record.state, _local(started_at(record))
+    if record.launchers:
+        subject = record.launchers[0].script or "the run"
+        title = f"Run {use.number}" if use and is_numbered else "Run"
+        head = f"{title} of {subject}, started {started} on {_hosts(record.launchers)}"
+        head += f", from the state of step {use.from_step:,}" if use and use.from_step else ""
+    else:
+        subject = job["name"] if job else "the job"
+        head = f"Job {record.job_id}, submitted {started}"
+    if job is None:
+        return [*wrapped(head), *wrapped(f"{subject} has started no ranks"), *wrapped(fate.remark)]
+    incidents = record.incidents
+    lines = summary_lines(job, incidents, record.timeline, subject=subject, outcome=fate.outcome)
+    if job["status"] not in ("COMPLETED", "RUNNING") and fate.outcome == "":
+        lines += wrapped(_reason(record))
+    if (lacking := job["incidents"] - len(incidents)) > 0:
+        lines += wrapped(f"The record lacks {lacking:,} of its failures and warnings.")
+    return [*wrapped(head), *lines, *wrapped(fate.remark)]
+
+
+def _reason(record: Record) -> str:
+    """Return why a job has its status, unless a verdict tells."""
+    assert record.job is not None
+    job = record.job
+    if final_failure(job, record.incidents) is not None:
+        return f"It was not restarted: {why}." if (why := why_final(job)) else ""
+    host = record.launchers[0].host if record.launchers else ""
+    return f"Reason: {in_users_words(job['reason'], host)}" if job["reason"] else ""
+
+
+def _verdict(incident: IncidentView) -> list[str]:
+    kind = "Failure" if is_failure(incident) else "Warning"
+    when = f"{kind} at {_local(_unix(incident['observed_at']))}{after_step(incident['highest_step'])}"  # fmt: skip
+    verdict, cause = verdict_of(incident), incident["cause"]
+    if not incident.get("verdict"):
+        output = (cause.get("traceback") or "").splitlines() or cause.get("last_lines") or ()
+        verdict["evidence"] = [INDENT + log_line(line, colours=False) for line in output]
+    return [f"{when}:", *verdict_lines(verdict, is_whole=True)]
+
+
+def _messages(record: Record) -> list[str]:
+    """Return what the launchers have said apart from the verdicts and the summary, with each message only once."""
+    told = [_squeezed(verdict_of(incident)["summary"]) for incident in record.incidents]
+    messages: dict[str, tuple[float, list[str], list[Launcher]]] = {}
+    for launcher in record.launchers:
+        closing_at = launcher.ending.at if launcher.ending else float("inf")
+        for at, lines in launcher.said:
+            text = _squeezed("".join(lines))
+            is_summary = at >= closing_at and text.startswith(_squeezed(launcher.script))
+            if not (is_summary or any(summary in text for summary in told)):
+                messages.setdefault(text, (at, lines, []))[2].append(launcher)
+    if not messages:
+        return []
+    shown = sorted(messages.values(), key=lambda message: message[0])[-MAX_MESSAGES:]
+    hidden = len(messages) - len(shown)
+    result = ["What else distroml-run said" + (f", after {hidden:,} more:" if hidden else ":")]
+    for at, lines, speakers in shown:
+        clock = _local(at)[-8:]
+        if len(speakers) < len(record.launchers):
+            result += (INDENT + line for line in wrapped(f"{clock} on {_hosts(speakers)}:", COLUMNS - len(INDENT)))  # fmt: skip
+            clock = ""
+        for line in lines:
+            for piece in wrapped(line, COLUMNS - len(INDENT) - 9):
+                result.append(f"{INDENT}{clock:8} {piece}")
+                clock = ""
+    return result
+
+
+def _about_silence(silent: Sequence[Launcher]) -> str:
+    return (
+        f"On {_hosts(silent)}, the launcher ended without a word, and was last heard at {_local(silent[-1].heard_at)}: "
+        "it was killed, its host failed, or it could no longer write its record."
+    )
+
+
+def _hosts(launchers: Sequence[Launcher]) -> str:
+    return first_of(sorted({printable(launcher.host) for launcher in launchers}), MAX_HOSTS)
+
+
+def _squeezed(text: str) -> str:
+    """Return a text without its spaces, in which wrapped and unwrapped ones differ."""
+    return "".join(text.split())
+
+
+def _unix(at: str) -> float:
+    return datetime.fromisoformat(at).timestamp()
+
+
+def _local(at: float) -> str:
+    return datetime.fromtimestamp(at).strftime("%Y-%m-%d %H:%M:%S")
