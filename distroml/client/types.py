@@ -910,6 +910,27 @@ class Ending(TypedDict):
     last_words: NotRequired[list[str]]
 
 
+NotFinite = list[Any]
+
+
+class NotFiniteClues(TypedDict):
+    finding: NotFinite
+    ranks: NotRequired[list[int]]
+    finite_ranks: NotRequired[int]
+    silent_ranks: NotRequired[int]
+    is_origin: NotRequired[bool]
+    is_from_metrics: NotRequired[bool]
+
+
+Pace = list[Any]
+
+
+class SlowClues(TypedDict):
+    ranks: list[int]
+    pace: Pace
+    usual: Pace
+
+
 class Clues(TypedDict):
     echoes: NotRequired[list[int]]
     others: NotRequired[list[int]]
@@ -918,6 +939,8 @@ class Clues(TypedDict):
     of_network: NotRequired[bool]
     alike: NotRequired[list[int]]
     ending: NotRequired[Ending | None]
+    not_finite: NotRequired[NotFiniteClues | None]
+    slow: NotRequired[SlowClues | None]
 
 
 class Cause(TypedDict):

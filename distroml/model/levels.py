@@ -406,6 +406,7 @@ FIELDS: Final[dict[str, int]] = {
     "KeptFolder.states": 18,
     "KeptFolder.states_since": 18,
     "Cause.clues": 18,
+    "RecordAnomaly.clues": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

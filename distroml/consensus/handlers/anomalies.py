@@ -156,6 +156,7 @@ def _incident(state: ClusterState, context: Context, job: Job, command: RecordAn
             error=anomaly.reason,
             step=anomaly.step,
             gpus=gpus,
+            clues=command.clues if state.level >= Feature.CLUES else None,
         ),
         collateral=(),
         culprits=command.culprits,

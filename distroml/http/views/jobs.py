@@ -31,7 +31,10 @@ from distroml.spec import JobSpec, tracking
 from distroml.spec.health import given_skips
 
 NotFiniteStep = Annotated[
-    int | None, Meta(description="first step at which an adapter's loss was NaN or infinite")
+    int | None,
+    Meta(
+        description="first step at which the loss, or else a script's weights, were NaN or infinite"
+    ),
 ]
 Timestamp = Annotated[
     str, Meta(description="RFC 3339, UTC, milliseconds", examples=["2026-01-31T12:00:00.250Z"])

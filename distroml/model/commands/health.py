@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from distroml.model import Culprit
 from distroml.model.commands.base import Command
+from distroml.model.jobs.evidence.clues import Clues
 from distroml.model.jobs.health import Anomaly
 
 
@@ -23,6 +24,8 @@ class RecordAnomaly(Command, frozen=True, gc=False, kw_only=True):
     """Whether the job could continue immediately without the suspects' GPUs."""
     why_they_stay: str = ""
     """The reason why suspects that should move to other hosts cannot do so now."""
+    clues: Clues | None = None
+    """The evidence for a warning about a script."""
 
 
 class ReadmitHost(Command, frozen=True, gc=False, kw_only=True):

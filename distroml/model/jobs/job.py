@@ -418,8 +418,16 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
         Running ranks may have newer information.
         """
-        known = self.result or self.newest_checkpoint()
-        return known.not_finite_step if known else None
+        if known := self.result or self.newest_checkpoint():
+            return known.not_finite_step
+        findings = (
+            clues.not_finite.finding
+            for incident in self.health.incidents
+            if incident.generation == self.generation_number  # a restart may have undone it
+            and (clues := incident.cause.clues)
+            and clues.not_finite
+        )
+        return next((finding.loss_step or finding.step for finding in findings), None)
 
     def commit_floor(self, generation: int) -> int:
         """Return the step below which ``generation`` can no longer commit a checkpoint, or -1 if there is none.

@@ -6,6 +6,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from distroml.model.jobs.evidence.warnings import Numerics, Pace
+
 
 class Recovery(StrEnum):
     """The mechanism by which a script would recover from a failure."""
@@ -68,7 +70,7 @@ class StoredSave(Struct, frozen=True, gc=False, array_like=True):
 
 
 class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """One rank's report on how its script would recover from a failure."""
+    """One rank's report on how its script would recover from a failure, and its evidence for warnings."""
 
     recovery: Recovery = Recovery.UNKNOWN
     risk: Risk | None = None
@@ -86,6 +88,8 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether the script may start from a memory snapshot, of which it has not made a second copy yet."""
     storing: Storing | None = None
     writing: Writing | None = None
+    numerics: Numerics | None = None
+    pace: Pace | None = None
     is_launched: bool = False
     """Whether the script runs under ``distroml-run``, whose options differ from those of ``submit``."""
     has_state_dir: bool = False

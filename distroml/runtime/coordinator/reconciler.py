@@ -60,6 +60,7 @@ from distroml.runtime.coordinator.decisions import (
 from distroml.runtime.coordinator.health.hosts import readmissions
 from distroml.runtime.coordinator.health.recording import recorded_first, reported, unrecorded
 from distroml.runtime.coordinator.health.silence import is_worth_waiting
+from distroml.runtime.coordinator.health.warnings import warnings_on
 from distroml.runtime.coordinator.lifecycle.completion import (
     conclude,
     have_diverged,
@@ -164,6 +165,7 @@ def reconcile(
     for job in turn.active:
         if job.incidents and (settled := settlement(job, state.nodes, now.wall_s)):
             decisions.append(Decision(action=settled, reason=settled.reason))
+        decisions += warnings_on(turn, job)
         preempts = preempting.get(job.job_id, [])
         if anomalies and (news := unrecorded(job, anomalies)):
             others = partial(_on_job, state, turn, job, preempts)

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from distroml.model.jobs.evidence.ends import Ending
+from distroml.model.jobs.evidence.warnings import NotFiniteClues, SlowClues
 
 MAX_NAMED_RANKS: Final = 1024
 """The most ranks in one list of clues."""
@@ -29,3 +30,6 @@ class Clues(Struct, frozen=True, gc=False, kw_only=True):
     """The ranks among ``others`` that failed with the same error as the first."""
     ending: Ending | None = None
     """What the first rank's process and host showed, if it ran a script."""
+    not_finite: NotFiniteClues | None = None
+    slow: SlowClues | None = None
+    """The evidence for a warning about a script, which has one of these two and nothing else."""

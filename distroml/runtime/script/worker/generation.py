@@ -673,6 +673,7 @@ class Membership:
             stopped=stopped,
             checkpoint_step=None,
             alone=self.progress.alone,
+            not_finite_step=self.status.position.not_finite_step,
         )
 
 

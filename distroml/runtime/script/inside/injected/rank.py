@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from types import FrameType
     from typing import Any
 
+    from .evidence.watching.watch import Watch
     from .gate import Gate
     from .in_place.originals import Guard
     from .sources import Sources
@@ -156,6 +157,7 @@ class Rank:
         self._unread: UnreadSaves | None = None
         self._recorder: Recorder | None = None
         self._imports: Imports | None = None
+        self._watch: Watch | None = None
         self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
@@ -171,7 +173,7 @@ class Rank:
 
     def watch(self, imports: Imports, directory: str) -> None:
         self._imports = imports
-        imports.after("torch", lambda _: None)  # a hooked module is imported with GC disabled
+        imports.after("torch", functools.partial(self._watch_training, imports))
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
@@ -465,6 +467,13 @@ class Rank:
         if not self._is_saving and self._trainer == _own_thread():
             self._is_saving = True
             self._line.tell("SaveBegins", time.clock_gettime_ns(FILE_CLOCK), self._own_step())
+            if self._watch is not None:
+                self._watch.saves()
+
+    def _watch_training(self, imports: Imports, torch: Any) -> None:
+        from .evidence.watching import watch
+
+        self._watch = watch.install(torch, imports, self._line.tell, self._own_step)
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
@@ -493,6 +502,8 @@ class Rank:
                 self._unread.stepped()
             self._tell_step(_steps_of(optimizer) if is_first else None)
             self._boundaries.pass_one()
+        if self._watch is not None:
+            self._watch.stepped(optimizer, is_new=not self._stepped)
         self._stepped.add(id(optimizer))
 
     def _tell_step(self, number: int | None) -> None:

@@ -84,14 +84,18 @@ class Observer:
         With ``final``, the remaining output is read too.
         """
         now_s = time.monotonic()
+        exit_code = None if self._program is None else self._program.exit_code()
+        has_ended = final or exit_code is not None
         # A failed script is not polled again. After a kill, the recovery is more urgent than metrics.
-        final |= self._program is not None and (self._program.exit_code() or 0) > 0
+        final |= (exit_code or 0) > 0
         # Read these first, so that the steps that preceded them have already been reported.
         by_source = {source: reader.read(final=final) for source, reader in self._readers.items()}
         with self._lock:
             self._hear()
             for source, readings in by_source.items():
                 self.progress.read(source, readings, now_s)
+            if has_ended:
+                self.progress.warnings.end()
         if now_s - self._surveyed_s >= SURVEY_S:
             self._survey(descendants(standby), now_s)
 

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.model.jobs.evidence.warnings import NotFinite, Pace
 from distroml.runtime.script.inside.log import LAST_STEP
 
 PIPE_BYTES = 1024 * 1024
@@ -189,6 +190,22 @@ class NoticeIsDue(_News, frozen=True):
     is_due: bool
 
 
+class Checked(_News, frozen=True):
+    """What the script knows about its losses and weights. The other fields are as in ``Numerics``."""
+
+    count: _Step | None
+    """The number of optimizer steps of the process, in which the steps are given; None if its loop numbers them."""
+    clear_step: _Step
+    finding: NotFinite | None
+    is_settled: bool
+
+
+class Paced(_News, frozen=True):
+    """The script has completed a stretch of steps."""
+
+    pace: Pace
+
+
 News = (
     Started
     | Imported
@@ -213,6 +230,8 @@ News = (
     | StartsOver
     | Notice
     | NoticeIsDue
+    | Checked
+    | Paced
 )
 _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 

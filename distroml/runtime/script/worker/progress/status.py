@@ -13,6 +13,7 @@ from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import MetricRecord, Progress
 from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.script.worker.progress.observer import Observer
+from distroml.runtime.script.worker.progress.warnings import not_finite_step
 
 
 class Status:
@@ -77,6 +78,9 @@ class Status:
         # The ranks that are furthest behind get the blame for a late start, and that must not be a survivor.
         joining = WorkerPhase.RESTORING if holds_state else WorkerPhase.CONNECTING
         self.waiting_s = loop.waiting_s if loop else now_s - (progress.meets_since_s or now_s)
+        numerics = progress.numerics(now_s)
+        if script is not None:
+            script = replace(script, numerics=numerics, pace=progress.warnings.pace)
         position = self.position._replace(
             phase=joining if joins else WorkerPhase.TRAINING,
             step=progress.step,
@@ -86,6 +90,7 @@ class Status:
             program_pid=observer.pid,
             signs_of_life=observer.signs_of_life + (loop.signs_of_life if loop else 0),
             standby=standby,
+            not_finite_step=not_finite_step(numerics),
             script=script or self.position.script,
         )
         self._tell(position, marks, observer.records())

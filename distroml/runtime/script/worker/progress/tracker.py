@@ -13,6 +13,7 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
+from distroml.model.jobs.evidence.warnings import Numerics
 from distroml.model.reports import StepTiming
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
@@ -22,6 +23,7 @@ from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.metrics.pending import PendingValues
 from distroml.runtime.script.worker.progress.pipe import (
     CaughtUp,
+    Checked,
     Counted,
     Declared,
     FallsBack,
@@ -32,6 +34,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     News,
     Notice,
     NoticeIsDue,
+    Paced,
     SaveBegins,
     Saved,
     SaveEnds,
@@ -40,6 +43,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Trains,
 )
 from distroml.runtime.script.worker.progress.saves import SaveTimes
+from distroml.runtime.script.worker.progress.warnings import WarningEvidence
 
 MAX_NAMES = 1024
 MAX_SAVES = 32
@@ -92,6 +96,7 @@ class ScriptProgress:
         """Whether every step is reported, rather than inferred from the script's metrics."""
         self.timing: StepTiming | None = None
         self.latest: dict[str, float] = {}
+        self.warnings = WarningEvidence()
         self._restarted = restarted
         self._is_python = self._met = False
         self._stepping: set[int] = set()
@@ -154,6 +159,10 @@ class ScriptProgress:
                     self.last_step_s = at_s
                 case Logged(step=step, name=name, value=value):
                     self._add(Source.LOG, step, {name: value}, now_s)
+                case Checked():
+                    self.warnings.checked(message, self.step, now_s)
+                case Paced():
+                    self.warnings.paced(message)
                 case CaughtUp():
                     self._has_caught_up = True
                 case Started():
@@ -215,6 +224,10 @@ class ScriptProgress:
             slowest_s=min(timing.slowest_s, own.slowest_s),
         )
 
+    def numerics(self, now_s: float) -> Numerics | None:
+        """Return what is known about the script's losses and weights."""
+        return self.warnings.numerics(now_s, self.timing.step_s if self.timing else 0.0)
+
     def records(self, at: float) -> list[MetricRecord]:
         """Return the metric records collected since the last call."""
         pending, self._pending = self._pending, PendingValues()
@@ -270,6 +283,7 @@ class ScriptProgress:
             elif step is None:  # a current value, although the script has logged higher steps
                 self.latest[name] = value
             self._pending.add(metric_step, name, value)
+            self.warnings.logged(name, metric_step, value)
 
     def _is_repeated(self, source: Source, name: str, step: int) -> bool:
         """Return whether a metric value is a duplicate from a replacement process's setup or replayed step.

@@ -1,0 +1,290 @@
+"""Connects the watch over a script's losses, weights and pace to torch, and reports what it sees to the worker."""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import functools
+import os
+import sys
+import time
+
+from ... import callers
+from .numerics import Numerics
+from .pace import Pace
+from .reader import Reader
+from .stopwatch import TimedMethod
+from .weights import Weights, plain
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+    from typing import Any
+
+    from ...imports import Imports
+    from .stopwatch import Stopwatch
+
+TELL_S = 1.0
+"""The interval at which the worker hears that all is well."""
+SCALER_FRAMES = 12
+"""How far above an optimizer's hook a gradient scaler is looked for."""
+STARVING_SHARE = 0.2
+"""The share of a step in a data loader from which the GPU is asked whether it runs out of work."""
+
+
+def install(
+    torch: Any, imports: Imports, tell: Callable[..., None], own_step: Callable[[], int | None]
+) -> Watch | None:
+    """Begin to watch, unless this torch lacks something that is needed to do so unnoticed."""
+    try:
+        frames = torch._C._dynamo.eval_frame
+        skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+        watch = Watch(torch, tell, own_step)
+        make_grads = _noting_losses(torch.autograd._make_grads, watch)
+        # Within a compiled function, Dynamo would compile these and all that they call.
+        for entry in (make_grads, Watch.stepped, Watch.saves, TimedMethod.__get__):
+            frames.set_code_exec_strategy(entry.__code__, skip)
+    except (AttributeError, TypeError):
+        return None
+    torch.autograd._make_grads = make_grads
+    watch.time_waits(imports)
+    atexit.register(watch.ends)
+    return watch
+
+
+def _noting_losses(make_grads: Callable[..., Any], watch: Watch) -> Callable[..., Any]:
+    """Wrap the helper to which ``backward`` shows its roots, and which has returned when the backward pass runs."""
+
+    @functools.wraps(make_grads)
+    def noting(roots: Any, *arguments: Any, **named: Any) -> Any:
+        try:
+            gradients = make_grads(roots, *arguments, **named)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
+        if sys._getframe(1).f_code.co_name != "backward":
+            return gradients
+        return watch.begins_backward(roots, gradients)
+
+    return noting
+
+
+class Watch:
+    """The watch over one process. If anything in it fails, it ends, and the script goes on.
+
+    Args:
+        own_step: returns the number of completed steps if the script's loop counts them, and otherwise None.
+    """
+
+    def __init__(
+        self, torch: Any, tell: Callable[..., None], own_step: Callable[[], int | None]
+    ) -> None:
+        self._torch, self._tell, self._own_step = torch, tell, own_step
+        self._is_compiling = torch.compiler.is_compiling
+        self._modes = torch._C._len_torch_dispatch_stack
+        self._pace, self._numerics, self._reader = Pace(), Numerics(), Reader(torch)
+        self._weights = Weights(torch, self._reader)
+        self._is_on = self._reads = True
+        self._is_busy = self._has_loss = self._has_starved = False
+        self._pid, self._trainer = 0, 0
+        self._step = self._looked_step = self._passes = 0
+        self._loop_counts = False
+        """Whether the steps have the numbers of the script's loop, and not those of this process."""
+        self._gpu: Any = None
+        self._is_capturing: Callable[[], bool] = bool
+        self._step_done: Any = None
+        """An event after the last step's kernels, if that step waited long for its data."""
+        self._told: object = (None, False)
+        self._told_s = 0.0
+
+    def time_waits(self, imports: Imports) -> None:
+        """Time the calls in which the training thread waits for other ranks or for its data."""
+        pace, torch = self._pace, self._torch
+
+        def trains(_: object) -> bool:
+            return _thread.get_ident() == self._trainer and not pace.backward.is_running()
+
+        def timed(owner: Any, name: str, stopwatch: Stopwatch, *, is_native: bool = False) -> None:
+            def is_exact(instance: object) -> bool:
+                # Native code would take the timed call for a subclass's override, and call it in a circle.
+                return type(instance) is owner and trains(instance)
+
+            if hasattr(method := getattr(owner, "__dict__", {}).get(name), "__get__"):
+                counts = is_exact if is_native else trains
+                setattr(owner, name, TimedMethod(method, stopwatch, counts, self._is_compiling))
+
+        def time_loaders(module: Any) -> None:
+            for name in ("_SingleProcessDataLoaderIter", "_MultiProcessingDataLoaderIter"):
+                timed(getattr(module, name, None), "_next_data", pace.loader)
+
+        def time_buffers(module: Any) -> None:
+            ddp = module.DistributedDataParallel
+            timed(ddp, "_distributed_broadcast_coalesced", pace.collectives)
+
+        def time_work(module: Any) -> None:
+            timed(getattr(module, "Work", None), "wait", pace.collectives, is_native=True)
+
+        imports.after("torch.utils.data.dataloader", time_loaders)
+        imports.after("torch.nn.parallel.distributed", time_buffers)
+        imports.after("torch.distributed", time_work)
+        timed(getattr(torch._C, "Future", None), "wait", pace.collectives, is_native=True)
+
+    def begins_backward(self, roots: Any, gradients: Any) -> Any:
+        """Note a backward pass, and return its initial gradients as a tuple whose end is the end of the pass."""
+        stopwatch = self._pace.backward
+        if not self._is_on or stopwatch.is_running():  # a checkpointed block has a pass of its own
+            return gradients
+        self._safely(self._note_loss, roots)
+        if _thread.get_ident() == self._trainer and type(gradients) is tuple and stopwatch.start():
+            return stopwatch.tuple_type(gradients)
+        return gradients
+
+    def stepped(self, optimizer: Any, *, is_new: bool) -> None:
+        """Note an optimizer's step, which is part of the previous training step unless ``is_new``."""
+        if is_new:
+            completed = self._own_step()
+            self._step = 1 + (self._step if completed is None else completed)
+            self._loop_counts |= completed is not None
+        self._safely(self._note_step, optimizer, is_new)
+
+    def saves(self) -> None:
+        """Look at the weights that the script saves, since they may be gone by the time it exits."""
+        self._safely(self._look_before_save)
+
+    def ends(self) -> None:
+        if os.getpid() == self._pid:
+            self._safely(self._finish)
+
+    def _safely(self, action: Callable[..., None], *arguments: Any) -> None:
+        if not self._is_on or self._is_busy:
+            return
+        self._is_busy = True
+        try:
+            if not (self._modes() or self._is_compiling() or self._is_capturing()):
+                action(*arguments)
+        except Exception as error:
+            trace: Any = error.__traceback__
+            while trace.tb_next is not None:
+                trace = trace.tb_next
+            if not callers.is_library(trace.tb_frame.f_code.co_filename):
+                raise  # a signal handler of the script has raised it
+            self._is_on, self._trainer = False, 0
+        finally:
+            self._is_busy = False
+
+    def _next_step(self) -> int:
+        """Return the number of the step under way. Until an optimizer steps, each backward pass counts as one."""
+        completed = self._own_step()
+        return 1 + ((self._step or self._passes) if completed is None else completed)
+
+    def _uses(self, device: Any) -> None:
+        if self._gpu is None and device.type != "cpu":
+            self._gpu, module = device, getattr(self._torch, device.type, None)
+            self._is_capturing = getattr(module, "is_current_stream_capturing", bool)
+
+    def _note_loss(self, roots: Any) -> None:
+        loss = plain(self._torch, roots[0]) if len(roots) == 1 else None
+        if loss is None or loss.numel() != 1:
+            return
+        self._uses(loss.device)
+        if self._is_capturing():
+            return
+        self._pid, self._has_loss = self._pid or os.getpid(), True
+        if self._step_done is not None:
+            self._has_starved, self._step_done = self._step_done.query(), None
+        if not self._reads:
+            return
+        step, is_half = self._next_step(), loss.dtype is self._torch.float16
+        self._passes += 1
+        self._reader.read(
+            [loss if loss.is_cpu else loss.reshape(()).clone()],
+            lambda values: self._numerics.loss(step, values[0], may_overflow=is_half),
+        )
+        self._reader.poll()
+        self._look_if_prompted()
+        self._report()
+
+    def _note_step(self, optimizer: Any, is_new: bool) -> None:
+        if id(optimizer) not in self._weights.optimizers:
+            self._weights.optimizers[id(optimizer)] = optimizer
+            self._pid = self._pid or os.getpid()
+            for group in optimizer.param_groups:
+                for parameter in group["params"][:1]:
+                    if plain(self._torch, parameter) is not None:
+                        self._uses(parameter.device)
+            if self._is_capturing():
+                return
+        if is_new:
+            self._note_pace()
+        if not self._reads:
+            self._report()
+            return
+        step, groups = self._step, optimizer.param_groups
+        has_gradients = any(p.grad is not None for group in groups for p in group["params"])
+        applies = has_gradients and not _is_under_scaler()
+        self._reader.read([], lambda _: self._numerics.stepped(step, applies=applies))
+        if self._weights.is_due():
+            self._look()
+        self._reader.poll()
+        self._look_if_prompted()
+        self._report()
+
+    def _note_pace(self) -> None:
+        self._trainer, is_on_gpu = _thread.get_ident(), self._gpu is not None
+        summary = self._pace.stepped(is_on_gpu=is_on_gpu, has_starved=self._has_starved)
+        if summary is not None:
+            self._tell("Paced", [*summary, self._has_loss, is_on_gpu])
+            self._has_loss = False
+        self._has_starved, self._step_done = False, None
+        if is_on_gpu and self._pace.loading_share >= STARVING_SHARE:
+            self._step_done = self._torch.accelerator.current_stream(self._gpu).record_event()
+
+    def _look_if_prompted(self) -> None:
+        is_new = self._looked_step < self._step
+        if is_new and self._numerics.wants_look and self._weights.grants_look():
+            self._look()
+
+    def _look_before_save(self) -> None:
+        if self._reads and self._looked_step < self._step and self._weights.grants_look():
+            self._look()
+            self._report()
+
+    def _look(self) -> None:
+        step = self._looked_step = self._step
+        finite_step = step - (len(self._weights.optimizers) > 1)  # another may not have stepped yet
+        self._weights.look(lambda bad: self._numerics.weights(step, finite_step, bad))
+
+    def _finish(self) -> None:
+        # After an exception, the GPU may be stuck, and a late exit could put the blame on another rank.
+        if hasattr(sys, "last_value"):
+            self._reader.poll()
+        elif self._reads:
+            if self._step:
+                self._look()
+            self._reader.finish()
+        self._told_s = 0.0
+        self._report()
+
+    def _report(self) -> None:
+        now_s, told = time.monotonic(), self._numerics.finding()
+        if told == self._told and now_s < self._told_s + TELL_S:
+            return
+        self._told, self._told_s = told, now_s
+        finding, is_settled = told
+        if finding is not None and is_settled and finding[0] != "passing":
+            self._reads = False
+        count = None if self._loop_counts else self._step
+        self._tell("Checked", count, self._numerics.clear_step, finding, is_settled)
+
+
+def _is_under_scaler() -> bool:
+    """Return whether a gradient scaler makes this step, which a fused optimizer skips by itself after an overflow."""
+    frame: FrameType | None = sys._getframe(3)
+    for _ in range(SCALER_FRAMES):
+        if frame is None:
+            break
+        if frame.f_code.co_filename.endswith("grad_scaler.py"):
+            return True
+        frame = frame.f_back
+    return False

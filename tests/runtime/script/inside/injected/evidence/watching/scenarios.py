@@ -1,0 +1,199 @@
+"""Trainings under the watch, each in a fork of one process. Prints what each has returned and reported, as JSON."""
+
+import json
+import math
+import os
+import signal
+import sys
+import traceback
+import warnings
+
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from distroml.runtime.script.inside.injected.evidence.watching import watch, weights
+from distroml.runtime.script.inside.injected.imports import Imports
+
+STEPS, BAD = 30, 10
+
+
+def train(change=lambda step, loss, model: loss, *, scaler=None, skips=False, steps=STEPS, **adam):
+    global model, optimizer  # they outlive the training, as at the top level of a script
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+    model.mask = nn.Parameter(torch.tensor([-math.inf, 0.0]))
+    model.unused = nn.Parameter(torch.tensor([math.nan]))
+    optimizer = torch.optim.AdamW(model.parameters(), **adam)
+    for step in range(1, steps + 1):
+        optimizer.zero_grad()
+        loss = model(torch.randn(8, 4)).square().mean() + model.mask.softmax(0)[0]
+        loss = change(step, loss, model)
+        (scaler.scale(loss) if scaler else loss).backward()
+        if scaler:
+            scaler.step(optimizer)
+            scaler.update()
+        elif not skips or loss.isfinite():
+            optimizer.step()
+
+
+def nan_at(*steps):
+    return lambda step, loss, model: loss * math.nan if step in steps else loss
+
+
+def bad_gradient(step, loss, model):
+    return loss + (model[1].bias * 0).sqrt().sum() if step == BAD else loss
+
+
+def lost_weights():
+    train(nan_at(BAD))
+
+
+def lost_in_the_last_step():
+    train(bad_gradient, steps=BAD)
+
+
+def lost_between_looks():
+    weights.SHARE = 1e-9
+    train(bad_gradient)
+
+
+def passing_loss():
+    train(lambda step, loss, model: loss + math.nan if step == BAD else loss)
+
+
+def skipped_for_ever():
+    train(nan_at(*range(BAD, 99)), scaler=torch.amp.GradScaler("cpu"))
+
+
+def healthy():
+    train()
+
+
+def skipped_by_the_script():
+    train(nan_at(3, BAD, STEPS), skips=True)
+
+
+def skipped_by_a_scaler():
+    train(nan_at(BAD, BAD + 1), scaler=torch.amp.GradScaler("cpu", init_scale=2.0**127))
+
+
+def skipped_by_a_fused_optimizer():
+    train(nan_at(BAD), scaler=torch.amp.GradScaler("cpu", init_scale=2.0**127), fused=True)
+
+
+def overflow_of_a_half_loss():
+    train(lambda step, loss, model: (loss + 1000).half() * 100)
+
+
+def frames():
+    """Return the files in the tracebacks and warnings of the calls that are watched."""
+
+    class Failing(torch.utils.data.Dataset):
+        def __len__(self):
+            return 1
+
+        def __getitem__(self, index):
+            warnings.warn("from afar", stacklevel=5)
+            raise KeyError
+
+    train(steps=2)
+    failing = model(torch.ones(4)).sum()
+    failing.register_hook(lambda gradient: 1 / 0)
+    files = []
+    with warnings.catch_warnings(record=True) as caught:
+        for call in (
+            model(torch.ones(2, 4)).backward,
+            failing.backward,
+            lambda: next(iter(torch.utils.data.DataLoader(Failing()))),
+        ):
+            try:
+                call()
+            except Exception as error:
+                files.append(
+                    [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+                )
+    return files, [warning.filename for warning in caught]
+
+
+def interrupts():
+    """Return how many of 300 exceptions of a signal handler have reached a loop of watched calls."""
+
+    def interrupt(*_):
+        raise TimeoutError
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    train(steps=2)
+    signal.signal(signal.SIGALRM, interrupt)
+    work, arrived = dist.all_reduce(torch.ones(1), async_op=True), 0
+    for number in range(300):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.0005 + number * 1e-6)
+            for _ in range(10_000):
+                model(torch.ones(4)).sum().backward()
+                work.wait()
+        except TimeoutError:
+            arrived += 1
+    return arrived
+
+
+def compiled():
+    """Return the graphs and the weights of a training whose whole step is compiled."""
+    graphs = []
+
+    def backend(graph, inputs):
+        graphs.append(
+            [str(node.target) for node in graph.graph.nodes if node.op.startswith("call")]
+        )
+        return graph
+
+    @torch.compile(backend=backend)
+    def step(batch):
+        loss = model(batch).square().mean()
+        loss.backward()
+        total = loss.detach() * 2
+        dist.all_reduce(total, async_op=True).wait()
+        optimizer.step()
+        optimizer.zero_grad()
+        return total.sin() + 1
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    train(steps=2)
+    optimizer = torch.optim.SGD(model[0].parameters(), lr=0.1)
+    for _ in range(3):
+        step(torch.randn(8, 4))
+    return graphs, model[0].weight.tolist()
+
+
+def run(scenario, *, is_watched):
+    told = []
+    torch.manual_seed(0)
+    if is_watched:
+        weights.SHARE = math.inf
+        watching = watch.install(
+            torch, Imports(""), lambda *fields: told.append(fields), lambda: None
+        )
+
+        def stepped(optimizer, *_):
+            if not torch.compiler.is_compiling():
+                watching.stepped(optimizer, is_new=True)
+
+        register_optimizer_step_post_hook(stepped)
+    result = scenario()
+    if is_watched:
+        watching.ends()
+    checks = [fields[2:] for fields in told if fields[0] == "Checked"]
+    return {"result": result, "checks": checks}
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    for name in sys.argv[1:]:
+        if os.fork() == 0:
+            scenario, _, unwatched = name.partition(":")
+            print(
+                json.dumps([name, run(globals()[scenario], is_watched=not unwatched)]), flush=True
+            )
+            os._exit(0)
+        os.wait()
