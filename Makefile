@@ -55,6 +55,7 @@ FOR_INTEGRATION := $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compi
 FOR_SLOW := $(FOR_INTEGRATION) $(SHARDING_STAMP) $(OPTIMIZERS_STAMP) etcd extras
 NPM := npm --silent --prefix dashboard
 BUILT_DASHBOARD := distroml/http/dashboard
+BUILT_REPORT := distroml/cli/report/page/built
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -157,11 +158,14 @@ check-dashboard: dashboard-types ## the dashboard's lint, types and unit tests, 
 	@$(NPM) run typecheck
 	@$(NPM) test
 	@$(NPM) run build -- --logLevel warn --outDir .cache/built
+	@$(NPM) run build -- --logLevel warn --mode report --outDir .cache/built-report
 	@diff --recursive --brief dashboard/.cache/built $(BUILT_DASHBOARD) \
-	  || { echo "$(BUILT_DASHBOARD) is not what dashboard/ builds. Run 'make dashboard', and commit the result." >&2; exit 1; }
+	  && diff --recursive --brief dashboard/.cache/built-report $(BUILT_REPORT) \
+	  || { echo "$(BUILT_DASHBOARD) or $(BUILT_REPORT) is not what dashboard/ builds. Run 'make dashboard', and commit the result." >&2; exit 1; }
 
 dashboard: $(NPM_STAMP) ## build dashboard/ into the package
 	@$(NPM) run build -- --logLevel warn
+	@$(NPM) run build -- --logLevel warn --mode report
 
 dashboard-types: $(STAMP) $(NPM_STAMP) ## generate the dashboard's types from the OpenAPI document
 	@mkdir -p dashboard/.cache

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.cli.report.page import html
 from tests.http.node import MemoryNode, served
 
 ROOT = Path(__file__).parents[2]
@@ -17,7 +18,7 @@ FILES = sorted((BUILT / "static").iterdir())
 def test_all_dashboard_files_are_included_in_the_wheel() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     patterns = settings["package-data"]["distroml"]
-    assert set(BUILT.rglob("*.*")) <= {
+    assert {*BUILT.rglob("*.*"), *html.BUILT.iterdir()} <= {
         path for one in patterns for path in (ROOT / "distroml").glob(one)
     }
 

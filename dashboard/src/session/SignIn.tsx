@@ -10,7 +10,7 @@ import styles from "./session.module.css";
 import { type Session, signIn } from "./useSession";
 
 /** The sign-in form, which replaces every page until there is a session. The URL is kept, so deep links still work. */
-export function SignIn({ session: { hasEnded, refusal } }: { session: Session }) {
+export function SignIn({ session: { hasEnded, isPrivate, refusal } }: { session: Session }) {
   const oidc = api.useQuery("get", "/api/sign-in").data?.oidc;
   const token = useRef<HTMLInputElement>(null);
   useEffect(() => token.current?.focus(), []);
@@ -29,10 +29,14 @@ export function SignIn({ session: { hasEnded, refusal } }: { session: Session })
             <Field
               label="Token"
               hint={
-                <>
-                  The one that you use with <code>distroml login</code>. An administrator of your project can make you
-                  one.
-                </>
+                isPrivate ? (
+                  "It is in the file that distroml-run named when it started."
+                ) : (
+                  <>
+                    The one that you use with <code>distroml login</code>. An administrator of your project can make you
+                    one.
+                  </>
+                )
               }
             >
               {(control) => <input {...control} ref={token} name="token" type="password" autoComplete="off" required />}

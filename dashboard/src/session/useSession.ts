@@ -4,8 +4,10 @@ import { dataOf, http } from "@/api/client";
 import { ApiError } from "@/api/errors";
 import { every, queryClient } from "@/api/queries";
 import { rememberColumns } from "@/model/chosenColumns";
+import { setLauncherHosts } from "@/model/setting";
 import type { Caller } from "./caller";
 import { finishAtProvider } from "./provider";
+import { tradeTicket } from "./ticket";
 
 const SESSION_MS = 30_000;
 const queryKey = ["session"];
@@ -17,7 +19,9 @@ export interface Session {
   caller: Caller | null;
   /** Whether a session in this tab has ended without the user signing out here. */
   hasEnded: boolean;
-  /** Why the sign-in at the identity provider has failed. */
+  /** Whether the node is the private one of a `distroml-run`. */
+  isPrivate: boolean;
+  /** Why the sign-in at the identity provider, or with a ticket, has failed. */
   refusal?: unknown;
 }
 
@@ -37,13 +41,18 @@ export function useSession() {
 }
 
 async function load({ signal }: { signal: AbortSignal }): Promise<Session> {
-  const returned = await finishAtProvider();
-  const { caller } = await dataOf(http.GET("/api/session", { signal }));
+  const ask = () => dataOf(http.GET("/api/session", { signal }));
+  const finished = await finishAtProvider();
+  const { launcher_host = "", caller: known } = await ask();
+  const isPrivate = launcher_host !== "";
+  setLauncherHosts(() => launcher_host);
+  const traded = isPrivate && !known ? await tradeTicket() : undefined;
+  const [caller, returned] = [traded ? (await ask()).caller : known, traded ?? finished];
   const before = queryClient.getQueryData<Session>(queryKey);
   if (before && identityOf(before.caller) === identityOf(caller)) return before;
-  if (!before) return { caller, hasEnded: false, refusal: returned && (returned.refusal ?? NOT_KEPT) };
+  if (!before) return { caller, isPrivate, hasEnded: false, refusal: returned && (returned.refusal ?? NOT_KEPT) };
   forgetAnswers();
-  return { caller, hasEnded: !caller && Boolean(before.caller?.accounts) };
+  return { caller, isPrivate, hasEnded: !caller && Boolean(before.caller?.accounts) };
 }
 
 /** Clear cached responses, except the session. Call before rendering for a new user, who must not see the old data. */
@@ -69,5 +78,9 @@ export async function signOut() {
   await queryClient.cancelQueries({ queryKey });
   forgetAnswers();
   rememberColumns(null); // the columns name metrics and parameters of the caller's projects
-  queryClient.setQueryData<Session>(queryKey, { caller: null, hasEnded: false });
+  queryClient.setQueryData<Session>(queryKey, (before) => ({
+    caller: null,
+    isPrivate: Boolean(before?.isPrivate),
+    hasEnded: false,
+  }));
 }

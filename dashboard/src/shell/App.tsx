@@ -15,6 +15,7 @@ import styles from "./shell.module.css";
 export function App() {
   const session = useSession();
   const caller = session.data?.caller ?? null;
+  const isPrivate = session.data?.isPrivate ?? false;
   const { pathname } = useLocation();
   const main = useRef<HTMLElement>(null);
   const subject = pathname.split("/", 3).join("/"); // switching a job's tabs keeps focus and scroll position
@@ -34,12 +35,18 @@ export function App() {
         <button type="button" className="unseen" onClick={() => main.current?.focus()}>
           Skip to content
         </button>
-        <Header caller={caller} />
-        {caller && <Outage />}
+        <Header caller={caller} isPrivate={isPrivate} />
+        {caller && <Outage isPrivate={isPrivate} />}
       </header>
       <main ref={main} tabIndex={-1} className={styles.main}>
         <CrashBoundary resetKey={pathname}>
-          {caller ? <Pages /> : session.data ? <SignIn session={session.data} /> : <Problem error={session.error} />}
+          {caller ? (
+            <Pages isPrivate={isPrivate} />
+          ) : session.data ? (
+            <SignIn session={session.data} />
+          ) : (
+            <Problem error={session.error} />
+          )}
         </CrashBoundary>
       </main>
       {caller && (

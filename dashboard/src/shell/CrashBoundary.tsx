@@ -1,5 +1,6 @@
 import { Component, type ReactNode } from "react";
 import { messageOf } from "@/api/errors";
+import { IS_REPORT } from "@/model/setting";
 import { Page } from "@/ui/Page";
 
 type Props = { resetKey: string; children: ReactNode };
@@ -18,7 +19,9 @@ export class CrashBoundary extends Component<Props, State> {
     if (this.state.message === null) return this.props.children;
     return (
       <Page title="This page cannot be shown">
-        <p role="alert">The node may be down or have been upgraded. The error was: {this.state.message}</p>
+        <p role="alert">
+          {!IS_REPORT && "The node may be down or have been upgraded. "}The error was: {this.state.message}
+        </p>
         <div>
           <button type="button" onClick={() => location.reload()}>
             Reload

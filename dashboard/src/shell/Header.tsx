@@ -2,6 +2,7 @@ import { Link, NavLink } from "react-router";
 import { to } from "@/model/addresses";
 import { Account } from "@/session/Account";
 import { type Caller, isClusterAdmin } from "@/session/caller";
+import { ticketInAddress } from "@/session/ticket";
 import icon from "./icon.svg";
 import styles from "./shell.module.css";
 
@@ -16,7 +17,7 @@ const LINKS = [
   ["/admin", "Admin"],
 ] as const;
 
-export function Header({ caller }: { caller: Caller | null }) {
+export function Header({ caller, isPrivate }: { caller: Caller | null; isPrivate: boolean }) {
   return (
     <div className={styles.bar}>
       <Link className={styles.brand} to="/">
@@ -24,15 +25,18 @@ export function Header({ caller }: { caller: Caller | null }) {
       </Link>
       {caller && (
         <>
-          <nav aria-label="Pages" className={styles.pages}>
-            {LINKS.filter(([path]) => path !== "/pools" || isClusterAdmin(caller)).map(([path, name]) => (
-              <NavLink key={path} to={path === "/runs" ? to.runs() : path} end={path === "/"}>
-                {name}
-              </NavLink>
-            ))}
-          </nav>
+          {!isPrivate && (
+            <nav aria-label="Pages" className={styles.pages}>
+              {LINKS.filter(([path]) => path !== "/pools" || isClusterAdmin(caller)).map(([path, name]) => (
+                <NavLink key={path} to={path === "/runs" ? to.runs() : path} end={path === "/"}>
+                  {name}
+                </NavLink>
+              ))}
+            </nav>
+          )}
           <span className="grow" />
-          <Account />
+          {/* With a ticket, the page would sign in again at once. */}
+          {!(isPrivate && ticketInAddress()) && <Account />}
         </>
       )}
     </div>

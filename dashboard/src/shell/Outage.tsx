@@ -11,12 +11,20 @@ const LOOK_MS = 1000;
 const NODES_MS = 60_000;
 
 /** A banner that warns of stale data or a missing leader, with links to the same page on other nodes. */
-export function Outage() {
+export function Outage({ isPrivate }: { isPrivate: boolean }) {
   const leader = useLeader();
   const nodes = api.useQuery("get", "/api/cluster/nodes", {}, every(NODES_MS)).data?.nodes;
   const { pathname, search } = useLocation();
   const staleness = useStaleness();
   if (!staleness && leader?.leader !== null) return null;
+  if (isPrivate) {
+    return (
+      <p className={styles.outage} role="alert">
+        The run does not respond, or has ended, so this page may be out of date. <code>distroml report</code> shows its
+        record.
+      </p>
+    );
+  }
 
   const others = otherNodes(nodes ?? []);
   return (

@@ -3,6 +3,7 @@
 import { Link, matchPath, Route, Routes } from "react-router";
 import { onDemand } from "@/ui/onDemand";
 import { Page } from "@/ui/Page";
+import { OnlyJob } from "./OnlyJob";
 
 const PAGES = [
   ["/", onDemand(() => import("@/pages/overview/OverviewPage"))],
@@ -22,13 +23,14 @@ const PAGES = [
 
 export const preloadPage = (pathname: string) => PAGES.find(([path]) => matchPath(path, pathname))?.[1].preload();
 
-export function Pages() {
+/** The page for the current address. The private node of a `distroml-run` has only that of its job. */
+export function Pages({ isPrivate }: { isPrivate: boolean }) {
   return (
     <Routes>
-      {PAGES.map(([path, Shown]) => (
+      {PAGES.filter(([path]) => !isPrivate || path.startsWith("/jobs/")).map(([path, Shown]) => (
         <Route key={path} path={path} element={<Shown />} />
       ))}
-      <Route path="*" element={<NoSuchPage />} />
+      <Route path="*" element={isPrivate ? <OnlyJob /> : <NoSuchPage />} />
     </Routes>
   );
 }

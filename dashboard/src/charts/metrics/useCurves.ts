@@ -2,6 +2,7 @@ import { useQuery } from "@tanstack/react-query";
 import { useMemo } from "react";
 import { every } from "@/api/queries";
 import { now } from "@/model/clock";
+import { IS_REPORT } from "@/model/setting";
 import { isDone, type JobStatus } from "@/model/statuses";
 import type { Axis, Range } from "../line";
 import { refined, stepsToRefine } from "./model/curve";
@@ -13,7 +14,7 @@ const AFTER_END_MS = 6000;
 const KEPT_MS = 30_000;
 
 export const mayReport = (job: { status: JobStatus; finished_at?: string | null }) =>
-  !isDone(job) || now() - Date.parse(job.finished_at ?? "") < AFTER_END_MS;
+  !IS_REPORT && (!isDone(job) || now() - Date.parse(job.finished_at ?? "") < AFTER_END_MS);
 
 /** Return query options that poll at `refreshMs`, aligned to the clock so that all such queries refetch together. */
 export const onBeat = (refreshMs: Source["refreshMs"]) => ({

@@ -1,4 +1,4 @@
-// Serves step ranges and run comparisons from the complete recorded curves, which are short and never downsampled.
+// Serves step ranges and run comparisons from the complete recorded curves. Only those of a report may be downsampled.
 
 import type { Schema } from "@/api/client";
 import { notRecorded, type Recording } from "../recording";
@@ -18,7 +18,9 @@ function rangeOf(all: readonly Series[], name: string, from?: number | null, to?
   const isIn = (step: number) => step >= (from ?? 0) && step <= (to ?? Number.POSITIVE_INFINITY);
   const cut = <T>(list: T[]) => list.filter((_, i) => isIn(series.steps[i] ?? -1));
   const steps = cut(series.steps);
-  return { ...series, steps, values: cut(series.values), times: cut(series.times ?? []), total: steps.length };
+  const [values, times, means] = [cut(series.values), cut(series.times ?? []), series.means && cut(series.means)];
+  const total = steps.length && Math.ceil((series.total * steps.length) / series.steps.length);
+  return { ...series, steps, values, times, means, total };
 }
 
 export function metrics(recording: Recording, query: URLSearchParams, jobId: string): Schema["MetricsView"] {

@@ -1,15 +1,18 @@
-import { useEffect } from "react";
+import { use, useEffect } from "react";
 import { Route, Routes, useParams } from "react-router";
 import type { StreamState } from "@/api/stream";
+import { IS_REPORT, isLaunched } from "@/model/setting";
 import { standing } from "@/model/statuses";
 import { Loaded } from "@/ui/Loaded";
 import { onDemand } from "@/ui/onDemand";
 import { Page } from "@/ui/Page";
-import { Status } from "@/ui/Status";
 import { Tabs } from "@/ui/Tabs";
+import { Time } from "@/ui/Time";
 import { JobActions } from "./actions/JobActions";
 import type { Job } from "./job";
 import styles from "./job.module.css";
+import { RecordContext } from "./record";
+import { Standing } from "./Standing";
 import { useLiveJob } from "./useLiveJob";
 
 const TABS = [
@@ -41,20 +44,42 @@ function LiveJob({ jobId }: { jobId: string }) {
   return <Loaded query={query}>{(job) => <JobView job={job} stream={stream} />}</Loaded>;
 }
 
+/** Return whether a tab can have content. Under `distroml-run`, a script's files stay where it wrote them. */
+function hasTab(job: Job, path: (typeof TABS)[number][0]): boolean {
+  if (path === "/files") return !IS_REPORT && !isLaunched(job);
+  if (path === "/checkpoints") return !isLaunched(job) && !(IS_REPORT && job.spec.script);
+  return path !== "/workers" || !IS_REPORT || job.workers.length > 0;
+}
+
 function JobView({ job, stream }: { job: Job; stream: StreamState }) {
+  const record = use(RecordContext);
+  const tabs = TABS.filter(([path]) => hasTab(job, path));
+  const nameOf = (name: string) => (name === "Workers" && isLaunched(job) ? "Ranks" : name);
   const badge = (
     <>
-      <Status status={standing(job)} />
+      <Standing job={job} />
       <span role="status" className={styles.connection} data-state={stream}>
-        {CONNECTION[stream]}
+        {record ? (
+          <>
+            as of <Time at={record.recordedAt} />
+          </>
+        ) : (
+          CONNECTION[stream]
+        )}
       </span>
     </>
   );
   return (
-    <Page title={job.name} state={standing(job).toLowerCase()} badge={badge} actions={<JobActions job={job} />}>
-      <Tabs label="Parts of the job" tabs={TABS.map(([path, name]) => [`/jobs/${job.job_id}${path}`, name])} />
+    <Page
+      title={job.name}
+      state={IS_REPORT ? "report" : standing(job).toLowerCase()}
+      badge={badge}
+      actions={!IS_REPORT && <JobActions job={job} />}
+    >
+      {record?.notice}
+      <Tabs label="Parts of the job" tabs={tabs.map(([path, name]) => [`/jobs/${job.job_id}${path}`, nameOf(name)])} />
       <Routes>
-        {TABS.map(([path, , Tab]) => (
+        {tabs.map(([path, , Tab]) => (
           <Route key={path} path={path} element={<Tab job={job} />} />
         ))}
       </Routes>

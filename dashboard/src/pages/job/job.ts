@@ -1,4 +1,5 @@
 import type { Schema } from "@/api/client";
+import { IS_REPORT } from "@/model/setting";
 import { isDone } from "@/model/statuses";
 
 export type Job = Schema["JobView"];
@@ -7,6 +8,9 @@ export type Job = Schema["JobView"];
 export interface TabProps {
   job: Job;
 }
+
+/** Return whether the page will learn no more about a job: it has finished, or the page is a report. */
+export const isSettled = (job: Job) => IS_REPORT || isDone(job);
 
 type Resources = Pick<
   Schema["ResourceMessage"],

@@ -2,6 +2,7 @@ import { useState } from "react";
 import { Link, useNavigate } from "react-router";
 import { to } from "@/model/addresses";
 import { worksOnDataset } from "@/model/datasetJobs";
+import { isLaunched } from "@/model/setting";
 import { may, useCaller } from "@/session/caller";
 import { Dialog } from "@/ui/Dialog";
 import { Form } from "@/ui/Form";
@@ -16,19 +17,20 @@ export function JobActions({ job }: TabProps) {
   const navigate = useNavigate();
   const close = () => setAsked(null);
   if (!may(useCaller(), "submit", job.project)) return null;
+  const maySubmit = !isLaunched(job);
   return (
     <div className={styles.actions}>
-      {canResubmit(job) && (
+      {maySubmit && canResubmit(job) && (
         <Link className="button" to={to.submit({ job: job.job_id })}>
           Resubmit
         </Link>
       )}
-      {!worksOnDataset(job) && (
+      {maySubmit && !worksOnDataset(job) && (
         <Link className="button" to={to.submit({ clone: job.job_id })}>
           Clone
         </Link>
       )}
-      {ACTIONS.filter((action) => action.applies(job)).map((action) => (
+      {ACTIONS.filter((action) => action.applies(job) && (maySubmit || action.endsRun)).map((action) => (
         <button
           key={action.label}
           type="button"

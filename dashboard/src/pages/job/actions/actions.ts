@@ -12,6 +12,8 @@ export interface JobAction {
   title: string;
   confirm: string;
   danger?: boolean;
+  /** Whether the action ends the run. No other is of use under `distroml-run`. */
+  endsRun?: boolean;
   applies(job: Job): boolean;
   effect(job: Job): string;
   run(job: Job): Promise<unknown>;
@@ -66,12 +68,14 @@ export const ACTIONS: readonly JobAction[] = [
   },
   {
     ...named("Stop"),
+    endsRun: true,
     applies: goesOn,
     effect: (job) => `${howItSaves(job)} This ends the job.`,
     run: (job) => http.POST("/api/jobs/{job_id}/stop", ofJob(job)),
   },
   {
     ...named("Cancel"),
+    endsRun: true,
     danger: true,
     applies: (job) => !isDone(job),
     effect: () => "It ends now, without a final checkpoint.",

@@ -9,6 +9,7 @@ import { SettingContext, useView } from "@/charts/metrics/setting";
 import { HOW_TO_ZOOM, MetricSearch, Toolbar } from "@/charts/metrics/Toolbar";
 import { SharedCursor } from "@/charts/SharedCursor";
 import { capital, count } from "@/model/format";
+import { IS_REPORT } from "@/model/setting";
 import { Card, Empty, Panel } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
 import { Notice } from "@/ui/Notice";
@@ -81,11 +82,13 @@ function Charts({ job, catalogue }: TabProps & { catalogue: Schema["MetricsView"
                 onChange={(first) => change({ ranks: first, highlight: null })}
               />
             )}
-            <ExportCurves
-              file={`${job.name}-metrics`}
-              names={matching(names, view.search)}
-              origins={ranks.length ? ranks.map((rank) => ({ ...job, rank })) : [job]}
-            />
+            {!IS_REPORT && (
+              <ExportCurves
+                file={`${job.name}-metrics`}
+                names={matching(names, view.search)}
+                origins={ranks.length ? ranks.map((rank) => ({ ...job, rank })) : [job]}
+              />
+            )}
           </Toolbar>
           <div ref={enlarged} tabIndex={-1} className={`stack tight ${styles.top}`}>
             <p className="soft small">
@@ -100,7 +103,8 @@ function Charts({ job, catalogue }: TabProps & { catalogue: Schema["MetricsView"
             )}
             {!catalogue.names_complete && (
               <Notice>
-                This job has more than {count(names.length)} metrics. Those that it reported later are left out.
+                This job has more than {count(names.length)} metrics.{" "}
+                {IS_REPORT ? "The others are not in this report." : "Those that it reported later are left out."}
               </Notice>
             )}
             {step !== null && (

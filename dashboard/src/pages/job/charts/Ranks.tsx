@@ -1,6 +1,7 @@
 // Chooses the ranks that get their own chart line when several ranks report metrics.
 
 import { Swatch } from "@/charts/Swatch";
+import { IS_REPORT } from "@/model/setting";
 import type { Job } from "../job";
 import styles from "./charts.module.css";
 
@@ -10,10 +11,10 @@ export const NO_RANKS: readonly number[] = [];
 
 /**
  * Return the ranks that can be charted separately.
- * An adapter job has none: its other ranks only resend what a lost rank 0 had not sent.
+ * An adapter job has none: its other ranks only resend what a lost rank 0 had not sent. Nor has a report.
  */
 export const separateRanks = (job: Job, ranks: readonly number[] | null | undefined) =>
-  job.spec.script && ranks && ranks.length > 1 ? ranks : NO_RANKS;
+  !IS_REPORT && job.spec.script && ranks && ranks.length > 1 ? ranks : NO_RANKS;
 
 export const ranksFrom = (ranks: readonly number[], first: number) =>
   ranks.filter((rank) => rank >= first).slice(0, RANKS_AT_ONCE);
@@ -21,8 +22,8 @@ export const ranksFrom = (ranks: readonly number[], first: number) =>
 /** Return a sentence that says which ranks' values the charts show, or "" for a job with one rank. */
 export function whoReports(job: Job, ranks: readonly number[], shown: readonly number[]): string {
   if (shown.length) return "Ranks other than 0 have only what they pass to distroml.log.";
-  if (ranks.length) return "Each step has the value of the lowest rank that reported it.";
-  if ((job.spec.resources?.workers ?? 1) === 1) return "";
+  if ((job.spec.resources?.workers ?? 1) === 1 && !ranks.length) return "";
+  if (ranks.length || IS_REPORT) return "Each step has the value of the lowest rank that reported it.";
   return job.spec.script
     ? "One rank reports these metrics; others get lines of their own by calling distroml.log."
     : "Rank 0 reports these metrics for all ranks.";

@@ -1,20 +1,20 @@
 // The event markers on a job's charts, and their legend.
 
-import type { Schema } from "@/api/client";
 import type { Moment } from "@/charts/metrics/setting";
 import { anomalyTitle, stepsInWords } from "@/model/anomalies";
 import { count } from "@/model/format";
+import type { Incident } from "../story/past";
 
 /** Return an incident's chart markers. A rollback also gets a band over the steps that it undid. */
-export function ofIncident(incident: Schema["IncidentView"]): Moment[] {
-  const { cause, highest_step, resume_step, observed_at, reason, remedy } = incident;
+export function ofIncident(incident: Incident): Moment[] {
+  const { cause, highest_step, resume_step, observed_at, reason, remedy, verdict } = incident;
   const title = anomalyTitle(cause.kind);
   const step = title ? (cause.step ?? highest_step) : highest_step;
   const found: Moment = {
     kind: incident.ends_generation === false ? "anomaly" : "failure",
     step,
     time: Date.parse(observed_at),
-    text: `${title ? `${title} at` : "Failure after"} step ${count(step)}: ${reason}`,
+    text: `${title ? `${title} at` : "Failure after"} step ${count(step)}: ${verdict?.summary ?? reason}`,
   };
   if (remedy !== "roll_back" || resume_step === null) return [found];
   const text = `Rolled back from step ${count(step)} to ${count(resume_step)}`;

@@ -5,6 +5,7 @@ import { ofJob } from "@/api/jobs";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { bytes, count, figure, joined, plural } from "@/model/format";
+import { IS_REPORT } from "@/model/setting";
 import { isDone } from "@/model/statuses";
 import { may, useCaller } from "@/session/caller";
 import { Card, Empty } from "@/ui/Card";
@@ -16,6 +17,7 @@ import { Pill } from "@/ui/Status";
 import { type Column, Table } from "@/ui/Table";
 import { Time } from "@/ui/Time";
 import type { Job, TabProps } from "../job";
+import { isSettled } from "../job";
 import styles from "./checkpoints.module.css";
 import { DownloadDialog } from "./DownloadDialog";
 import { type Checkpoint, isSound, reasonsToKeep } from "./retention";
@@ -40,7 +42,7 @@ export default function CheckpointsTab({ job }: TabProps) {
       <Loaded query={query}>
         {({ checkpoints, save_request = 0, saved_request = 0 }) => (
           <>
-            {!isDone(job) && save_request > saved_request && (
+            {!isSettled(job) && save_request > saved_request && (
               <Notice tone="go">A checkpoint was asked for. It appears here once it is committed.</Notice>
             )}
             {checkpoints.length ? (
@@ -67,7 +69,7 @@ function whyNone(job: Job) {
     );
   }
   if (checkpointing?.enabled === false) return "This job was submitted with checkpointing.enabled false.";
-  if (isDone(job)) return "This job has left no checkpoint.";
+  if (isSettled(job)) return "This job has left no checkpoint.";
   return `None yet. The job saves one every ${plural(checkpointing?.every_n_steps ?? 0, "step")}.`;
 }
 
@@ -117,7 +119,7 @@ function List({ job, checkpoints, ask }: ListProps) {
         </span>
       ),
     },
-    {
+    !IS_REPORT && {
       heading: "Actions",
       unseen: true,
       cell: (one) => (

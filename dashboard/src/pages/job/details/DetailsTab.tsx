@@ -1,12 +1,13 @@
-import { Link } from "react-router";
 import type { Schema } from "@/api/client";
 import { to } from "@/model/addresses";
 import { count, figure, joined, plural } from "@/model/format";
+import { isLaunched } from "@/model/setting";
 import type { Tone } from "@/model/statuses";
 import { Card } from "@/ui/Card";
 import { Pill } from "@/ui/Status";
 import { Table } from "@/ui/Table";
 import { Time } from "@/ui/Time";
+import { ClusterLink } from "../ClusterLink";
 import type { TabProps } from "../job";
 import { LabelsCard } from "./LabelsCard";
 import { ResultCard } from "./ResultCard";
@@ -28,7 +29,7 @@ export default function DetailsTab({ job }: TabProps) {
       <div className="columns">
         <div className="stack">
           <ResultCard job={job} />
-          <LabelsCard job={job} />
+          {!isLaunched(job) && <LabelsCard job={job} />}
           <Origin job={job} />
         </div>
         <div className="stack">
@@ -44,19 +45,27 @@ export default function DetailsTab({ job }: TabProps) {
 function Origin({ job }: TabProps) {
   const { init_from: start, continues, after, code } = job.spec;
   const link = (id: string) => (
-    <Link className="mono" to={to.job(id)}>
+    <ClusterLink job={job} className="mono" to={to.job(id)}>
       {id}
-    </Link>
+    </ClusterLink>
   );
   const times = Object.entries({ Submitted: job.created_at, Started: job.started_at, Ended: job.finished_at });
   const ids = Object.entries({ Job: job.job_id, Run: job.run_id, Code: code, Trace: job.trace_id });
   return (
     <Card title="Origin">
       <Rows>
-        <Row name="Owner">{job.submitted_by || <span className="soft">unknown: the cluster had no accounts</span>}</Row>
-        <Row name="Project">
-          <Link to={to.runs({ project: job.project })}>{job.project}</Link>
-        </Row>
+        {!isLaunched(job) && (
+          <>
+            <Row name="Owner">
+              {job.submitted_by || <span className="soft">unknown: the cluster had no accounts</span>}
+            </Row>
+            <Row name="Project">
+              <ClusterLink job={job} to={to.runs({ project: job.project })}>
+                {job.project}
+              </ClusterLink>
+            </Row>
+          </>
+        )}
         {start && (
           <Row name={start.weights_only || start.file ? "Weights from" : "Resumed from"}>
             {start.job ? link(start.job) : <code>{start.file}</code>}
@@ -102,7 +111,11 @@ function Datasets({ job }: TabProps) {
           {
             heading: "Dataset",
             kind: "text",
-            cell: (one) => <Link to={to.dataset(one.dataset, job.project, reader)}>{one.dataset}</Link>,
+            cell: (one) => (
+              <ClusterLink job={job} to={to.dataset(one.dataset, job.project, reader)}>
+                {one.dataset}
+              </ClusterLink>
+            ),
           },
           datasets.length > 1 && {
             heading: "Share",

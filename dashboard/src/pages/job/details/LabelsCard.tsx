@@ -1,5 +1,4 @@
 import { useState } from "react";
-import { Link } from "react-router";
 import { http } from "@/api/client";
 import { ofJob } from "@/api/jobs";
 import { to } from "@/model/addresses";
@@ -9,6 +8,7 @@ import { Card } from "@/ui/Card";
 import { Dialog } from "@/ui/Dialog";
 import { Field, Form } from "@/ui/Form";
 import { Tags } from "@/ui/Status";
+import { ClusterLink } from "../ClusterLink";
 import type { TabProps } from "../job";
 import styles from "./details.module.css";
 import { type Labels, labelChange } from "./labelChange";
@@ -36,7 +36,13 @@ export function LabelsCard({ job }: TabProps) {
           )}
         </Row>
         <Row name="Group">
-          {job.group ? <Link to={to.runs({ project: job.project, group: job.group })}>{job.group}</Link> : NONE}
+          {job.group ? (
+            <ClusterLink job={job} to={to.runs({ project: job.project, group: job.group })}>
+              {job.group}
+            </ClusterLink>
+          ) : (
+            NONE
+          )}
         </Row>
         <Row name="Notes">{job.notes ? <p className={styles.notes}>{job.notes}</p> : NONE}</Row>
       </Rows>

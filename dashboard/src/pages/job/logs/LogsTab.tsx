@@ -1,11 +1,10 @@
 import { type KeyboardEvent, useCallback, useMemo, useRef, useState } from "react";
 import { count, joined, plural } from "@/model/format";
-import { isDone } from "@/model/statuses";
 import { timeFormat, zoneAt } from "@/model/times";
 import { Empty } from "@/ui/Card";
 import { Notice, Problem } from "@/ui/Notice";
 import { useAddress } from "@/ui/useAddress";
-import type { Job, TabProps } from "../job";
+import { isSettled, type Job, type TabProps } from "../job";
 import { type Excerpt, type Line, restartsIn } from "./excerpt";
 import { LogLines } from "./LogLines";
 import { LogRow } from "./LogRow";
@@ -34,7 +33,7 @@ export default function LogsTab({ job }: TabProps) {
   const [place, setPlace] = useState(view.place);
   const [isFollowing, setFollowing] = useState(isAtEnd(view));
   const [near, setNear] = useState({ older: false, newer: false });
-  const log = useLog(source, { ...near, isFollowing, isDone: isDone(job) });
+  const log = useLog(source, { ...near, isFollowing, isDone: isSettled(job) });
   const { excerpt } = log;
   const lines = excerpt?.lines ?? NO_LINES;
   const isOpen = log.source === source;
@@ -93,6 +92,7 @@ export default function LogsTab({ job }: TabProps) {
     return (
       <>
         {isNewDay && <p className={styles.day}>{`${fullDate(line.at)} · ${zoneAt(line.at)}`}</p>}
+        {line.follows_gap && <p className={styles.day}>Lines before this one are not in the report</p>}
         {restarts.has(line.id) && <Restart job={job} generation={line.generation} />}
         <LogRow line={line} address={addressOf(query, line)} {...view.search} isCurrent={line.id === current} />
       </>
@@ -135,7 +135,7 @@ export default function LogsTab({ job }: TabProps) {
         <button type="button" onClick={() => goTo("start")}>
           Start
         </button>
-        {isDone(job) ? (
+        {isSettled(job) ? (
           <button type="button" onClick={() => goTo("end")}>
             End
           </button>
@@ -178,5 +178,5 @@ function whyEmpty(job: Job, view: View, excerpt: Excerpt | undefined): string {
   const who = view.rank === undefined ? "The job" : `Rank ${view.rank}`;
   if (excerpt?.latest.kept_lines) return "No line contains this text. It is taken as typed, not as a pattern.";
   if (excerpt && !excerpt.latest.complete) return "This log was dropped to save space.";
-  return isDone(job) ? `${who} wrote no output.` : `${who} has written no output yet. It appears here as it comes.`;
+  return isSettled(job) ? `${who} wrote no output.` : `${who} has written no output yet. It appears here as it comes.`;
 }

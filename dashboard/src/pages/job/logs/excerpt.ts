@@ -2,7 +2,8 @@
 
 import type { Schema } from "@/api/client";
 
-export type Line = Schema["LogPageLine"];
+/** A line of a log. A report has only parts of a long one, and marks the first line of each. */
+export type Line = Schema["LogPageLine"] & { follows_gap?: true };
 export type LogPage = Schema["LogPageView"];
 export type Direction = "backward" | "forward";
 

@@ -1,11 +1,11 @@
 import { useEffect, useRef } from "react";
 import { anomalyTitle } from "@/model/anomalies";
 import { count, duration, joined, plural } from "@/model/format";
-import { isDone } from "@/model/statuses";
+import { isLaunched } from "@/model/setting";
 import { Notice } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
 import { useAddress } from "@/ui/useAddress";
-import type { Job, TabProps } from "../job";
+import { isSettled, type Job, type TabProps } from "../job";
 import { type Change, eventsOf, outputOf, withoutGeneration } from "./events";
 import { IncidentDetails, Moment } from "./IncidentDetails";
 import type { Failure, Incident, Timeline } from "./past";
@@ -127,13 +127,14 @@ function outcomeOf(job: Job, failure: Failure, incident: Incident | undefined, i
   if (!incident) return joined(cost);
   if (failure.wentOn) return "training was not interrupted";
   if (!incident.recovered_at) {
-    return joined(!isLast ? "The recovery failed too" : isDone(job) ? "Not recovered" : "Not recovered yet", cost);
+    return joined(!isLast ? "The recovery failed too" : isSettled(job) ? "Not recovered" : "Not recovered yet", cost);
   }
   const total = incident.phases_ms.total;
   const took = total === undefined ? "" : ` in ${duration(total / 1000)}`;
   const how = incident.remedy === "roll_back" ? `Rolled back to step ${count(incident.resume_step)}` : "Recovered";
+  const as = isLaunched(job) ? "" : ` as generation ${incident.next_generation}`;
   return joined(
-    `${incident.remedy ? how.toLowerCase() : how} as generation ${incident.next_generation}${took}`,
+    `${incident.remedy ? how.toLowerCase() : how}${as}${took}`,
     incident.steps_lost !== null &&
       (incident.steps_lost ? `${plural(incident.steps_lost, "step")} done again` : "no step lost"),
     cost,

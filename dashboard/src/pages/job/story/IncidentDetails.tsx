@@ -1,7 +1,8 @@
 import type { ReactNode } from "react";
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
-import { count, duration, joined, plural } from "@/model/format";
+import { capital, count, duration, joined, plural } from "@/model/format";
+import { hasCluster, isLaunched } from "@/model/setting";
 import { bareReason } from "@/model/statuses";
 import { Time } from "@/ui/Time";
 import { useAddress } from "@/ui/useAddress";
@@ -9,9 +10,11 @@ import type { TabProps } from "../job";
 import { StackList } from "../workers/StackList";
 import { ranksInWords } from "../workers/sentences";
 import { outputOf, withoutGeneration } from "./events";
+import { paragraphsOf } from "./evidence";
 import { around } from "./lanes/axis";
 import type { Failure, Incident } from "./past";
 import styles from "./story.module.css";
+import { Verdict } from "./Verdict";
 
 /** How many of an incident's last output lines to show. The end of a traceback is its most useful part. */
 const LAST_LINES = { fatal: 16, other: 8 };
@@ -34,30 +37,49 @@ interface Props extends TabProps {
 }
 
 export function IncidentDetails({ job, incident, failure, continuation, isFatal = false }: Props) {
-  const { cause } = incident;
+  const { cause, verdict } = incident;
   const output = outputOf(cause);
-  const reason = isFatal ? job.reason : incident.reason;
+  const reason = verdict?.summary ?? (isFatal ? job.reason : incident.reason);
   const isErrorNews = cause.error && !reason.includes(cause.error) && !output.at(-1)?.includes(cause.error);
-  return (
+  const sources = (isErrorNews || output.length > 0 || cause.stacks) && (
     <>
-      {isFatal && !job.reason.includes(bareReason(incident.reason)) && <p>{withoutGeneration(incident.reason)}</p>}
       {isErrorNews && <p className="mono">{cause.error}</p>}
       {output.length > 0 && <Output lines={output} most={LAST_LINES[isFatal ? "fatal" : "other"]} />}
       {cause.stacks && <StackList stacks={cause.stacks} />}
+    </>
+  );
+  const isQuoted = paragraphsOf(verdict?.evidence ?? []).some((paragraph) => paragraph.isQuoted);
+  const generation = isLaunched(job) ? "" : `generation ${incident.generation}, `;
+  const when = `${generation}after step ${count(incident.highest_step)}`;
+  return (
+    <>
+      {verdict ? (
+        <Verdict verdict={verdict} />
+      ) : (
+        isFatal && !job.reason.includes(bareReason(incident.reason)) && <p>{withoutGeneration(incident.reason)}</p>
+      )}
+      {isQuoted && sources ? (
+        <details>
+          <summary className="small soft">{cause.stacks ? "All stacks" : "The whole error"}</summary>
+          <div className="stack tight">{sources}</div>
+        </details>
+      ) : (
+        sources
+      )}
       <Phases phases={incident.phases_ms} isFatal={isFatal} />
       <p className="small soft">
         {isFatal && (
           <>
-            Incident {incident.number} · <Time at={incident.observed_at} /> ·{" "}
+            {isLaunched(job) ? "Failure" : "Incident"} {incident.number} · <Time at={incident.observed_at} /> ·{" "}
           </>
         )}
         {joined(
-          `${isFatal ? "generation" : "Generation"} ${incident.generation}, after step ${count(incident.highest_step)}`,
+          isFatal ? when : capital(when),
           incident.collateral.length > 0 && `${ranksInWords(incident.collateral)} ended with it`,
           incident.source && `state: ${incident.source}`,
         )}
       </p>
-      {continuation && <p className="small soft">Then {continuation}</p>}
+      {continuation && !isLaunched(job) && <p className="small soft">Then {continuation}</p>}
       <Moment
         job={job}
         at={incident.observed_at}
@@ -65,8 +87,8 @@ export function IncidentDetails({ job, incident, failure, continuation, isFatal 
         rank={cause.rank}
         step={incident.highest_step}
       >
-        {failure?.node && <Link to={to.node(failure.node)}>Node {failure.node}</Link>}
-        <Link to={to.job(job.job_id, { incident: incident.number })}>Link to this incident</Link>
+        {failure?.node && hasCluster(job) && <Link to={to.node(failure.node)}>Node {failure.node}</Link>}
+        {hasCluster(job) && <Link to={to.job(job.job_id, { incident: incident.number })}>Link to this incident</Link>}
       </Moment>
     </>
   );

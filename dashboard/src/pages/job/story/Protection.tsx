@@ -1,5 +1,6 @@
 import type { Schema } from "@/api/client";
 import { count } from "@/model/format";
+import { IS_REPORT } from "@/model/setting";
 import type { Tone } from "@/model/statuses";
 import { Notice } from "@/ui/Notice";
 
@@ -18,7 +19,10 @@ export function Protection({ forecast }: { forecast: Forecast }) {
   return (
     <Notice tone={forecast.may_change_result ? "warn" : TONES[forecast.loses]}>
       <p>
-        <strong>A failure now would cost {cost}</strong>: {forecast.reason}.
+        <strong>
+          A failure {IS_REPORT ? "at that time would have" : "now would"} cost {cost}
+        </strong>
+        : {forecast.reason}.
       </p>
       {forecast.advice && <p>Advice: {forecast.advice}.</p>}
     </Notice>

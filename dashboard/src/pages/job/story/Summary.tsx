@@ -4,13 +4,14 @@ import { now } from "@/model/clock";
 import { bytesRead, worksOnDataset } from "@/model/datasetJobs";
 import { bytes, count, duration, figure, joined, percent, plural } from "@/model/format";
 import { lossName, metricsOf } from "@/model/metrics";
+import { IS_REPORT, inUsersWords, isLaunched } from "@/model/setting";
 import { isDone, isWaiting, toneOf } from "@/model/statuses";
 import { dateAndTime } from "@/model/times";
 import { Panel } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
 import { Notice } from "@/ui/Notice";
 import { Progress, Tags } from "@/ui/Status";
-import type { Job, TabProps } from "../job";
+import { isSettled, type Job, type TabProps } from "../job";
 import { dataWait, strategyOf } from "../workers/sentences";
 import { stragglersOf } from "../workers/stragglers";
 import { Protection } from "./Protection";
@@ -32,7 +33,8 @@ export function Summary({ job, timeline }: Props) {
   const waitsForData = dataWait(job.workers);
   const stragglers = stragglersOf(job);
   // Drop the message about unstored results from the reason, since it has its own notice.
-  const reason = job.unstored?.length === 1 ? job.reason.replace(`; ${job.unstored[0]?.message}`, "") : job.reason;
+  const said = job.unstored?.length === 1 ? job.reason.replace(`; ${job.unstored[0]?.message}`, "") : job.reason;
+  const reason = IS_REPORT && !isDone(job) ? `Last known: ${inUsersWords(job, said)}` : inUsersWords(job, said);
   const progress = job.status === "COMPLETED" ? 1 : job.total_steps ? job.step / job.total_steps : 0;
   return (
     <Panel>
@@ -45,15 +47,19 @@ export function Summary({ job, timeline }: Props) {
           </div>
           <span className="grow" />
           <Tags tags={job.tags} />
-          <p>
-            {joined(
-              `project ${job.project}`,
-              job.group && `group ${job.group}`,
-              job.submitted_by && `by ${job.submitted_by}`,
-              job.layout && strategyOf(job.layout),
-            )}
-          </p>
-          <p className="mono">{joined(job.job_id, job.run_id)}</p>
+          {!isLaunched(job) && (
+            <>
+              <p>
+                {joined(
+                  `project ${job.project}`,
+                  job.group && `group ${job.group}`,
+                  job.submitted_by && `by ${job.submitted_by}`,
+                  job.layout && strategyOf(job.layout),
+                )}
+              </p>
+              <p className="mono">{joined(job.job_id, job.run_id)}</p>
+            </>
+          )}
         </div>
         <Unstored job={job} />
         {job.protection && <Protection forecast={job.protection} />}
@@ -61,7 +67,7 @@ export function Summary({ job, timeline }: Props) {
         {job.not_finite_step != null && (
           <Notice tone="bad">The loss was NaN or infinite at step {count(job.not_finite_step)}.</Notice>
         )}
-        {job.audits_all && !isDone(job) && (
+        {job.audits_all && !isSettled(job) && (
           <Notice>It cannot run without a host that miscalculates, so each step is computed twice and compared.</Notice>
         )}
         {job.skipped_steps?.length ? (
@@ -84,17 +90,31 @@ function Figures({ job, timeline }: Props) {
   const metrics = metricsOf(job);
   const { script } = job.spec;
   const lostS = timeline?.losses.reduce((sum, loss) => sum + loss.seconds, 0);
+  const showsNoStep = script && !job.step && !worksOnDataset(job);
   const saved = job.checkpoints.newest_step;
   return (
     <Facts>
-      <Fact name="Goodput" detail={lostS ? `${duration(lostS)} lost to failures` : "share of useful training"}>
+      <Fact
+        name="Goodput"
+        detail={
+          lostS
+            ? `${duration(lostS)} lost to failures`
+            : showsNoStep
+              ? "no step seen, so all running time counts"
+              : "share of useful training"
+        }
+      >
         {percent(timeline?.goodput && roundedDown(timeline.goodput))}
       </Fact>
       {worksOnDataset(job) ? <ReadFact job={job} /> : <TrainingFacts job={job} />}
       <TimeFact job={job} timeline={timeline} />
-      <Fact name="Incidents" detail={joined(plural(job.restarts, "restart"), `generation ${job.generation}`)}>
-        {count(job.incidents)}
-      </Fact>
+      {isLaunched(job) ? (
+        <Fact name="Restarts">{count(job.generation && job.generation - 1)}</Fact>
+      ) : (
+        <Fact name="Incidents" detail={joined(plural(job.restarts, "restart"), `generation ${job.generation}`)}>
+          {count(job.incidents)}
+        </Fact>
+      )}
       {!script && <Fact name="Samples/s">{figure(metrics.get("throughput"))}</Fact>}
       {metrics.has("data_wait") && (
         <Fact name="Data wait" detail="in the last step">
@@ -102,7 +122,7 @@ function Figures({ job, timeline }: Props) {
         </Fact>
       )}
       {!script && <Fact name="Checkpoint">{saved === null ? "none" : `step ${count(saved)}`}</Fact>}
-      {script && job.workers.length > 0 && <StandbyFact job={job} />}
+      {!IS_REPORT && script && job.workers.length > 0 && <StandbyFact job={job} />}
     </Facts>
   );
 }
@@ -146,11 +166,13 @@ function TimeFact({ job, timeline }: Props) {
   const paused = pausedS ? `${duration(pausedS)} of it paused` : undefined;
   const [name, value, detail] = isDone(job)
     ? ["Took", since(job.started_at), job.started_at && paused]
-    : isWaiting(job)
-      ? ["Waiting for", since(waitsSince(job, timeline)), `since ${dateAndTime(waitsSince(job, timeline))}`]
-      : isEndless(job)
-        ? ["Running for", since(job.started_at), paused]
-        : ["Time left", duration(job.eta_s), `after ${since(job.started_at)}`];
+    : IS_REPORT
+      ? ["Had run for", since(job.started_at), paused]
+      : isWaiting(job)
+        ? ["Waiting for", since(waitsSince(job, timeline)), `since ${dateAndTime(waitsSince(job, timeline))}`]
+        : isEndless(job)
+          ? ["Running for", since(job.started_at), paused]
+          : ["Time left", duration(job.eta_s), `after ${since(job.started_at)}`];
   return (
     <Fact name={name} detail={detail}>
       {value}

@@ -1,6 +1,7 @@
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
 import { capital, count } from "@/model/format";
+import { hasCluster } from "@/model/setting";
 import { Notice } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
 import type { TabProps } from "../job";
@@ -11,7 +12,8 @@ const SHOWN = 3;
 /**
  * A warning about output that the job wrote but that is not stored, so that nobody takes older files for its result.
  */
-export function Unstored({ job: { unstored = [] } }: TabProps) {
+export function Unstored({ job }: TabProps) {
+  const { unstored = [] } = job;
   if (!unstored.length) return null;
   return (
     <Notice>
@@ -20,7 +22,7 @@ export function Unstored({ job: { unstored = [] } }: TabProps) {
           <strong>
             Not stored since <Time at={since} />.
           </strong>{" "}
-          {capital(message)}. {node && <Link to={to.node(node)}>See node {node}</Link>}
+          {capital(message)}. {node && hasCluster(job) && <Link to={to.node(node)}>See node {node}</Link>}
         </p>
       ))}
       {unstored.length > SHOWN && <p>And {count(unstored.length - SHOWN)} more.</p>}

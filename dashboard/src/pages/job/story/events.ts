@@ -1,6 +1,7 @@
 // Turns a job's history into a list of events without duplicates.
 
 import { capital, duration, plural } from "@/model/format";
+import { hostOf, inUsersWords, isLaunched } from "@/model/setting";
 import { bareReason, isDone, standing, type Tone, toneOf } from "@/model/statuses";
 import { visible } from "@/model/text";
 import type { Job } from "../job";
@@ -13,7 +14,7 @@ export interface Change {
   reason?: string;
 }
 export type Event = Change | { at: string; failure: Failure; incident: Incident | undefined };
-type Life = Pick<Job, "status" | "outcome" | "generation" | "created_at" | "started_at" | "finished_at">;
+type Life = Pick<Job, "job_id" | "status" | "outcome" | "generation" | "created_at" | "started_at" | "finished_at">;
 
 /** Return the incident that made the job fail, if any. An incident that the job recovered from does not count. */
 export function fatalOf(job: Pick<Job, "status" | "generation">, incidents: readonly Incident[]) {
@@ -32,11 +33,29 @@ export function withAnomalies(timeline: Timeline, incidents: readonly Incident[]
   return { ...timeline, failures: [...timeline.failures, ...more].sort((a, b) => a.number - b.number) };
 }
 
+/** Return the timeline with each failure's verdict as its reason, and with hosts as the job's user knows them. */
+export function reworded(timeline: Timeline, incidents: readonly Incident[]): Timeline {
+  const summaries = new Map(incidents.map(({ number, verdict }) => [number, verdict?.summary]));
+  return {
+    ...timeline,
+    periods: timeline.periods.map((period) => ({ ...period, reason: inUsersWords(timeline, period.reason) })),
+    generations: timeline.generations.map((generation) => ({
+      ...generation,
+      placed: generation.placed.map((ranks) => ({ ...ranks, node: hostOf(timeline, ranks.node) })),
+    })),
+    failures: timeline.failures.map((failure) => ({
+      ...failure,
+      reason: summaries.get(failure.number) ?? inUsersWords(timeline, failure.reason),
+      node: failure.node && hostOf(timeline, failure.node),
+    })),
+  };
+}
+
 /** Return the job's events, newest first. Checkpoints would crowd out the rest, so only the timeline shows them. */
 export function eventsOf(job: Life, timeline: Timeline, incidents: readonly Incident[]): Event[] {
   const fatal = fatalOf(job, incidents);
   const byNumber = new Map(incidents.map((incident) => [incident.number, incident]));
-  const events: Event[] = [{ at: job.created_at, tone: "idle", title: "Submitted" }];
+  const events: Event[] = [{ at: job.created_at, tone: "idle", title: isLaunched(job) ? "Launched" : "Submitted" }];
   const recorded = timeline.periods.filter((period) => !period.inferred);
   const hasFirstStart = recorded.some((period) => period.generation === 1 && period.part === "starting");
   if (job.started_at && !hasFirstStart) events.push({ at: job.started_at, tone: "go", title: "Started" });

@@ -12,7 +12,8 @@ import type { Job } from "../job";
 export type Failure = Schema["FailureView"] & { wentOn?: true };
 export type Timeline = Omit<Schema["TimelineView"], "failures"> & { failures: Failure[] };
 export type Period = Schema["PeriodView"];
-export type Incident = Schema["IncidentView"];
+/** An incident without its raw clues, which the page shows only through the verdict. */
+export type Incident = Omit<Schema["IncidentView"], "cause"> & { cause: Omit<Schema["Cause"], "clues"> };
 
 /** The timeline's poll interval. Goodput changes over time even if the job does not. */
 const GOODPUT_MS = 5000;

@@ -1,6 +1,7 @@
 import { useMutation } from "@tanstack/react-query";
 import { dataOf, http } from "@/api/client";
 import { ofJob } from "@/api/jobs";
+import { hostOf, isLaunched } from "@/model/setting";
 import { Card, Empty } from "@/ui/Card";
 import { Problem } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
@@ -22,10 +23,10 @@ export function StackDump({ job }: TabProps) {
         {dump.data && (
           <div className="stack tight pad">
             <p className="small soft">
-              Generation {dump.data.generation}, <Time at={dump.data.taken_at} />. Equal stacks are shown once, the
-              rarest first.
+              {!isLaunched(job) && `Generation ${dump.data.generation}, `}
+              <Time at={dump.data.taken_at} />. Equal stacks are shown once, the rarest first.
             </p>
-            <StackList stacks={dump.data} nodes={dump.data.nodes} />
+            <StackList stacks={dump.data} nodes={dump.data.nodes.map((node) => hostOf(job, node))} />
           </div>
         )}
         {dump.isIdle && <Empty>A dump shows where each rank is in its Python code. Training goes on.</Empty>}

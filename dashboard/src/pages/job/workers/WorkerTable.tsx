@@ -3,12 +3,14 @@ import { api, type Schema } from "@/api/client";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { bytes, count, duration, joined } from "@/model/format";
+import { hostOf, isLaunched } from "@/model/setting";
 import { type Tone, waitsForData } from "@/model/statuses";
 import { Card } from "@/ui/Card";
 import { Notice } from "@/ui/Notice";
 import { Pill } from "@/ui/Status";
 import { type Column, Table } from "@/ui/Table";
 import { useAddress } from "@/ui/useAddress";
+import { ClusterLink } from "../ClusterLink";
 import type { TabProps } from "../job";
 import { dataWait, strategyOf, type Worker } from "./sentences";
 
@@ -24,16 +26,17 @@ export function WorkerTable({ job }: TabProps) {
   const firsts = workers.flatMap((_, index) => (index % PER_PAGE ? [] : index));
   const first = firsts.findLast((one) => one <= Number(query.get("rank"))) ?? 0;
   const holders = layout?.holders ?? [];
+  const title = isLaunched(job) ? "Ranks" : "Workers";
   const waits = dataWait(workers);
 
   const columns: (Column<Worker> | false)[] = [
     { heading: "Rank", cell: ({ rank }) => rank },
     {
-      heading: "Node",
+      heading: isLaunched(job) ? "Host" : "Node",
       cell: ({ node }) => (
-        <Link className="nowrap" to={to.node(node)}>
-          {node}
-        </Link>
+        <ClusterLink job={job} className="nowrap" to={to.node(node)}>
+          {hostOf(job, node)}
+        </ClusterLink>
       ),
     },
     { heading: "Process", cell: ({ pid }) => pid ?? "–" },
@@ -86,15 +89,10 @@ export function WorkerTable({ job }: TabProps) {
     </>
   );
   return (
-    <Card title="Workers" controls={controls}>
+    <Card title={title} controls={controls}>
       {waits && <Notice>{waits}</Notice>}
       {layout?.warning && <Notice>{layout.warning}</Notice>}
-      <Table
-        label="Workers"
-        columns={columns}
-        rows={workers.slice(first, first + PER_PAGE)}
-        keyOf={({ rank }) => rank}
-      />
+      <Table label={title} columns={columns} rows={workers.slice(first, first + PER_PAGE)} keyOf={({ rank }) => rank} />
     </Card>
   );
 }

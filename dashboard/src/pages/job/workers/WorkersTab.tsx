@@ -1,3 +1,5 @@
+import { capital } from "@/model/format";
+import { IS_REPORT, inUsersWords, isLaunched } from "@/model/setting";
 import { isDone } from "@/model/statuses";
 import { Card, Empty } from "@/ui/Card";
 import type { TabProps } from "../job";
@@ -7,12 +9,13 @@ import { WorkerTable } from "./WorkerTable";
 
 export default function WorkersTab({ job }: TabProps) {
   if (!job.workers.length) {
+    const noun = isLaunched(job) ? "ranks" : "workers";
     return (
-      <Card title="Workers">
+      <Card title={capital(noun)}>
         <Empty>
           {isDone(job)
-            ? "The run is over; its workers have ended. The story shows where they ran."
-            : `No workers are assigned: ${job.reason}`}
+            ? `The run is over; its ${noun} have ended. The story shows where they ran.`
+            : `No ${noun} are assigned: ${inUsersWords(job, job.reason)}`}
         </Empty>
       </Card>
     );
@@ -21,7 +24,7 @@ export default function WorkersTab({ job }: TabProps) {
     <div className="stack">
       <StepTimes job={job} />
       <WorkerTable job={job} />
-      <StackDump job={job} />
+      {!IS_REPORT && <StackDump job={job} />}
     </div>
   );
 }

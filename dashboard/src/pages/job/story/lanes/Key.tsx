@@ -1,4 +1,5 @@
 import { duration } from "@/model/format";
+import { isLaunched } from "@/model/setting";
 import type { Timeline } from "../past";
 import { holds, overlaps, type Span } from "./axis";
 import styles from "./lanes.module.css";
@@ -38,7 +39,7 @@ export function Key({ timeline, lanes, bars, span }: Props) {
           failed
         </li>
       )}
-      {hasMove && <li>→ moved to this node</li>}
+      {hasMove && <li>→ moved to this {isLaunched(timeline) ? "host" : "node"}</li>}
       {commits.length > 0 && (
         <li>
           <i className={styles.diamond} />

@@ -1,0 +1,116 @@
+"""Pure functions that turn records into the data of the report's page, which ``dashboard/src/report/contents.ts`` reads.
+
+The page replays answers as the demo does: it selects curves and lines from one whole answer of each kind.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from http import HTTPStatus
+from typing import Any, Final
+
+from distroml.cli.report.page.requests import job_request
+from distroml.cli.report.record.format import Launcher, Record
+
+MAX_RUNS_IN_FULL: Final = 8
+"""The number of newest runs whose curves and output are included, so that the file can still be sent."""
+SAME_MESSAGE_S: Final = 10.0
+"""The time within which equal messages of several hosts count as one."""
+
+Json = dict[str, Any]
+
+
+def runs_of(records: Sequence[Record]) -> list[Json]:
+    """Return what the page shows of each run."""
+    return [
+        {
+            "job_id": record.job_id,
+            "recorded_at": record.recorded_at,
+            "hosts": [launcher.host for launcher in record.launchers],
+            "remark": record.remark,
+            "said": _messages(record.launchers),
+            "responses": _responses(record, is_in_full=len(records) - index <= MAX_RUNS_IN_FULL),
+        }
+        for index, record in enumerate(records)
+    ]
+
+
+def _responses(record: Record, *, is_in_full: bool) -> dict[str, Json]:
+    """Return an answer to each request of the page. An empty one stands in for any that is missing."""
+    path = job_request(record.job_id)
+    bodies = {
+        request.removeprefix(path): answer.json
+        for request, answer in record.responses.items()
+        if answer.status == HTTPStatus.OK and request.startswith(path)
+    }
+    if "" not in bodies:
+        return {}
+    no_timeline: Json = {
+        "job_id": record.job_id,
+        "as_of": record.recorded_at,
+        "goodput": None,
+        "seconds": {},
+        "dropped_periods": 0,
+    } | {name: [] for name in ("losses", "periods", "generations", "failures", "checkpoints")}
+    bulk = bodies if is_in_full else {}
+    parts = {
+        "/incidents": bodies.get("/incidents", {"incidents": []}),
+        "/timeline": bodies.get("/timeline", no_timeline),
+        "/checkpoints": bodies.get("/checkpoints", {"checkpoints": []}),
+        "/metrics?max_points=10000&times=true": _curves(bulk),
+        "/logs/lines?direction=forward": _log(bulk),
+    }
+    # As text, because the browser would round the specification's large integers.
+    job = {path: {"status": 200, "text": json.dumps(bodies[""])}}
+    return job | {path + part: {"status": 200, "json": body} for part, body in parts.items()}
+
+
+def _curves(bodies: Mapping[str, Json]) -> Json:
+    """Return the answer with the most curves, listing only the metrics that it has."""
+    answers = [body for part, body in bodies.items() if part.endswith("&times=true")]
+    if not answers:
+        return {"names": [], "names_complete": True, "series": []}
+    best = max(answers, key=lambda body: len(body["series"]))
+    names = sorted(series["name"] for series in best["series"])
+    is_complete = best["names_complete"] and len(names) == len(best["names"])
+    return best | {"names": names, "names_complete": is_complete}
+
+
+def _log(bodies: Mapping[str, Json]) -> Json:
+    """Merge the recorded pages of a log, and mark each line before which others may be missing."""
+    pages = [body for part, body in bodies.items() if part.startswith("/logs/lines?")]
+    if not pages:
+        return {"lines": [], "dropped_lines": 0, "complete": False}
+    filled = [page["lines"] for page in pages if page["lines"]]
+    total = max(page["kept_lines"] for page in pages)
+    is_whole = len({line["id"] for page in filled for line in page}) >= total
+    lines: dict[str, Json] = {}
+    for first, *rest in sorted(filled, key=lambda page: (page[0]["generation"], page[0]["at"])):
+        lines.setdefault(
+            first["id"], first | {"follows_gap": True} if lines and not is_whole else first
+        )
+        for line in rest:
+            lines.setdefault(line["id"], line)
+    return {
+        "lines": list(lines.values()),
+        "dropped_lines": max(page["dropped_lines"] for page in pages) + max(0, total - len(lines)),
+        "complete": is_whole and all(page["complete"] for page in pages),
+    }
+
+
+def _messages(launchers: Sequence[Launcher]) -> list[Json]:
+    """Return the messages of all launchers by time. Several hosts tell the same story, which is shown once."""
+    said = [(at, launcher.host, lines) for launcher in launchers for at, lines in launcher.said]
+    messages: list[Json] = []
+    newest: dict[tuple[str, ...], tuple[float, list[str]]] = {}
+    for at, host, lines in sorted(said, key=lambda message: message[0]):
+        since, hosts = newest.get(tuple(lines), (at, [host]))
+        if host in hosts or at - since > SAME_MESSAGE_S:
+            hosts = []
+            newest[tuple(lines)] = at, hosts
+            when = datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
+            messages.append({"at": when, "hosts": hosts, "lines": lines})
+        hosts.append(host)
+    return messages

@@ -1,1 +1,0 @@
-import{gt as e}from"./common-Bc0W0PJk.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

@@ -1,1 +1,0 @@
-import{gt as e}from"./common-Bc0W0PJk.js";function t({text:t}){return t.split(/'(distroml [^']+)'/).map((e,t)=>({part:e,place:t})).map(({part:t,place:n})=>n%2?e(`code`,{children:t},n):t)}export{t};
