@@ -96,6 +96,7 @@ _GROUPS = {
         "dashboard:dashboard": "Open the dashboard, or a demo of it that needs no cluster.",
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
+        "report:report": "Explain the last run or a job, and write its page as an HTML file.",
         "stacks:stacks": "Show the Python stack traces of a job's ranks.",
         "replay:replay": "Replay a past step locally with the job's code, and find NaN or infinity.",
         "execute:exec": "Run a command in a job's directory and environment.",

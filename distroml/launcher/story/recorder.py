@@ -21,6 +21,7 @@ from distroml.cli.report.page.requests import job_request, story_requests
 from distroml.cli.report.record import format, liveness
 from distroml.cli.report.record.fetching import each_bulk_request
 from distroml.cli.report.record.format import Answer, Ending, Launcher, Record
+from distroml.cli.report.record.joining import all_incidents
 from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments, words_in
 from distroml.errors import UNDECODABLE
 from distroml.launcher import console
@@ -197,8 +198,9 @@ class Recorder:
             job_path = job_request(known["job_id"])
             if (job := bodies.pop(job_path, None)) is not None:
                 self._fetched = job, known
-            if (incidents := bodies.get(f"{job_path}/incidents")) is not None:
-                self._incidents = {f"{job_path}/incidents": incidents}
+            if (listed := bodies.get(path := f"{job_path}/incidents")) is not None:
+                bodies[path] = all_incidents(listed, self._incidents.get(path, listed))
+                self._incidents = {path: bodies[path]}
             self._story = self._story | {path: self._answer(body) for path, body in bodies.items()}
             cost_s = time.monotonic() - began_s if is_whole else None
         writing_s = self._write()

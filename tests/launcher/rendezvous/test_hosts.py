@@ -7,6 +7,7 @@ import pytest
 
 from chaos import network
 from chaos.processes import own_mark
+from distroml.cli.report.record import finding, format
 from distroml.launcher.rendezvous.network import bound
 from tests.launcher.rendezvous.copies import Copies
 from tests.suite.scratch import scratch_directory
@@ -182,3 +183,21 @@ def test_the_spare_of_a_single_host_takes_over_and_has_its_node_rank_alone(copie
     copies.says("b", "rank 0 of 1 meets")
     assert "after 1 restarts" in copies.output("b")
     assert copies.finish("b") == [0]
+
+
+@pytest.mark.slow
+def test_a_survivor_and_a_shared_folder_both_have_the_story_of_a_lost_host(copies, as_pod):
+    for rank, name in enumerate("abc"):
+        as_pod(name, rank, "--log-dir logs")
+    for name in "bc":
+        copies.says(name, SAFE)
+    copies.kill("a")
+    copies.says("c", "of 2 meets")
+    assert copies.finish("b", "c") == [0, 0]
+    (whole,) = finding.story_at(str(copies.directory / "logs"), {}, pytest.fail)
+    assert sorted(launcher.ending is None for launcher in whole.launchers) == [False, False, True]
+    own = [format.decode(path.read_bytes(), "") for path in copies.directory.glob("logs/*/*.json")]
+    for record in (whole, *(record for record in own if record.launchers[0].ending)):
+        assert record.job["status"] == "COMPLETED"
+        assert "(node rank 0)" in record.incidents[0]["verdict"]["summary"]
+        assert "rank 1 of 2 meets" in str(record.responses)

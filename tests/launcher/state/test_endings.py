@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from distroml.cli.report.record import finding
 from tests.launcher.launches import until
 from tests.launcher.state.conftest import UPDATES, updates_in
 from tests.runtime.storage.stores.conftest import aws, s3_server  # noqa: F401
@@ -101,6 +102,11 @@ def test_a_bucket_serves_like_a_folder(chain, s3_server, aws):  # noqa: F811
     run = chain.start(options="--nproc-per-node 1")
     run.exits(0)
     assert updates_in(run.out)[0] == 16
+    story = finding.story_at(chain.place, {}, pytest.fail)
+    assert [(run.state.from_step, run.job["status"]) for run in story] == [
+        (None, "FAILED"),
+        (15, "COMPLETED"),
+    ]
     again = chain.start(options="--nproc-per-node 1")
     again.exits(0)
     assert "has finished" in again.err

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from distroml.cli.report.page.requests import story_requests
 from distroml.cli.report.record.format import Answer, Launcher, Record
+
+MAX_INCIDENTS: Final = 128
 
 
 def joined(records: Iterable[Record]) -> Record | None:
@@ -30,11 +32,27 @@ def continues(later: Record, earlier: Record) -> bool:
     return use.directory == before.directory and before.number < use.number
 
 
+def all_incidents(newer: dict[str, Any], older: dict[str, Any]) -> dict[str, Any]:
+    """Complete a list of incidents by what the API has dropped since an older one, as it does when a job finishes."""
+    incidents = {entry["number"]: entry for entry in older["incidents"]}
+    for entry in newer["incidents"]:
+        before = incidents.get(entry["number"], entry)
+        if _has_output(before) and not _has_output(entry):
+            entry = entry | {key: before[key] for key in ("cause", "verdict") if key in before}
+        incidents[entry["number"]] = entry
+    ordered = [incidents[number] for number in sorted(incidents)]
+    return newer | {"incidents": ordered[:1] + ordered[1:][1 - MAX_INCIDENTS :]}
+
+
 def without_bulk(record: Record) -> Record:
     """Return a record without its curves and output."""
     kept = story_requests(record.job_id)
     responses = {path: answer for path, answer in record.responses.items() if path in kept}
     return replace(record, responses=responses)
+
+
+def _has_output(incident: dict[str, Any]) -> bool:
+    return bool(incident["cause"].get("traceback") or incident["cause"].get("last_lines"))
 
 
 def _progress(record: Record) -> tuple[Any, ...]:
@@ -69,8 +87,7 @@ def _both(behind: Record, ahead: Record) -> Record:
 def _completed(path: str, body: Any, other: Any) -> Any:
     """Add to an answer the incidents or lines of output that only another host has."""
     if path.endswith("/incidents"):
-        incidents = {entry["number"]: entry for entry in (*other["incidents"], *body["incidents"])}
-        return body | {"incidents": [incidents[number] for number in sorted(incidents)]}
+        return all_incidents(body, other)
     if "/logs/lines" not in path:
         return body
 

@@ -51,6 +51,7 @@ _NAMED: Final = re.compile(
 """A name and its value, as in an assignment, a dictionary, a URL's query or a command line."""
 _MAY_NAME: Final = re.compile(r"pass|pwd|secret|token|key|credential|auth|cookie|sig|sas|dsn")
 _TOKEN_LIKE: Final = re.compile(r"[\w+/=-]{20,}")
+_FRACTION: Final = re.compile(r"-?\d*\.\d+(?:e[+-]?\d+)?")
 _STRUCTURE: Final = re.compile(r"job_id|id|kind|status|phase|part|as_of|at|\w+_at")
 """The members that hold nobody's text, and without which an answer could not be read."""
 _PRIVATE_FIELDS: Final[Mapping[str, Any]] = {
@@ -111,7 +112,11 @@ def values_in(variables: Mapping[str, str], arguments: Sequence[str]) -> set[str
     for text in (*variables.values(), *arguments):  # such as a shell's command, or JSON
         found |= {text[begin:end] for begin, end in _named_spans(text)}
         found |= {user.partition(":")[2] for user in _IN_URL.findall(text)}
-    return {value for value in found if len(value.strip()) >= SHORTEST}
+    return {
+        value
+        for value in found
+        if len(value.strip()) >= SHORTEST and not _FRACTION.fullmatch(value)
+    }
 
 
 def values_in_spec(spec: Mapping[str, Any]) -> set[str]:
@@ -175,12 +180,14 @@ def _named_spans(text: str) -> Iterator[tuple[int, int]]:
         is_option = name.startswith("--")
         if (match[0] == f"{name} " and not is_option) or not is_secret_name(name):
             continue
+        if not is_secret_name(_WORD.findall(name)[-1]):  # such as KeyError
+            continue
         is_random = len(value) >= 16 and re.search(r"\d", value) and not re.search(r"\w\.\w+\.", value)  # fmt: skip
         if name.lower() in ("key", "token", "signature", "sig", "pass"):  # also ordinary words
             is_secret = bool(is_random)
         else:
             is_code = not (match["quote"] or is_option or name.isupper() or re.search(r"\d", value))
-            is_secret = not (is_code or re.fullmatch(r"[\d.e+-]{1,5}|[\d.]+\.[\d.e+-]+", value))
+            is_secret = not (is_code or _FRACTION.fullmatch(value))
         if is_secret:
             yield match.span("value")
 

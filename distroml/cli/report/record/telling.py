@@ -116,7 +116,7 @@ def _overview(story: Sequence[Record], fates: Sequence[Fate]) -> list[str]:
         assert record.state is not None  # or it would be a story by itself
         number, job = record.state.number, record.job
         if (first and before is None) or (before is not None and number > before + 1):
-            lines.append(f"{INDENT}- (runs whose records are gone, and which are not counted)")
+            lines.append(f"{INDENT}- (earlier runs, which are not counted)")
         outcome = fate.outcome or (job["status"].lower() if job else "")
         if fate.kind == "silent":
             outcome = "ended without a word"
