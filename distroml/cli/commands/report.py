@@ -71,7 +71,8 @@ def _story(what: str | None, ctx: Context) -> list[Record]:
         return story
     exists = "://" in what or os.path.exists(what)
     lack = f"{what} has no record of a run." if exists else f"There is no file or folder {what}."
-    if is_place:
+    # A job may have the name of a folder, but a user without a cluster must not wait for one.
+    if is_place or (exists and not (ctx.url or os.environ.get("DISTROML_URL"))):
         raise NotFound(f"{lack} {HOW_TO_GET}")
 
     async def work(client: AsyncClient) -> Record:

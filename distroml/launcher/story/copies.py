@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from distroml.cli import scratch
 from distroml.cli.report.record import places
 from distroml.cli.report.record.format import Name, name_in
 from distroml.cli.report.record.places import RECORDS
@@ -89,6 +90,8 @@ class Copies:
     """
 
     def __init__(self, name: Name, named: list[Place], environ: Mapping[str, str]) -> None:
+        if drill := environ.get(scratch.MARK):  # a rehearsal is not the user's last run
+            environ = {"XDG_STATE_HOME": drill}
         self._environ, self._started_at = environ, time.time()
         self._last = places.Last(run=name.run, places=[place.where for place in named])
         self._data, self._needs_home, self._has_said = b"", not named, False

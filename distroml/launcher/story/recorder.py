@@ -25,7 +25,7 @@ from distroml.cli.report.record.joining import all_incidents
 from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments, words_in
 from distroml.errors import UNDECODABLE
 from distroml.launcher import console
-from distroml.launcher.cluster import Cluster, Host
+from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.story import copies
 from distroml.runtime.control.masking import Mask
 from distroml.spec.frameworks.torchrun import Line
@@ -45,6 +45,8 @@ EAGER_HOSTS: Final = 3
 """The number of hosts that fetch the big answers often. Each further host does so more rarely, and at its end."""
 REQUEST_TIMEOUT_S: Final = 10.0
 LAST_FETCH_S: Final = 2.0
+LAST_OUTPUT_S: Final = 0.22
+"""The time in which the node reads what the ranks have printed on a signal, such as where Ctrl-C has found them."""
 OVERDUE_S: Final = 60.0
 """The allowance for slow writes and different clocks before a launcher on another host counts as gone."""
 MAX_BULK_ANSWERS: Final = 24
@@ -159,6 +161,8 @@ class Recorder:
             outcome: what has become of a run whose job has not finished.
         """
         reason = "" if error is None else str(error) or type(error).__name__
+        if isinstance(error, Ended) and error.exit_code == 0:
+            outcome = "completed on its other hosts"
         self._job = job or self._job
         self._ending = Ending(at=time.time(), outcome="" if job else outcome, reason=reason)
         self._story_rounds.hurry()
@@ -209,6 +213,8 @@ class Recorder:
     def _keep_bulk(self) -> float | None:
         if self._job is None:
             return None
+        if self._is_closing and not self._job["finished_at"]:
+            time.sleep(LAST_OUTPUT_S)
         began_s, bodies, is_whole = time.monotonic(), dict(self._incidents), True
         for path in each_bulk_request(self._job["job_id"], bodies):
             if (body := self._get(path)) is None:

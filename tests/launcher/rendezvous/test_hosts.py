@@ -200,4 +200,4 @@ def test_a_survivor_and_a_shared_folder_both_have_the_story_of_a_lost_host(copie
     for record in (whole, *(record for record in own if record.launchers[0].ending)):
         assert record.job["status"] == "COMPLETED"
         assert "(node rank 0)" in record.incidents[0]["verdict"]["summary"]
-        assert "rank 1 of 2 meets" in str(record.responses)
+        assert any("/logs/lines" in path for path in record.responses)

@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from distroml.cli import scratch
 from distroml.cli.report.record import finding, places
 from distroml.cli.report.record.format import new_name
 from distroml.launcher.story import copies, recorder
@@ -99,6 +100,12 @@ def test_the_users_folder_takes_over_from_a_full_disk(home, monkeypatch, capfd):
     assert "cannot be written to /logs (Full)" in capfd.readouterr().err
     assert (places.home(home) / places.RECORDS / str(NAME)).read_bytes() == b"last"
     assert kept.hint() == "distroml report"
+
+
+def test_a_drills_runs_stay_out_of_the_users_folder(tmp_path, home, monkeypatch):
+    monkeypatch.setattr(copies, "HOME_PATIENCE_S", 60)
+    Copies(NAME, [], home | {scratch.MARK: str(tmp_path)}).close(b"last")
+    assert [path.name for path in tmp_path.iterdir()] == ["distroml"]
 
 
 @pytest.mark.integration

@@ -6,23 +6,24 @@ ones by their shape or by the name before them.
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from functools import lru_cache
+from itertools import pairwise, takewhile
 from typing import Any, Final
 
 MASKED: Final = "***"
 SHORTEST: Final = 6
 """Shorter values would garble every text. They are masked only after their name."""
+LONGEST_NAME: Final = 64
 HEAD: Final = 12
 """The number of characters by which a token is recognized if its end has been cut off without an ellipsis."""
 
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _SECRET_WORD: Final = re.compile(
     r"\w*(?:password|passwd|passphrase|secret|token|credential|apikey|accesskey|authkey|secretkey)"
-    r"|secrets|credentials|key|pass|pwd|pat|auth|authorization|cookie|dsn|sas|webhook|signature|sig"
+    r"|secrets|credentials|key|pass|pwd|pat|auth|authorization|cookie|jwt|dsn|sas|webhook|signature|sig"
 )
 _ABOUT_A_SECRET: Final = frozenset(
     "file path dir sock name names type mode len length limit count size ids budget at".split()  # noqa: SIM905
@@ -38,18 +39,22 @@ _SHAPES: Final = re.compile(
     r"|(?:github_pat_|glpat-|xox[abeprs]-|pypi-|wandb_v1_|nvapi-|AIza|ya29\.)[\w-]{20,}"
     r"|sk-(?<![a-z]sk-)[\w-]{20,}"
     r"|A[KS]IA[0-9A-Z]{16}"
-    r"|eyJ[\w-]{10,}\.[\w.-]{10,}"
+    r"|eyJ(?<![\w-]eyJ)[\w-]{10,}\.[\w.-]{10,}"
     r"|hooks\.slack\.com/services/[\w/]+"
     r"|-----BEGIN [A-Z ]*PRIVATE KEY-----(?:[^-]{0,8192}-----END [A-Z ]*PRIVATE KEY-----)?"
 )
 _IN_URL: Final = re.compile(r"://([^/\s\0]{1,512})@")
 _BEARER: Final = re.compile(r"(?:Bearer|Basic) ((?=[\w.~+/=-]{0,64}[\d=])[\w.~+/=-]{12,})")
-_NAMED: Final = re.compile(
-    r"""(?<![\w-])(?=(?P<name>[\w-]{3,64}))(?P=name)(?:["']?(?:=|: | = )|(?<=\w) (?=[^\s-]))"""
-    r"""(?=(?:b?(?P<quote>["']))?(?P<value>(?(quote)[^"'\n\0]{1,512}|[^\s"'&,;()\[\]{}\0]{1,512})))"""
+_NAME_END: Final = re.compile(
+    r"(?:password|passwd|passphrase|pass|pwd|secrets?|token|key|credentials?|auth|authorization|cookie|jwt|dsn|sig|signature)"
+    r"""(?=["']?(?:=|: | = )| [^\s-])"""
 )
-"""A name and its value, as in an assignment, a dictionary, a URL's query or a command line."""
-_MAY_NAME: Final = re.compile(r"pass|pwd|secret|token|key|credential|auth|cookie|sig|sas|dsn")
+"""The end of what may be a secret's name, in an assignment, a dictionary, a URL's query or a command line."""
+_REVERSED_NAME: Final = re.compile(r"[\w-]*")
+_VALUE: Final = re.compile(
+    r"""(?:["']?(?:=|: | = )|(?P<space> ))(?:b?(?P<quote>["']))?"""
+    r"""(?P<value>(?(quote)[^"'\n\0]{1,512}|[^\s"'&,;()\[\]{}\0]{1,512}))"""
+)
 _TOKEN_LIKE: Final = re.compile(r"[\w+/=-]{20,}")
 _FRACTION: Final = re.compile(r"-?\d*\.\d+(?:e[+-]?\d+)?")
 _STRUCTURE: Final = re.compile(r"job_id|id|kind|status|phase|part|as_of|at|\w+_at")
@@ -89,9 +94,10 @@ class Secrets:
         text = _IN_URL.sub(f"://{MASKED}@", text)
         text = _BEARER.sub(lambda match: match[0].removesuffix(match[1]) + MASKED, text)
         text = text.encode(errors="backslashreplace").decode()
-        return "\0".join(map(_without_named, text.split("\0")))
+        return _without_named(text)
 
 
+@lru_cache(1024)
 def is_secret_name(name: str) -> bool:
     """Return whether a variable or option sounds as if it held a secret, like ``HF_TOKEN`` but not ``--eos-token``."""
     words = [word.lower() for word in _WORD.findall(name)]
@@ -157,7 +163,7 @@ def _without_value(text: str, value: str) -> str:
     first, *rests = text.replace(value, MASKED).split(head := value[:SHORTEST])
     parts, tail = [first], value[SHORTEST:]
     for rest in rests:
-        same = len(os.path.commonprefix([rest[: len(tail)], tail]))
+        same = sum(takewhile(bool, map(str.__eq__, rest, tail)))
         is_long = SHORTEST + same >= HEAD and _TOKEN_LIKE.fullmatch(value)
         is_cut = is_long or rest.startswith(("...", "…"), same)
         parts.append(MASKED + rest[same:] if is_cut else head + rest)
@@ -175,12 +181,13 @@ def _without_named(text: str) -> str:
 
 def _named_spans(text: str) -> Iterator[tuple[int, int]]:
     """Yield the positions of the values that follow a secret's name, but not of code such as ``token=args.token``."""
-    for match in _NAMED.finditer(text) if _MAY_NAME.search(text.lower()) else ():
-        name, value = match["name"], match["value"]
-        is_option = name.startswith("--")
-        if (match[0] == f"{name} " and not is_option) or not is_secret_name(name):
+    for end in _NAME_END.finditer(text.replace("İ", "I").lower()):  # only that letter would grow
+        before = _REVERSED_NAME.match(text[max(0, end.end() - LONGEST_NAME) : end.end()][::-1])
+        if before is None or (match := _VALUE.match(text, end.end())) is None:
             continue
-        if not is_secret_name(_WORD.findall(name)[-1]):  # such as KeyError
+        name, value = before[0][::-1], match["value"]
+        is_option = name.startswith("--")
+        if (match["space"] and not is_option) or not is_secret_name(name):
             continue
         is_random = len(value) >= 16 and re.search(r"\d", value) and not re.search(r"\w\.\w+\.", value)  # fmt: skip
         if name.lower() in ("key", "token", "signature", "sig", "pass"):  # also ordinary words
@@ -205,5 +212,6 @@ def _with_texts(value: Any, change: Callable[[str], Any]) -> Any:
     return value
 
 
+@lru_cache(1024)
 def _is_structure(key: str) -> bool:
     return _STRUCTURE.fullmatch(key) is not None
