@@ -856,10 +856,69 @@ class Unanswered(TypedDict):
     reason: str
 
 
+Activity = Literal["code", "collective", "debugger", "ending", "loader", "may_wait", "meeting", "message", "unknown"]
+
+
+ProcessState = Literal["asleep", "disk", "failed", "finished", "holds_gil", "running", "stopped"]
+
+
+class Spot(TypedDict):
+    site: NotRequired[str]
+    frames: NotRequired[list[str]]
+    line: NotRequired[str]
+
+
+class Collective(TypedDict):
+    number: NotRequired[int]
+    name: str
+    tensors: NotRequired[str]
+
+
+class GroupProgress(TypedDict):
+    name: str
+    ranks: NotRequired[list[int]]
+    entered: int
+    completed: int
+    recent: NotRequired[list[Collective]]
+
+
+class Standing(TypedDict):
+    ranks: list[int]
+    activity: NotRequired[Activity]
+    state: NotRequired[ProcessState]
+    spot: NotRequired[Spot]
+    loader: NotRequired[Spot | None]
+    call: NotRequired[str]
+    error: NotRequired[str]
+    peers: NotRequired[list[int]]
+    groups: NotRequired[list[GroupProgress]]
+
+
+HoldupKind = Literal["arrived", "circle", "late", "mismatch", "nobody_waits", "unclear", "uneven"]
+
+
+class Place(TypedDict):
+    standing: Standing
+    collective: NotRequired[Collective | None]
+    missed: NotRequired[Collective | None]
+    group: NotRequired[list[int]]
+    awaited: NotRequired[list[int]]
+
+
+class Holdup(TypedDict):
+    kind: HoldupKind
+    ranks: NotRequired[list[int]]
+    places: NotRequired[list[Place]]
+    others: NotRequired[int]
+    is_computing: NotRequired[bool]
+
+
 class Stacks(TypedDict):
     stacks: NotRequired[list[Stack]]
     unanswered: NotRequired[list[Unanswered]]
     left_out: NotRequired[int]
+    standings: NotRequired[list[Standing]]
+    holdup: NotRequired[Holdup | None]
 
 
 class SuspectedGpu(TypedDict):
@@ -1778,6 +1837,9 @@ class StacksView(TypedDict):
     stacks: list[Stack]
     unanswered: list[Unanswered]
     left_out: int
+    standings: NotRequired[list[Standing]]
+    if_stalled: NotRequired[Verdict | None]
+    is_computing: NotRequired[bool]
 
 
 class StoredItem(TypedDict):

@@ -84,6 +84,8 @@ class Run:
             number, outcome = received.number, f"was ended by {received.number.name}"
             say(f"received {number.name}, and passes it on to the ranks")
             with contextlib.suppress(Signalled):
+                self._teller.note_signal(self._client)
+            with contextlib.suppress(Signalled):
                 self._cluster.signalled(number)
         except Ended as end:
             number = end.number

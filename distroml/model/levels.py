@@ -407,6 +407,8 @@ FIELDS: Final[dict[str, int]] = {
     "KeptFolder.states_since": 18,
     "Cause.clues": 18,
     "RecordAnomaly.clues": 18,
+    "Stacks.standings": 18,
+    "Stacks.holdup": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

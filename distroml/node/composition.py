@@ -316,6 +316,7 @@ class Composition:
             state=lambda: self.replica.state,
             workers=self.supervisor.workers,
             control_path=self.supervisor.control_path,
+            run_dir=local.run_dir,
         )
         self.self_check = SelfCheck(
             config,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, print_json
 from distroml.cli.lookup import find_job
+from distroml.cli.report.verdicts import evidence_lines
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient
 
@@ -30,6 +31,11 @@ def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
         say(
             f"Job {response['job_id']}, generation {response['generation']} (most recent call last):"
         )
+        if verdict := response.get("if_stalled"):
+            say()
+            say("In short:")
+            for line in evidence_lines(verdict):
+                say(line)
         print_stacks(response, response["nodes"])
     return 0
 

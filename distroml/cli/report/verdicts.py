@@ -40,7 +40,7 @@ def verdict_lines(
     Args:
         is_whole: whether all evidence is shown.
     """
-    evidence = [line for text in verdict.get("evidence", ()) for line in _fitted(text, columns)]
+    evidence = evidence_lines(verdict, columns)
     if not is_whole and (more := len(evidence) - MAX_EVIDENCE_LINES) > 1:
         evidence[MAX_EVIDENCE_LINES:] = [f"{INDENT}... {more} more lines in 'distroml report'"]
     closing = []
@@ -55,6 +55,11 @@ def verdict_lines(
         *evidence,
         *(line for text in closing for line in wrapped(INDENT + text, columns)),
     ]
+
+
+def evidence_lines(verdict: Verdict, columns: int = COLUMNS) -> list[str]:
+    """Return all of a verdict's evidence as indented lines."""
+    return [line for text in verdict.get("evidence", ()) for line in _fitted(text, columns)]
 
 
 def wrapped(text: str, columns: int = COLUMNS) -> list[str]:

@@ -23,8 +23,10 @@ from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.commands.inspection import ExecInJob
-from distroml.model.jobs.evidence.stacks import Stack, Unanswered
+from distroml.model.jobs.evidence.stacks import Stack, Standing, Unanswered
 from distroml.runtime.inspection import wire
+from distroml.runtime.inspection.verdicts.hangs import verdict_from
+from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
 
 MAX_WORDS = 4096
 TOKEN_CHARS = 32
@@ -32,7 +34,7 @@ _EXEC_ID = re.compile(rf"([0-9a-f]{{{TOKEN_CHARS}}})-(.+)")
 
 
 class StacksView(Struct, frozen=True, kw_only=True):
-    """The Python stacks of all ranks, with identical ones grouped. Main threads come first, the rarest at the top."""
+    """The Python stacks of all ranks, with identical ones grouped. Main threads come first, the oddest at the top."""
 
     job_id: str
     generation: int
@@ -41,6 +43,19 @@ class StacksView(Struct, frozen=True, kw_only=True):
     stacks: tuple[Stack, ...]
     unanswered: tuple[Unanswered, ...]
     left_out: Annotated[int, Meta(description="number of entries omitted for size")]
+    standings: Annotated[
+        tuple[Standing, ...], Meta(description="what each rank is doing, and its collectives")
+    ] = ()
+    if_stalled: Annotated[
+        Verdict | None,
+        Meta(
+            description="the verdict if the job makes no progress, which one capture cannot tell; its evidence "
+            "says where the ranks stand, and blames nobody"
+        ),
+    ] = None
+    is_computing: Annotated[
+        bool, Meta(description="whether a rank that waits for no other was using the CPU")
+    ] = False
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -114,15 +129,21 @@ async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
         raise Conflict(reason)
     assert job.training_generation is not None
     capture = await call.services.inspection.stacks(job)
+    nodes = {member.rank: member.node for member in job.training_generation.members}
+    setting = Setting(spec=job.spec, nodes=nodes, launcher_host=call.settings.launcher_host)
+    holdup = capture.holdup
     return json_response(
         StacksView(
             job_id=job.job_id,
             generation=job.training_generation.number,
             taken_at=timestamp(now),
-            nodes=[member.node for member in job.training_generation.members],
+            nodes=[*nodes.values()],
             stacks=capture.stacks,
             unanswered=capture.unanswered,
             left_out=capture.left_out,
+            standings=capture.standings,
+            if_stalled=verdict_from(holdup, setting) if holdup else None,
+            is_computing=holdup is not None and holdup.is_computing,
         )
     )
 

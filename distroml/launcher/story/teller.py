@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.story import Story
 from distroml.cli.report.verdicts import wrapped
-from distroml.errors import NotFound, TooManyRequests, Unauthorized, Unavailable
+from distroml.errors import Conflict, NotFound, TooManyRequests, Unauthorized, Unavailable
 from distroml.launcher.console import COLUMNS, say, tell
 from distroml.launcher.story.notices import Notices
+from distroml.launcher.story.stalls import Stalls
 
 if TYPE_CHECKING:
     from distroml.client.blocking import Client
-    from distroml.client.types import IncidentView, JobView
+    from distroml.client.types import IncidentView, JobView, StacksView
 
 _NO_ANSWER: Final = (Unavailable, TooManyRequests, NotFound, Unauthorized)
 """The errors of a node that does not respond, or has yet to receive the state of a revived cluster."""
@@ -32,6 +33,7 @@ class Teller:
     def __init__(self, script: str) -> None:
         host = socket.gethostname().partition(".")[0]
         self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
+        self._stalls = Stalls(COLUMNS)
         self._job: JobView | None = None
         self.incidents: Sequence[IncidentView] = ()
         """The job's incidents, as of the last poll."""
@@ -49,7 +51,12 @@ class Teller:
             tell(message)
         for text in self._notices.about_wait(job, time.monotonic()):
             tell(wrapped(text, COLUMNS))
+        tell(self._stalls.about(job, time.monotonic(), lambda: self._stacks(client)))
         return job
+
+    def note_signal(self, client: Client) -> None:
+        """Print where the ranks stand if they have stalled, before a signal is passed on to them."""
+        tell(self._stalls.at_signal(time.monotonic(), lambda: self._stacks(client)))
 
     def note_suspended(self, pids: Sequence[int]) -> None:
         """Take the pids of the ranks that a signal from outside has suspended, and report those that remain so."""
@@ -79,3 +86,8 @@ class Teller:
         if lines and hint:
             lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
         tell(lines)
+
+    def _stacks(self, client: Client) -> StacksView | None:
+        with contextlib.suppress(Conflict, *_NO_ANSWER):
+            return client.stacks(self._job["job_id"]) if self._job else None
+        return None

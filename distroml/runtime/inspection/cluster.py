@@ -20,6 +20,8 @@ from distroml.runtime.coordinator.loop import Propose
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, unanswered
 from distroml.runtime.inspection.exchange import Exchange, Links
+from distroml.runtime.inspection.holdups.amending import amended, may_be_hang
+from distroml.runtime.inspection.holdups.finding import holdup_in, odd_first
 from distroml.runtime.inspection.local_stacks import LocalStacks
 from distroml.runtime.inspection.sessions import START_S, Sessions
 
@@ -43,6 +45,7 @@ class Inspection:
     Args:
         relay: returns the node through which to reach peers that have no direct link.
         control_path: the agent's control socket.
+        run_dir: returns the directory of a run, by its id.
     """
 
     def __init__(
@@ -54,9 +57,10 @@ class Inspection:
         state: Callable[[], ClusterState],
         workers: Callable[[], Iterable[LocalWorker]],
         control_path: Path,
+        run_dir: Callable[[str], Path],
     ) -> None:
         self._state = state
-        self._stacks = LocalStacks(workers)
+        self._stacks = LocalStacks(workers, run_dir)
         self._sessions = Sessions(node, workers, control_path)
         self._exchange = Exchange(node, links, relay=relay, serve=self._serve)
         self.on_frame = self._exchange.on_frame
@@ -87,10 +91,12 @@ class Inspection:
             self._stacks_at(node, node_ranks, request, timeout_s)
             for node, node_ranks in ranks.items()
         )
-        return fitted(merged(await asyncio.gather(*calls)), MAX_STACKS_BYTES)
+        whole = merged(await asyncio.gather(*calls))
+        holdup = holdup_in(whole, [member.rank for member in generation.members])
+        return replace(fitted(odd_first(whole, holdup), MAX_STACKS_BYTES), holdup=holdup)
 
     def adding_stacks(self, propose: Propose) -> Propose:
-        """Wrap the coordinator's ``propose`` so that commands about a hang include stack dumps.
+        """Wrap the coordinator's ``propose`` so that commands about a hang include stack dumps, and blame whom these show.
 
         No rank is killed before the command is committed, so the dumps show where the ranks hang.
         """
@@ -111,12 +117,21 @@ class Inspection:
             return command
         is_attempt = isinstance(command, FailGeneration) and command.attempt is not None
         is_late = is_attempt and cause.kind is FailureKind.START_TIMEOUT
-        if not (cause.kind is FailureKind.HANG or is_late) or state.level < Feature.HANG_STACKS:
+        if not (is_late or may_be_hang(job, command)) or state.level < Feature.HANG_STACKS:
             return command
+        stacks = await self.stacks(job, HANG_STACKS_S)
+        if not is_late:
+            assert stacks.holdup is not None
+            nodes = {member.rank: member.node for member in job.training_generation.members}
+            if (with_holdup := amended(command, stacks.holdup, nodes)) is None:
+                return command
+            command = with_holdup
+        assert command.cause is not None
+        has_holdup = not is_late and state.level >= Feature.CLUES
+        stacks = replace(stacks, standings=(), holdup=stacks.holdup if has_holdup else None)
         room_bytes = MAX_ENTRY_BYTES - ENTRY_MARGIN_BYTES - len(msgspec.msgpack.encode(command))
-        all_stacks = await self.stacks(job, HANG_STACKS_S)
-        stacks = fitted(all_stacks, min(room_bytes, MAX_INCIDENT_BYTES), cause.rank)
-        return replace(command, cause=replace(cause, stacks=stacks))
+        stacks = fitted(stacks, min(room_bytes, MAX_INCIDENT_BYTES), command.cause.rank)
+        return replace(command, cause=replace(command.cause, stacks=stacks))
 
     async def _stacks_at(
         self, node: str, ranks: list[int], request: wire.TakeStacks, timeout_s: float

@@ -8,7 +8,14 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from distroml.model.jobs.evidence.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
+from distroml.model.jobs.evidence.stacks import (
+    MAIN_THREAD,
+    OMITTED,
+    Stack,
+    Stacks,
+    Standing,
+    Unanswered,
+)
 
 MAX_TEXT_CHARS = 300
 """The length limit of a frame's text and of a thread's name."""
@@ -18,8 +25,10 @@ DEPTHS = ((100, 12), (40, 6), (20, 3))
 _THREAD = re.compile(r"(?:Current thread|Thread) 0x\w+(?: \[(.*)\])? \(most recent call first\):")
 _FRAME = re.compile(r'  File "?(.*?)"?, line (\S+) in (.*)')
 _LIBRARY = re.compile(r".*/(?:site-packages|dist-packages)/|.*/lib(?:64)?/python3\.\d+t?/")
+_CHECKOUT = re.compile(r".*/(?=distroml/runtime/|torch/(?:autograd|cuda|distributed|nn|utils)/)")
+"""The folder of DistroML or torch, where these are not in ``site-packages``."""
 _ESCAPE = re.compile(r"\\x([89a-f][0-9a-f])|\\u([0-9a-ce-f][0-9a-f]{3})")
-_OWN_THREAD = " in _answer_the_node"
+_OWN_THREADS = (" in _answer_the_node", " in _account_for_the_node")
 
 
 def parsed(
@@ -51,8 +60,18 @@ def parsed(
             gil_held=forced,
         )
         for name, frames in threads
-        if not (frames and frames[-1].endswith(_OWN_THREAD))
+        if not (frames and frames[-1].endswith(_OWN_THREADS))
     ]
+
+
+def own_files(dump: str, folders: Sequence[str]) -> set[str]:
+    """Return the files of a dump that are the user's own code, named as in the frames of ``parsed``."""
+    paths = {_unescaped(match[1]) for match in _FRAME.finditer(dump)}
+    return {
+        _short(path, folders)
+        for path in paths
+        if not (path.startswith("<") or _LIBRARY.match(path) or _CHECKOUT.match(path))
+    }
 
 
 def unanswered(ranks: Iterable[int], reason: str) -> Stacks:
@@ -63,8 +82,11 @@ def merged(parts: Iterable[Stacks]) -> Stacks:
     """Combine stack reports, grouping identical stacks and identical failure reasons."""
     groups: dict[Stack, list[Stack]] = {}
     reasons: dict[str, set[int]] = {}
+    alike: dict[Standing, list[int]] = {}
     left_out = 0
     for part in parts:
+        for standing in part.standings:
+            alike.setdefault(replace(standing, ranks=()), []).extend(standing.ranks)
         left_out += part.left_out
         for stack in part.stacks:
             groups.setdefault(replace(stack, ranks=(), count=0), []).append(stack)
@@ -85,15 +107,24 @@ def merged(parts: Iterable[Stacks]) -> Stacks:
         Unanswered(ranks=tuple(sorted(ranks)), reason=why) for why, ranks in reasons.items()
     ]
     failures.sort(key=lambda failure: failure.ranks)
-    return Stacks(stacks=tuple(stacks), unanswered=tuple(failures), left_out=left_out)
+    standings = [replace(key, ranks=tuple(sorted(ranks))) for key, ranks in alike.items()]
+    return Stacks(
+        stacks=tuple(stacks),
+        unanswered=tuple(failures),
+        left_out=left_out,
+        standings=tuple(sorted(standings, key=lambda standing: standing.ranks)),
+    )
 
 
 def fitted(whole: Stacks, limit_bytes: int, suspect: int | None = None) -> Stacks:
     """Trim a stack report to at most ``limit_bytes`` when serialized.
 
     Middle frames are dropped first, then whole entries from the end. The main thread of rank ``suspect`` has the
-    highest priority.
+    highest priority. The standings and the holdup are kept whole, unless they need more than half of the room.
     """
+    found = Stacks(standings=whole.standings, holdup=whole.holdup)
+    if _size(whole) > limit_bytes and _size(found) > limit_bytes // 2:
+        found, whole = Stacks(), replace(whole, standings=(), holdup=None)
     cut = whole
     for of_main, of_others in DEPTHS:
         if _size(cut) <= limit_bytes:
@@ -103,13 +134,14 @@ def fitted(whole: Stacks, limit_bytes: int, suspect: int | None = None) -> Stack
     entries: list[Stack | Unanswered] = [*cut.unanswered, *cut.stacks]
     entries.sort(key=lambda entry: not (isinstance(entry, Stack) and _is_main(entry, suspect)))
     # Each of the two lists may need two more bytes for its length.
-    room_bytes = limit_bytes - _size(Stacks(left_out=whole.left_out + len(entries))) - 4
+    room_bytes = limit_bytes - _size(replace(found, left_out=whole.left_out + len(entries))) - 4
     retained = set()
     for entry in entries:
         if (size_bytes := _size(entry)) <= room_bytes:
             room_bytes -= size_bytes
             retained.add(entry)
-    return Stacks(
+    return replace(
+        found,
         stacks=tuple(stack for stack in dict.fromkeys(cut.stacks) if stack in retained),
         unanswered=tuple(failure for failure in cut.unanswered if failure in retained),
         left_out=whole.left_out + len(entries) - len(retained),
@@ -137,7 +169,7 @@ def _size(value: object) -> int:
 
 
 def _short(path: str, folders: Sequence[str]) -> str:
-    if library := _LIBRARY.match(path):
+    if library := _LIBRARY.match(path) or _CHECKOUT.match(path):
         return path[library.end() :]
     for folder in filter(None, folders):
         if path.startswith(f"{folder}/"):

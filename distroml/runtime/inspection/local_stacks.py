@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from distroml.common.host.process_tree import descendants_of
 from distroml.model.jobs.evidence.stacks import Stacks
@@ -15,7 +16,8 @@ from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.inspection.dumps import fitted, merged, parsed, unanswered
-from distroml.runtime.inspection.probing import Dump, dumps_of, why_silent
+from distroml.runtime.inspection.holdups.standings import Process, standing_of
+from distroml.runtime.inspection.probing import Dump, dumps_of, last_dump_of, states_of, why_silent
 from distroml.runtime.inspection.wire import TakeStacks
 
 MAX_PROCESSES = 64
@@ -28,10 +30,15 @@ class LocalStacks:
     """The collector of stack dumps from this node's ranks.
 
     It has its own thread pool, because the default executor may be blocked on a disk just when a job hangs.
+
+    Args:
+        run_dir: returns the directory of a run, by its id.
     """
 
-    def __init__(self, workers: Callable[[], Iterable[LocalWorker]]) -> None:
-        self._workers = workers
+    def __init__(
+        self, workers: Callable[[], Iterable[LocalWorker]], run_dir: Callable[[str], Path]
+    ) -> None:
+        self._workers, self._run_dir = workers, run_dir
         self._threads = ThreadPoolExecutor(MAX_JOBS_AT_ONCE, thread_name_prefix="stacks")
         self._taking: dict[TakeStacks, asyncio.Future[Stacks]] = {}
 
@@ -45,7 +52,9 @@ class LocalStacks:
                 and local.killable
             ]
             loop = asyncio.get_running_loop()
-            future = loop.run_in_executor(self._threads, _take, ranks, asked.is_script)
+            future = loop.run_in_executor(
+                self._threads, _take, ranks, asked.is_script, self._run_dir
+            )
             self._taking[asked] = future
             future.add_done_callback(lambda _: self._taking.pop(asked))
         return await asyncio.shield(self._taking[asked])
@@ -54,14 +63,21 @@ class LocalStacks:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _take(ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool) -> Stacks:
+def _take(
+    ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool, run_dir: Callable[[str], Path]
+) -> Stacks:
     processes = [_processes(fact, is_script) for fact, _ in ranks]
-    dumps = dumps_of([pid for pids in processes for pid in pids[:MAX_PROCESSES]])
-    parts = [
-        mask.within(part)
-        for (fact, mask), pids in zip(ranks, processes, strict=True)
-        for part in _of_rank(fact, pids, dumps)
-    ]
+    asked = [pid for pids in processes for pid in pids[:MAX_PROCESSES]]
+    states = states_of(asked)  # first, since a dump makes threads compete for the GIL
+    dumps = dumps_of(asked)
+    parts: list[Stacks] = []
+    for (fact, mask), pids in zip(ranks, processes, strict=True):
+        seen = [Process(dumps[pid], states[pid]) for pid in pids if pid in dumps]
+        if fact.program_end is not None and fact.pid and fact.program_pid:
+            last = last_dump_of(run_dir(fact.run_id), fact.rank, fact.pid, fact.program_pid)
+            seen = [Process(last)] if last else []
+        standing = Stacks(standings=(standing_of(fact, seen),))
+        parts += map(mask.within, [*_of_rank(fact, pids, dumps), standing])
     return fitted(merged(parts), MAX_RESPONSE_BYTES)
 
 
@@ -82,6 +98,7 @@ def _of_rank(fact: WorkerFact, pids: Sequence[int], dumps: dict[int, Dump]) -> l
     rank = fact.rank
     if not pids:
         why = "has finished" if fact.outcome else f"is not running; the rank is {fact.phase}"
+        why = "has failed" if fact.program_end else why
         return [unanswered([rank], f"its script {why}")]
     rank_dumps = [dumps[pid] for pid in pids if pid in dumps]
     if not rank_dumps:  # if the script is a shell, its last child is more informative

@@ -19,6 +19,7 @@ from distroml.common.host.process_tree import read_proc, state_of, threads_of
 
 ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
+ACCOUNT_FOLLOWS, LAST_DUMP = "An account follows\n", "keeping/last-dump-"
 """Constants duplicated in ``injected.evidence.stacks``, which cannot import from this package."""
 LIMIT_S = 1.2
 """How long a process may take to respond."""
@@ -29,10 +30,11 @@ GIL_TRIES = 50
 After these and ``GIL_WAIT_S``, the GIL is evidently not changing hands, so the frames are stable.
 """
 POLL_S = 0.005
+SAMPLES, SAMPLE_S = 8, 0.01
 MAX_DUMP_BYTES = 1024 * 1024
 _TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250, "s390x": 241}
 """The ``tgkill`` syscall number per architecture. musl and glibc before 2.30 have no wrapper."""
-_STOPPED = "is stopped, by a signal or a debugger"
+STOPPED = "is stopped, by a signal or a debugger"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -47,6 +49,37 @@ class Dump(NamedTuple):
     """The process's working directory."""
     problem: str = ""
     """The reason why there is no dump, worded to follow "its process", as in "has ended"."""
+    account: str = ""
+    """The JSON that followed the stacks, or empty if none came in time."""
+
+
+def states_of(pids: Sequence[int]) -> dict[int, str]:
+    """Return the state letters of each process's main thread at several moments.
+
+    Unlike CPU time, they show a thread as running also while it only waits for a core.
+    """
+    states = dict.fromkeys(pids, "")
+    for _ in range(SAMPLES):
+        time.sleep(SAMPLE_S)
+        states = {pid: letters + state_of(pid) for pid, letters in states.items()}
+    return states
+
+
+def last_dump_of(run_dir: Path, rank: int, worker: int, script: int) -> Dump | None:
+    """Return the dump that a rank's script has left at its exit, given its pid and that of its worker."""
+    try:
+        with _as_user_of(_status_of(Path(f"/proc/{worker}"))):
+            flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_NOFOLLOW
+            descriptor = os.open(run_dir / f"{LAST_DUMP}{rank}", flags)
+        try:
+            data = os.pread(descriptor, MAX_DUMP_BYTES, 0)
+        finally:
+            os.close(descriptor)
+        pids, folder, rest = data.decode(errors="replace").split("\n", 2)
+    except (OSError, ValueError):
+        return None
+    text, _, account = rest.partition(END)
+    return Dump(text, folder=folder, account=account) if str(script) in pids.split() else None
 
 
 def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
@@ -79,7 +112,7 @@ def why_silent(pid: int) -> str:
     if state in ("", "Z"):
         return "has ended"
     if state in ("T", "t"):
-        return _STOPPED
+        return STOPPED
     name = read_proc(Path(f"/proc/{pid}/comm")).decode(errors="replace").strip()
     if name.startswith("python"):
         return "is a Python that is just starting or ending, is older than 3.8, or runs with -I, -E, -S or its own PYTHONPATH"
@@ -113,7 +146,11 @@ class _DumpRequest:
         text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
         is_whole = END in text or len(data) == MAX_DUMP_BYTES
         if is_whole and not self._forced:
-            return Dump(text.partition(END)[0], folder=self._folder)
+            stacks, _, account = text.partition(END)
+            is_due = stacks.endswith(ACCOUNT_FOLLOWS) and not account.endswith("\n")
+            if is_due and state not in "ZXTt" and time.monotonic() - self._began_s < LIMIT_S:
+                return None
+            return Dump(stacks, folder=self._folder, account=account)
         if self._forced and text and not _has(status, FORCE, "SigPnd", "SigBlk"):
             if END not in text:
                 return Dump(text, True, self._folder)
@@ -122,7 +159,7 @@ class _DumpRequest:
         if state in "ZX":
             return Dump(problem="has ended")
         if state in "Tt":
-            return Dump(problem=_STOPPED)
+            return Dump(problem=STOPPED)
         waited_s = time.monotonic() - self._began_s
         if waited_s >= LIMIT_S:
             disk = ", and waits for a disk or a driver" if state_of(self._pid) == "D" else ""
@@ -141,8 +178,7 @@ class _DumpRequest:
             self._send(ASK)
 
     def _status(self) -> dict[str, str]:
-        lines = read_proc(self._thread / "status").decode(errors="replace").splitlines()
-        return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        return _status_of(self._thread)
 
     def _send(self, number: int) -> None:
         call = _TGKILL.get(platform.machine())
@@ -160,6 +196,11 @@ def _listener(pid: int) -> tuple[Path, int] | None:
         if number != name and number.isdigit():
             return thread, int(number)
     return None
+
+
+def _status_of(task: Path) -> dict[str, str]:
+    lines = read_proc(task / "status").decode(errors="replace").splitlines()
+    return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
 
 
 def _wakeups(status: dict[str, str]) -> int:

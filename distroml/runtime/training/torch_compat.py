@@ -751,6 +751,8 @@ def _is_of_class(value: object, name: str) -> bool:
 # ``runtime/script/inside/injected`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
 # and wraps those that it finds. They stand here for the probe, and a test keeps both places alike.
 _late(Part.SCRIPTS, "torch:_register_device_module")
+_late(Part.SCRIPTS, "torch._C._distributed_c10d:_dump_fr_trace")
+_late(Part.SCRIPTS, "torch.distributed.distributed_c10d:_world")
 _late(Part.SCRIPTS, "torch.autograd:_engine_run_backward")
 _late(Part.SCRIPTS, "torch.autograd:_make_grads")
 _late(Part.SCRIPTS, "torch:_C._len_torch_dispatch_stack")

@@ -322,6 +322,17 @@ def test_a_rank_that_hangs_is_named_and_the_others_go_on() -> None:
     assert (failed.cause.kind, failed.cause.pid, failed.collateral) == (FailureKind.HANG, 101, (0,))
 
 
+def test_a_guess_replaces_a_process_but_counts_against_no_host() -> None:
+    scene = Scene("a", "b").running("a", "b")
+    for rank, waiting_s in ((0, 25.0), (1, 3.0)):
+        scene.change(rank, waiting_s=waiting_s)
+    assert scene.turn() == []
+    failed = failure(scene, after_s=601.0)
+    assert (failed.cause.rank, failed.cause.node, failed.collateral) == (None, None, (0, 1))
+    assert [culprit.node for culprit in failed.culprits] == ["b"]
+    assert scene.log.state.node_failures == {}
+
+
 def test_a_step_starts_the_clock_again_and_so_does_a_new_leader() -> None:
     scene = Scene("a", "b").running("a", "b")
     scene.settings = replace(scene.settings, hang=HangSettings(floor_s=10.0, ceiling_s=10.0))

@@ -470,6 +470,7 @@ def hanging(turn: Turn, run: RunView) -> Blame | None:
         return None
     culprit = next(m for m in run.generation.members if m.rank == hang.rank)
     reason = f"worker {culprit.rank} on node {culprit.node} {hang.description}"
+    reason = hang.description if hang.is_guess else reason
     verdict = verdict_against(turn, run, FailureKind.HANG, reason, [culprit])
     if scripts.holds_state(seen[hang.rank]):
         # A hung script would pass for a survivor, since its background thread responds. Blame every rank that is not
@@ -480,6 +481,11 @@ def hanging(turn: Turn, run: RunView) -> Blame | None:
     elif hang.only_script:  # its worker kills it and keeps the standby process
         cause = replace(verdict.cause, pid=seen[hang.rank].program_pid)
         verdict = replace(verdict, cause=cause, culprits=())
+    gpu = find_gpu(turn.nodes, culprit.node, run.generation.gpu_of_rank(culprit.rank))
+    if hang.is_guess and not (gpu and gpu.state is GpuState.QUARANTINED):
+        cause = replace(verdict.cause, rank=None, node=None, pid=None)
+        ranks = all_ranks(run.generation, run.job.outgoing)
+        verdict = replace(verdict, cause=cause, collateral=tuple(ranks))
     return replace(verdict, observed_at=turn.now.wall_s - hang.since_s)
 
 

@@ -2,7 +2,8 @@
 
 Pure; used by ``reconciler``. A stuck rank stops all others within a step, since they wait for it in a collective. The
 only symptom is therefore that no rank advances. The blame goes to a rank whose process is suspended, else one whose
-control thread is silent, else one that is busy outside collectives, else the last to enter the collective.
+control thread is silent, else one that is busy outside collectives while others wait. Failing that, a likely rank is
+replaced without being blamed, and the stacks may then show more (``inspection.holdups``).
 
 The deadline is derived from the job's step times, except during evaluations, which get a fixed limit. A job's
 ``hang_limit_s`` overrides both.
@@ -19,6 +20,8 @@ from distroml.model.reports import StepTiming, WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
 
 STANDSTILL = "no rank completed a step"
+NOBODY = "the job hangs"
+"""The subject of a hang's reason if no rank is known to be at fault."""
 SILENT_S = 4 * PULSE_S
 """The silence after which a worker's control thread is assumed not to be running."""
 SIGN_LAG_S = 1.5
@@ -55,6 +58,8 @@ class Hang(Struct, frozen=True, kw_only=True):
     """The duration of the hang so far, in seconds."""
     only_script: bool = False
     """True if the script hangs but its worker is healthy."""
+    is_guess: bool = False
+    """True if nothing shows that ``rank`` is at fault. The description is then a whole clause, about no rank."""
 
 
 def find_hang(
@@ -179,9 +184,11 @@ def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
             since_s=still_s,
         )
     busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
-    if len(busy) > 1 and ranks[busy[0]].program_pid:  # a script's collectives are not seen
+    unknown = f"{NOBODY}: {STANDSTILL} for {still_s:.1f} s"
+    # A script's collectives are not seen.
+    if len(busy) > 1 and (ranks[busy[0]].program_pid or len(busy) == len(ranks)):
         rank = min(busy, key=lambda candidate: (ranks[candidate].step, candidate))
-        return Hang(rank=rank, description=f"or another one {description}", since_s=still_s)
+        return Hang(rank=rank, description=unknown, since_s=still_s, is_guess=True)
     if busy:
         return Hang(
             rank=min(busy),
@@ -190,5 +197,5 @@ def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
         )
     last = min(ranks, key=lambda candidate: (ranks[candidate].waiting_s, candidate))
     return Hang(
-        rank=last, description=f"{description}, and it was the last to wait", since_s=still_s
+        rank=last, description=f"{unknown}, and all ranks waited", since_s=still_s, is_guess=True
     )

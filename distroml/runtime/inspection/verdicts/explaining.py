@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from distroml.model import Incident, Job
 from distroml.model.jobs.accounting.timelines import nodes_in
-from distroml.runtime.inspection.verdicts import hosts, warnings
+from distroml.runtime.inspection.verdicts import hangs, hosts, warnings
 from distroml.runtime.inspection.verdicts.ends import choosing as ends
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
 
-_EXPLAINERS = (warnings.explain, hosts.explain, ends.explain)
+_EXPLAINERS = (warnings.explain, hosts.explain, hangs.explain, ends.explain)
 """The functions that may have a verdict on an incident. The first that has one counts."""
 
 

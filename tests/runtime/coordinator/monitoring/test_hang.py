@@ -62,8 +62,6 @@ def test_nobody_hangs_before_the_deadline() -> None:
         ({"r2": {"silent_s": 12.0, "waiting_s": 0.0}}, 2, "was silent for 12.0 s"),
         ({"r1": {"silent_s": 12.0}, "r2": {"waiting_s": 0.0}}, 1, "was silent for 12.0 s"),
         ({"r1": {"waiting_s": 0.0}}, 1, "was not waiting for the others"),
-        ({"r2": {"waiting_s": 3.0}}, 2, "the last to wait"),
-        ({}, 0, "the last to wait"),
     ],
 )
 def test_the_culprit_is_the_one_that_does_not_wait(
@@ -74,6 +72,24 @@ def test_the_culprit_is_the_one_that_does_not_wait(
     assert found.rank == culprit
     assert found.description.startswith("hangs: no rank completed a step for 12.0 s")
     assert description in found.description
+    assert not found.is_guess
+
+
+@pytest.mark.parametrize(
+    ("odd", "replaced"),
+    [
+        ({"r2": {"waiting_s": 3.0}}, 2),
+        ({}, 0),
+        ({f"r{r}": {"waiting_s": 0.0} for r in range(3)}, 0),
+    ],
+)
+def test_if_all_ranks_wait_or_none_does_one_is_replaced_without_blame(
+    odd: dict[str, dict[str, Any]], replaced: int
+) -> None:
+    found = find_hang(ranks(**odd), 12.0, SETTINGS)
+    assert found is not None
+    assert (found.rank, found.is_guess) == (replaced, True)
+    assert found.description.startswith("the job hangs: no rank completed a step for 12.0 s")
 
 
 def test_a_stopped_process_is_found_in_any_phase_after_its_grace() -> None:

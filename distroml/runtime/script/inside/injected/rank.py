@@ -13,7 +13,7 @@ import sys
 import time
 
 from . import launchers
-from .evidence import stacks
+from .evidence import collectives, stacks
 from .imports import Imports, wrap
 from .in_place import loading
 from .line import (
@@ -80,6 +80,7 @@ def install() -> None:
     if not directory:
         return
     stacks.install(directory)
+    atexit.register(stacks.leave_last_dump, directory)
     renames.install()
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
@@ -402,6 +403,7 @@ class Rank:
     def _meet(self, meet: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._wait("calls init_process_group")
         self._line.tell("Meets")
+        collectives.switch_on()
         launchers.note_rank()
         if os.environ.get("JAX_NUM_PROCESSES", "1") != "1" and _is_started_by_script():
             sys.stderr.write(

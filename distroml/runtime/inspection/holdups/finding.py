@@ -1,0 +1,300 @@
+"""Follows who waits for whom to the ranks that wait for nobody.
+
+A rank is blamed only if it is suspended, is awaited and waits for nobody, or differs from a majority of its group.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from distroml.model.jobs.evidence.stacks import (
+    MAIN_THREAD,
+    Activity,
+    Collective,
+    GroupProgress,
+    Holdup,
+    HoldupKind,
+    Place,
+    ProcessState,
+    Stacks,
+    Standing,
+)
+from distroml.runtime.inspection.holdups.standings import standing_from
+from distroml.runtime.inspection.probing import STOPPED
+
+MAX_PLACES: Final = 5
+MAX_LISTED_RANKS: Final = 16
+"""The most ranks that a place lists as awaited, or as the members of a group."""
+MAX_NAME_CHARS: Final = 80
+WAITING: Final = (Activity.COLLECTIVE, Activity.MESSAGE, Activity.MEETING, Activity.MAY_WAIT)
+_OF_EQUAL_SIZES: Final = re.compile(r"all_?reduce|broadcast|reduce|.*_base")
+"""The collectives in which all ranks must pass tensors of the same dtype and number of elements."""
+_SIZES: Final = re.compile(r"\[([\d, ]*)\]")
+
+_Key = tuple[str, tuple[int, ...]]
+"""A process group's name and members. Disjoint groups may have the same name."""
+
+
+class _Wait(NamedTuple):
+    """What a rank waits for."""
+
+    awaited: frozenset[int] | None = None
+    """The ranks that have yet to come, or None if they may be any."""
+    collective: Collective | None = None
+    group: tuple[int, ...] = ()
+
+
+def holdup_in(taken: Stacks, ranks: Collection[int]) -> Holdup:
+    """Return who keeps whom waiting among ``ranks``, which are all of a generation."""
+    scene = _Scene(_standings(taken, ranks))
+    kind, guilty = scene.conclude()
+    places = scene.places(guilty)
+    free = (standing for rank, standing in scene.standings.items() if rank not in scene.waits)
+    return Holdup(
+        kind=kind,
+        ranks=tuple(sorted(guilty)),
+        places=tuple(places[:MAX_PLACES]),
+        others=sum(len(place.standing.ranks) for place in places[MAX_PLACES:]),
+        is_computing=any(standing.state is ProcessState.RUNNING for standing in free),
+    )
+
+
+def odd_first(taken: Stacks, holdup: Holdup) -> Stacks:
+    """Return a report that begins with the main threads of the ranks at fault."""
+    guilty = set(holdup.ranks)
+    stacks = sorted(
+        taken.stacks,
+        key=lambda s: s.thread != MAIN_THREAD or s.in_child or guilty.isdisjoint(s.ranks),
+    )
+    return replace(taken, stacks=tuple(stacks))
+
+
+def _standings(taken: Stacks, ranks: Collection[int]) -> dict[int, Standing]:
+    """Return each rank's standing. That of an older node's rank is derived from its stack."""
+    known = [
+        Standing(ranks=silent.ranks, state=ProcessState.STOPPED)
+        for silent in taken.unanswered
+        if silent.reason == f"its process {STOPPED}"
+    ]
+    reported = {rank for standing in taken.standings for rank in standing.ranks}
+    known += [
+        standing_from(stack)
+        for stack in taken.stacks
+        if stack.thread == MAIN_THREAD and not stack.in_child and not reported >= {*stack.ranks}
+    ]
+    by_rank = {rank: standing for standing in (*known, *taken.standings) for rank in standing.ranks}
+    return {rank: by_rank.get(rank, Standing(ranks=())) for rank in sorted(ranks)}
+
+
+class _Scene:
+    """The standings of all ranks, and the waits that follow from them."""
+
+    def __init__(self, standings: Mapping[int, Standing]) -> None:
+        self.standings = standings
+        self._groups: dict[_Key, dict[int, GroupProgress]] = {}
+        for rank, standing in standings.items():
+            for group in standing.groups:
+                self._groups.setdefault((group.name, group.ranks), {})[rank] = group
+        self._missing: dict[tuple[_Key, int], frozenset[int]] = {}
+        self._sides: list[int] = []
+        """The ranks that have entered different collectives."""
+        waits = {rank: self._wait_of(standing) for rank, standing in standings.items()}
+        self.waits = {rank: wait for rank, wait in waits.items() if wait is not None}
+
+    def conclude(self) -> tuple[HoldupKind, Collection[int]]:
+        """Return the pattern of the waits, and the ranks at fault."""
+        standings = self.standings
+        stopped = [
+            rank
+            for rank, standing in standings.items()
+            if standing.state is ProcessState.STOPPED and standing.loader is None
+        ]
+        if stopped:
+            return HoldupKind.LATE, stopped
+        if (odd := self._mismatch()) is not None:
+            return HoldupKind.MISMATCH, odd
+        unknown = [rank for rank in standings if self._is_unknown(rank)]
+        free = {*standings} - {*self.waits, *unknown}
+        if not self.waits:
+            left = [rank for rank in free if standings[rank].state is not ProcessState.FINISHED]
+            if len(left) == 1 and not unknown:
+                return HoldupKind.LATE, left
+            return HoldupKind.UNCLEAR if unknown else HoldupKind.NOBODY_WAITS, ()
+        ending = {rank for rank in free if standings[rank].activity is Activity.ENDING}
+        awaited = self._awaited(ending) & free
+        raised = {rank for rank in ending if standings[rank].error}
+        if late := awaited - (ending - raised):
+            # A rank that holds the GIL cannot report its collectives, and may be waiting for its GPU.
+            mute = {rank for rank in late if standings[rank].state is ProcessState.HOLDS_GIL}
+            return HoldupKind.LATE, late - mute or late
+        if awaited:  # the ranks that are the fewer have left too early, or have gone on too long
+            fewer = min(awaited, self.waits.keys(), key=len)
+            return HoldupKind.UNEVEN, () if len(awaited) == len(self.waits) else fewer
+        return HoldupKind.UNCLEAR if unknown else self._deadlock(), ()
+
+    def places(self, guilty: Collection[int]) -> list[Place]:
+        """Group the ranks by where they stand: those at fault, those that do not wait, and then the rarest."""
+        alike: dict[object, list[int]] = {}
+        blamed, sides = set(guilty), set(self._sides)
+        for rank, standing in self.standings.items():
+            collective = self.waits.get(rank, _Wait()).collective
+            what = collective and (collective.name, collective.tensors * (rank in sides))
+            # A rank that waits may spin or sleep.
+            state = standing.state if rank not in self.waits else self._has_failed(rank)
+            key = (rank in blamed, standing.activity, state, standing.spot, standing.loader, what)
+            alike.setdefault(key, []).append(rank)
+
+        def oddness(ranks: list[int]) -> tuple[bool, bool, bool, int]:
+            first = ranks[0]
+            return first not in blamed, sides.isdisjoint(ranks), first in self.waits, len(ranks)
+
+        return [self._place(ranks) for ranks in sorted(alike.values(), key=oddness)]
+
+    def _wait_of(self, standing: Standing) -> _Wait | None:
+        has_failed = standing.state is ProcessState.FAILED
+        pending = [(g, g.completed + 1) for g in standing.groups if g.completed < g.entered]
+        if standing.activity is Activity.MESSAGE and not pending:
+            return _Wait(frozenset(standing.peers) or None)
+        is_recorded = (
+            standing.activity is not Activity.MAY_WAIT and "monitored" not in standing.call
+        )
+        if has_failed and is_recorded and standing.groups and not pending:
+            pending = [(standing.groups[0], standing.groups[0].entered)]  # its failure retired it
+        waits = [self._wait_in(group, number) for group, number in pending]
+        if len(waits) > 1:  # a GPU may be stuck in any of them
+            awaited = frozenset().union(*(wait.awaited or () for wait in waits))
+            return next((wait for wait in waits if wait.awaited), waits[0])._replace(
+                awaited=awaited
+            )
+        if waits:
+            return waits[0]
+        return _Wait() if has_failed or standing.activity in WAITING else None
+
+    def _wait_in(self, group: GroupProgress, number: int) -> _Wait:
+        key = group.name, group.ranks
+        if (key, number) not in self._missing:
+            come = {rank for rank, its in self._groups[key].items() if its.entered >= number}
+            # A rank that has failed without a word was waiting too, and probably here.
+            self._missing[key, number] = frozenset(
+                rank
+                for rank in group.ranks or self.standings
+                if rank not in come and rank in self.standings and not self._is_lost(rank)
+            )
+        collective = next((entry for entry in group.recent if entry.number == number), None)
+        return _Wait(self._missing[key, number], collective, group.ranks)
+
+    def _awaited(self, ending: Collection[int]) -> set[int]:
+        """Return the ranks that some rank waits for, or may wait for."""
+        awaited = set[int]().union(*{wait.awaited or frozenset() for wait in self.waits.values()})
+        vague = [rank for rank, wait in self.waits.items() if wait.awaited is None]
+        if not all(map(self._has_failed, vague)):
+            return {*self.standings}
+        # A rank that is ending may just have caught the error that the failed ones have raised.
+        return awaited | ({*self.standings} - {*ending}) if vague else awaited
+
+    def _mismatch(self) -> Collection[int] | None:
+        """Return the ranks whose collective differs from the majority's, none without one, or None if all agree."""
+        for (_, members), by_rank in self._groups.items():
+            if not any(self._is_stuck_in(rank, group) for rank, group in by_rank.items()):
+                continue
+            for entered in _by_number(by_rank):
+                sides: dict[object, list[int]] = {}
+                for rank, collective in entered.items():
+                    sides.setdefault(_signature(collective), []).append(rank)
+                if len(sides) > 1:
+                    self._sides = [*entered]
+                    self.waits |= {
+                        r: _Wait(frozenset(), its, members) for r, its in entered.items()
+                    }
+                    most = max(sides.values(), key=len)
+                    is_majority = 2 * len(most) > len(members or self.standings)
+                    return {*entered} - {*most} if is_majority else ()
+        return None
+
+    def _deadlock(self) -> HoldupKind:
+        """Return the pattern of waits in which no rank is late."""
+        waits, standings = self.waits, self.standings
+        for rank, wait in waits.items():
+            if wait.awaited == frozenset() or (wait.awaited and self._is_paired(rank)):
+                return HoldupKind.ARRIVED
+        if all(wait.awaited for wait in waits.values()):
+            return HoldupKind.CIRCLE
+        are_meeting = all(standing.activity is Activity.MEETING for standing in standings.values())
+        return HoldupKind.ARRIVED if are_meeting else HoldupKind.UNCLEAR
+
+    def _is_paired(self, rank: int) -> bool:
+        """Return whether a rank's message is pending on both of its ends."""
+        own = self.standings[rank]
+        others = (self.standings[peer] for peer in own.peers if peer in self.standings)
+        return any(rank in its.peers and (its.call != own.call or not own.call) for its in others)
+
+    def _is_stuck_in(self, rank: int, group: GroupProgress) -> bool:
+        is_last = group is self.standings[rank].groups[0]
+        return group.completed < group.entered or (is_last and self._has_failed(rank))
+
+    def _has_failed(self, rank: int) -> bool:
+        return self.standings[rank].state is ProcessState.FAILED
+
+    def _is_lost(self, rank: int) -> bool:
+        return self._has_failed(rank) and self.standings[rank].activity is Activity.UNKNOWN
+
+    def _is_unknown(self, rank: int) -> bool:
+        return self.standings[rank].activity is Activity.UNKNOWN and rank not in self.waits
+
+    def _place(self, ranks: Sequence[int]) -> Place:
+        standing = replace(self.standings[ranks[0]], ranks=tuple(ranks), groups=(), peers=())
+        standing = replace(standing, call=standing.call[:MAX_NAME_CHARS])
+        if self._is_unknown(ranks[0]):
+            return Place(standing=standing)
+        if ranks[0] not in self.waits:
+            awaiting = (wait for wait in self.waits.values() if ranks[0] in (wait.awaited or ()))
+            wait = next(awaiting, _Wait())
+            return Place(
+                standing=standing, missed=_clipped(wait.collective), group=_few(wait.group)
+            )
+        waits = {self.waits.get(rank, _Wait()) for rank in ranks}
+        first = self.waits[ranks[0]]
+        collective = first.collective
+        if collective and any(wait.collective != collective for wait in waits):
+            collective = Collective(name=collective.name)
+        return Place(
+            standing=standing,
+            collective=_clipped(collective),
+            group=_few(first.group) if all(wait.group == first.group for wait in waits) else (),
+            awaited=_few(set[int]().union(*(wait.awaited or () for wait in waits))),
+        )
+
+
+def _by_number(by_rank: Mapping[int, GroupProgress]) -> Iterator[dict[int, Collective]]:
+    """Yield the collective of each rank of a group, for each recent sequence number in order."""
+    entered: dict[int, dict[int, Collective]] = {}
+    for rank, group in by_rank.items():
+        for collective in group.recent:
+            entered.setdefault(collective.number, {})[rank] = collective
+    return (entered[number] for number in sorted(entered))
+
+
+def _signature(collective: Collective) -> tuple[str, str]:
+    """Return what must be equal on all ranks. Shapes may differ, since only the elements travel."""
+    if not _OF_EQUAL_SIZES.fullmatch(collective.name):
+        return collective.name, ""
+    return collective.name, _SIZES.sub(
+        lambda sizes: str(math.prod(map(int, re.findall(r"\d{1,18}", sizes[1])))),
+        collective.tensors[:MAX_NAME_CHARS],
+    )
+
+
+def _clipped(collective: Collective | None) -> Collective | None:
+    if collective is None:
+        return None
+    name, tensors = collective.name[:MAX_NAME_CHARS], collective.tensors[:MAX_NAME_CHARS]
+    return replace(collective, name=name, tensors=tensors)
+
+
+def _few(ranks: Collection[int]) -> tuple[int, ...]:
+    return tuple(sorted(ranks)) if len(ranks) <= MAX_LISTED_RANKS else ()
