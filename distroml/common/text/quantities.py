@@ -37,7 +37,7 @@ def duration(seconds: float) -> str:
     """Format a time in its two largest units, as in ``4.2 s``, ``3 min 20 s`` or ``26 h 5 min``."""
     minutes, rest = divmod(round(max(0.0, seconds)), 60)
     if not minutes:
-        return f"{max(0.0, seconds):.1f} s" if rest < 10 else f"{rest} s"
+        return f"{max(0.0, seconds):.{1 + (seconds < 0.1)}f} s" if rest < 10 else f"{rest} s"
     return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
 
 
