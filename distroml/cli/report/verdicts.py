@@ -24,6 +24,12 @@ _INSEPARABLE: Final = re.compile(
 _GLUE: Final = "\0"
 
 
+class Omitted(str):
+    """A line on the terminal that stands for several, which the run's record keeps in its place."""
+
+    lines: list[str]
+
+
 def verdict_of(incident: IncidentView) -> Verdict:
     """Return an incident's verdict. An older node has none, so its reason stands in."""
     return incident.get("verdict") or {
@@ -41,8 +47,9 @@ def verdict_lines(
         is_whole: whether all evidence is shown.
     """
     evidence = evidence_lines(verdict, columns)
-    if not is_whole and (more := len(evidence) - MAX_EVIDENCE_LINES) > 1:
-        evidence[MAX_EVIDENCE_LINES:] = [f"{INDENT}... {more} more lines in 'distroml report'"]
+    if not is_whole and len(more := evidence[MAX_EVIDENCE_LINES:]) > 1:
+        omitted = Omitted(f"{INDENT}... {len(more)} more lines in 'distroml report'")
+        omitted.lines, evidence[MAX_EVIDENCE_LINES:] = more, [omitted]
     closing = []
     if echoes := verdict.get("echoes"):
         closing.append(

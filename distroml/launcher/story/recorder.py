@@ -23,6 +23,7 @@ from distroml.cli.report.record.fetching import each_bulk_request
 from distroml.cli.report.record.format import Answer, Ending, Launcher, Record
 from distroml.cli.report.record.joining import all_incidents
 from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments, words_in
+from distroml.cli.report.verdicts import Omitted
 from distroml.errors import UNDECODABLE
 from distroml.launcher import console
 from distroml.launcher.cluster import Cluster, Ended, Host
@@ -279,11 +280,12 @@ class Recorder:
     def _said(self) -> list[dict[str, Any]]:
         """Return the newest messages on the terminal, without the dashboard's address, which may open it."""
         messages, room = [], MAX_SAID_CHARACTERS
-        for at, lines in reversed(console.said()):
+        for at, shown in reversed(console.said()):
+            lines = [line for text in shown for line in (text.lines if isinstance(text, Omitted) else [text])]  # fmt: skip
             if (room := room - sum(map(len, lines))) < 0:
                 break
             if not any(self._address in line for line in lines):
-                messages.append({"at": at, "lines": list(lines)})
+                messages.append({"at": at, "lines": lines})
         return messages[::-1]
 
     def _complain(self, error: Exception) -> None:

@@ -4,15 +4,19 @@ import json
 import os
 import signal
 import threading
+from pathlib import Path
 
 import pytest
 
 from distroml.cli import scratch
 from distroml.cli.report.record import finding, places
 from distroml.cli.report.record.format import new_name
+from distroml.cli.report.verdicts import verdict_lines
+from distroml.launcher import console, options
+from distroml.launcher.cluster import Cluster, Host, RendezvousRestart
 from distroml.launcher.story import copies, recorder
 from distroml.launcher.story.copies import Copies, Place
-from distroml.launcher.story.recorder import Pace
+from distroml.launcher.story.recorder import Pace, Recorder
 from tests.cli.conftest import finish, program
 from tests.cli.report.record.samples import PATH, START, incident, job
 from tests.launcher.launches import until
@@ -106,6 +110,21 @@ def test_a_drills_runs_stay_out_of_the_users_folder(tmp_path, home, monkeypatch)
     monkeypatch.setattr(copies, "HOME_PATIENCE_S", 60)
     Copies(NAME, [], home | {scratch.MARK: str(tmp_path)}).close(b"last")
     assert [path.name for path in tmp_path.iterdir()] == ["distroml"]
+
+
+def test_the_record_has_the_terminals_messages_whole_but_not_its_address(home, port, monkeypatch):
+    monkeypatch.setattr(copies, "HOME_PATIENCE_S", 60)
+    url, facts = f"http://127.0.0.1:{port}", [f"Fact {number}." for number in range(30)]
+    host, cluster = Host(Path(), 1, home), Cluster(run_id="run")
+    keeping = Recorder(options.parse(["train.py"], {}), host, cluster, url)
+    console.say(f"dashboard at {url}/ticket")
+    console.tell(verdict_lines({"summary": f"a hang with {cluster.token}", "evidence": facts}))
+    keeping.end(None, "has lost its other hosts", RendezvousRestart("It is cut off."))
+    keeping.close()
+    (launcher,) = recorded(home).launchers
+    assert launcher.said[-1][1] == ["a hang with ***", *(f"  {fact}" for fact in facts)]
+    assert "ticket" not in str(launcher.said)
+    assert launcher.ending.reason == "It is cut off."
 
 
 @pytest.mark.integration

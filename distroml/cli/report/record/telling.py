@@ -107,9 +107,10 @@ def started_at(record: Record) -> float:
 
 def _overview(story: Sequence[Record], fates: Sequence[Fate]) -> list[str]:
     totals = totals_of(story)
+    restarts = f"{counted(totals.restarts, 'restart')} and " * bool(totals.restarts)
     lines = wrapped(
         f"{totals.runs} runs continued one state up to step {totals.step:,}, in {duration(totals.running_s)} "
-        f"with {counted(totals.restarts, 'restart')} and {repeated(totals.steps_repeated)}"
+        f"with {restarts}{repeated(totals.steps_repeated)}"
     )
     before = None
     for record, fate, (first, last) in zip(story, fates, _spans(story), strict=True):
