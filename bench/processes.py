@@ -189,6 +189,11 @@ def kill_tree(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
+def descendants(pid: int) -> list[int]:
+    """Return the pids of a process's children, of theirs, and so on."""
+    return [member for child in _children(pid) for member in (child, *descendants(child))]
+
+
 def _children(pid: int) -> list[int]:
     children = []
     for entry in Path("/proc").iterdir():

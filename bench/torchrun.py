@@ -42,6 +42,10 @@ class Torchrun:
     def __init__(self, process: asyncio.subprocess.Process, errors: IO[bytes]) -> None:
         self._process, self._errors = process, errors
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
     async def event(self) -> Event:
         """Return the next event from any rank.
 

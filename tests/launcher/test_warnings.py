@@ -1,6 +1,10 @@
-"""The terminal learns once what memory snapshots do not protect, however short the run is."""
+"""The terminal warns once of what snapshots do not protect, of a slow rank and of a NaN, however short the run is."""
+
+import re
 
 import pytest
+
+from tests.launcher.launches import until
 
 pytestmark = pytest.mark.integration
 
@@ -30,3 +34,32 @@ def test_each_reason_is_said_once_for_all_steps_ranks_and_restarts(launch):
     ):
         assert run.err.count(words) == 1, run.err
     assert "about 9 s" not in run.err
+
+
+SLOW_THEN_NAN = """
+    import torch, torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+    model = torch.nn.parallel.DistributedDataParallel(layers)
+    optimizer = torch.optim.AdamW(model.parameters())
+    step, is_last = 0, torch.zeros(1)
+    while not is_last:
+        step += 1
+        time.sleep(0.25 * (rank == 1))
+        is_last += os.path.exists("end")
+        dist.all_reduce(is_last)
+        optimizer.zero_grad()
+        model(torch.randn(8, 4) / (not is_last or rank == 1)).square().mean().backward()
+        optimizer.step()
+    say(f"step {step}")
+    dist.destroy_process_group()
+"""
+
+
+def test_a_slow_rank_and_a_nan_in_the_last_step_are_named_and_end_nothing(launch):
+    run = launch("--nproc-per-node 2 --no-standby script.py", SLOW_THEN_NAN)
+    until(lambda: re.search(r"warning: rank 1 on host \S+ keeps the others waiting", run.err))
+    (run.folder / "end").touch()
+    run.exits(0)
+    assert f"warning: the loss became NaN at {run.out.splitlines()[0]} on rank 0 on host" in run.err

@@ -8,7 +8,7 @@ from typing import Final
 from distroml.common.text.quantities import counted
 from distroml.model import FailureKind, Incident
 from distroml.model.jobs.evidence.warnings import Course, NotFinite, NotFiniteClues, SlowClues
-from distroml.model.jobs.incidents import HOST_FAULTS, SLOWNESS
+from distroml.model.jobs.incidents import SLOWNESS
 from distroml.model.nodes.names import in_users_words
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
@@ -140,7 +140,5 @@ def _anomaly(incident: Incident, setting: Setting) -> Verdict:
             ranks = [int(named[1])]
     elif cause.kind is FailureKind.NOT_FINITE or _NOT_FINITE.search(found):
         kind = VerdictKind.NOT_FINITE
-    elif cause.kind in HOST_FAULTS and ranks:
-        kind = VerdictKind.DEVICE
     evidence = [f"{text[0].upper()}{text[1:]}." for text in (*more, remarks) if text]
     return setting.verdict(kind, ranks, summary, evidence)

@@ -102,4 +102,6 @@ class Numerics:
 
     def _fields(self, course: str, loss: tuple[int, str] | None) -> list[object]:
         step, value = loss or (None, "")
-        return [course, step, value, self.finite_step, self._weights_step, self._parameters]
+        # Later looks are no news about a loss that has passed.
+        finite_step = min(self.finite_step, step or 0) if course == "passing" else self.finite_step
+        return [course, step, value, finite_step, self._weights_step, self._parameters]

@@ -56,25 +56,26 @@ class Stopwatch:
 
 
 class TimedMethod:
-    """A descriptor that stands for a method, and times those of its calls for which ``counts(instance)`` is true."""
+    """A descriptor that replaces ``owner.name``, and times the calls for which ``counts(instance)`` is true."""
 
     def __init__(
         self,
-        method: Any,
+        owner: type,
+        name: str,
         stopwatch: Stopwatch,
         counts: Callable[[Any], bool],
         is_compiling: Callable[[], bool],
     ) -> None:
-        self._method, self._stopwatch = method, stopwatch
-        self._function = method.__get__(None, object)
+        self._owner, self._original, self._stopwatch = owner, f"_distroml_{name}", stopwatch
         self._counts, self._is_compiling = counts, is_compiling
+        # Dynamo traces ``__get__``, and treats a method that it finds under another name as before.
+        setattr(owner, self._original, vars(owner)[name])
+        setattr(owner, name, self)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        if instance is None:
-            return self._function
-        if self._is_compiling():  # Dynamo can trace this, and breaks its graph at the call as usual
-            return functools.partial(self._function, instance)
-        method = self._method.__get__(instance, owner)
+        method = getattr(self._owner if instance is None else instance, self._original)
+        if instance is None or self._is_compiling():
+            return method
         if self._counts(instance) and self._stopwatch.start():
             return self._stopwatch.call_type(method)
         return method

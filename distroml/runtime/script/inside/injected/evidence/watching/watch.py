@@ -110,9 +110,9 @@ class Watch:
                 # Native code would take the timed call for a subclass's override, and call it in a circle.
                 return type(instance) is owner and trains(instance)
 
-            if hasattr(method := getattr(owner, "__dict__", {}).get(name), "__get__"):
+            if name in getattr(owner, "__dict__", ()):
                 counts = is_exact if is_native else trains
-                setattr(owner, name, TimedMethod(method, stopwatch, counts, self._is_compiling))
+                TimedMethod(owner, name, stopwatch, counts, self._is_compiling)
 
         def time_loaders(module: Any) -> None:
             for name in ("_SingleProcessDataLoaderIter", "_MultiProcessingDataLoaderIter"):

@@ -25,10 +25,12 @@ def train(change=lambda step, loss, model: loss, *, scaler=None, skips=False, st
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     model.mask = nn.Parameter(torch.tensor([-math.inf, 0.0]))
     model.unused = nn.Parameter(torch.tensor([math.nan]))
+    device = torch.accelerator.current_accelerator() or "cpu"
+    model.to(device)
     optimizer = torch.optim.AdamW(model.parameters(), **adam)
     for step in range(1, steps + 1):
         optimizer.zero_grad()
-        loss = model(torch.randn(8, 4)).square().mean() + model.mask.softmax(0)[0]
+        loss = model(torch.randn(8, 4).to(device)).square().mean() + model.mask.softmax(0)[0]
         loss = change(step, loss, model)
         (scaler.scale(loss) if scaler else loss).backward()
         if scaler:
@@ -139,7 +141,7 @@ def interrupts():
 
 
 def compiled():
-    """Return the graphs and the weights of a training whose whole step is compiled."""
+    """Return the graphs, the weights and the warnings of a training whose whole step is compiled."""
     graphs = []
 
     def backend(graph, inputs):
@@ -161,9 +163,10 @@ def compiled():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     train(steps=2)
     optimizer = torch.optim.SGD(model[0].parameters(), lr=0.1)
-    for _ in range(3):
-        step(torch.randn(8, 4))
-    return graphs, model[0].weight.tolist()
+    with warnings.catch_warnings(record=True) as caught:
+        for _ in range(3):
+            step(torch.randn(8, 4))
+    return graphs, model[0].weight.tolist(), {"warnings": len(caught)}
 
 
 def run(scenario, *, is_watched):

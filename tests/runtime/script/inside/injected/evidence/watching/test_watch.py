@@ -1,19 +1,22 @@
 """The watch finds what is not finite in real trainings, is silent on healthy ones, and goes unnoticed."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.standin import Host
+
 pytestmark = pytest.mark.integration
 
 FINDINGS = {
     "lost_weights": ["lost", 10, "nan", 9, 10, "all 5 trained parameters"],
     "lost_in_the_last_step": ["lost", None, "", 9, 10, "1 of 5 trained parameters, namely 1.bias"],
-    "lost_between_looks": ["lost", 11, "nan", 1, 11, "all 5 trained parameters"],
-    "passing_loss": ["passing", 10, "nan", 30, None, ""],
+    "lost_between_looks": ["lost", 11, "nan", 1, 11, "4 of 5 trained parameters, first 0.weight"],
+    "passing_loss": ["passing", 10, "nan", 10, None, ""],
     "skipped_for_ever": ["lasting", 10, "nan", 9, None, ""],
 }
 HEALTHY = (
@@ -23,18 +26,27 @@ HEALTHY = (
 UNNOTICED = ("frames", "compiled")
 
 
+def play(*names, **variables):
+    command = [sys.executable, Path(__file__).with_name("scenarios.py"), *names]
+    printed = subprocess.check_output(command, env=os.environ | variables, timeout=280)
+    return dict(map(json.loads, printed.splitlines()))
+
+
 @pytest.fixture(scope="module")
 def runs():
-    names = (*FINDINGS, *HEALTHY, *UNNOTICED, *(f"{name}:unwatched" for name in UNNOTICED))
-    command = [sys.executable, Path(__file__).with_name("scenarios.py"), *names, "interrupts"]
-    printed = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=280).stdout
-    return dict(map(json.loads, printed.splitlines()))
+    unwatched = (f"{name}:unwatched" for name in UNNOTICED)
+    return play(*FINDINGS, *HEALTHY, *UNNOTICED, *unwatched, "interrupts")
 
 
 def test_the_first_bad_step_is_found(runs):
     found = {name: runs[name]["checks"][-1][1] for name in FINDINGS}
-    found["lost_between_looks"][5] = found["lost_weights"][5]  # the mask's gradient may be finite
     assert found == FINDINGS
+
+
+def test_values_that_are_read_late_from_a_gpu_give_the_same_steps(tmp_path):
+    names = ("lost_weights", "lost_in_the_last_step", "passing_loss", "skipped_by_the_script")
+    on_gpu = play(*names, **Host(tmp_path, 1).environ())
+    assert [on_gpu[name]["checks"][-1][1] for name in names] == [*map(FINDINGS.get, names)]
 
 
 @pytest.mark.parametrize("name", HEALTHY)
