@@ -17,11 +17,11 @@ SCRIPT = f"""
     optimizer = torch.optim.SGD(model.parameters())
     mark = torch.ones({MARK}, dtype=torch.uint8).pin_memory()
     batch = torch.ones(4, 8, device=device)
-    loader = torch.utils.data.DataLoader(range(5 + {STEPS}), collate_fn=lambda rows: time.sleep(0.2))
+    loader = torch.utils.data.DataLoader(range(13 + {STEPS}), collate_fn=lambda rows: time.sleep(0.2))
     for step, _ in enumerate(loader):
         if step == 3:
             begin_step(step)
-        if step in (4, 4 + {STEPS}):
+        if step in (12, 12 + {STEPS}):  # DDP itself waits, to time its first ten steps
             mark.to(device, non_blocking=True)
         model(batch).square().mean().backward()
         optimizer.step()
