@@ -890,11 +890,12 @@ class Standing(TypedDict):
     loader: NotRequired[Spot | None]
     call: NotRequired[str]
     error: NotRequired[str]
+    failed_at_once: NotRequired[bool]
     peers: NotRequired[list[int]]
     groups: NotRequired[list[GroupProgress]]
 
 
-HoldupKind = Literal["arrived", "circle", "late", "mismatch", "nobody_waits", "unclear", "uneven"]
+HoldupKind = Literal["arrived", "circle", "late", "mismatch", "nobody_waits", "too_late", "unclear", "uneven"]
 
 
 class Place(TypedDict):

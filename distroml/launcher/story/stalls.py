@@ -104,8 +104,9 @@ class Stalls:
 
     def _pause(self, pause_s: float) -> str:
         assert self._position is not None
-        since = f"since step {self._position[1]}" if self._has_stepped else "since the start"
-        return f"no step {since}, {duration(pause_s)} ago"
+        if not self._has_stepped:
+            return f"no step in the {duration(pause_s)} since the start"
+        return f"no step since step {self._position[1]}, {duration(pause_s)} ago"
 
     def _observation(self, taken: StacksView, pause_s: float) -> list[str]:
         text = f"{self._pause(pause_s)}. That may be harmless, as in an evaluation, a save or a download. The ranks are here:"

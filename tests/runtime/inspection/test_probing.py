@@ -151,3 +151,16 @@ def test_what_cannot_answer_is_not_asked(start, source, option, why):
     assert why in why_silent(process.pid)
     process.communicate(b"\n")
     assert process.returncode == 0
+
+
+def test_a_flight_recorder_that_blocks_delays_no_stack_and_gets_one_thread(start):
+    process, _ = start("""
+        import sys, time, types
+        native = types.SimpleNamespace(_dump_fr_trace=lambda *_: time.sleep(170))
+        sys.modules["torch"] = types.SimpleNamespace(_C=types.SimpleNamespace(_distributed_c10d=native))
+        sys.modules["torch.distributed.distributed_c10d"] = types
+        print(), input()
+    """)
+    for _ in range(3):
+        assert [*stacks_of(process.pid)] == ["MainThread"]
+    assert len(os.listdir(f"/proc/{process.pid}/task")) == 3

@@ -115,6 +115,8 @@ class Standing(Struct, frozen=True, gc=False, kw_only=True):
     """The function of ``torch.distributed`` that the main thread is in."""
     error: str = ""
     """The error that the rank has raised or is handling."""
+    failed_at_once: bool = False
+    """Whether the rank has failed as soon as it had entered its last collective."""
     peers: tuple[int, ...] = ()
     """The ranks with which a send or a receive is pending."""
     groups: tuple[GroupProgress, ...] = ()
@@ -141,6 +143,8 @@ class HoldupKind(StrEnum):
 
     LATE = "late"
     """Some ranks are awaited and wait for nobody."""
+    TOO_LATE = "too_late"
+    """Some ranks have come to a collective only after others had timed out in it."""
     UNEVEN = "uneven"
     """Some ranks wait for others, whose script has come to its end."""
     MISMATCH = "mismatch"

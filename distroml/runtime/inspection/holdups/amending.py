@@ -18,6 +18,7 @@ from distroml.model import Cause, FailureKind, Job
 from distroml.model.commands import FailGeneration, FinishRun
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.stacks import Activity, Holdup, HoldupKind, ProcessState
+from distroml.model.reports import LEFT_EARLY
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_ERROR_BYTES
 from distroml.runtime.coordinator.monitoring.hang import NOBODY, STANDSTILL
 from distroml.runtime.inspection.holdups.standings import TIMED_OUT
@@ -30,6 +31,8 @@ _OF_AN_ERROR: Final = re.compile(
 )
 """The description of a rank's failure within a reason."""
 
+_OF_AN_EXIT: Final = re.compile(rf"the script of [^:]*? {re.escape(LEFT_EARLY)}")
+
 _Command = TypeVar("_Command", FailGeneration, FinishRun)
 
 
@@ -38,6 +41,8 @@ def may_be_hang(job: Job, command: FailGeneration | FinishRun) -> bool:
     cause = command.cause
     if cause is None or cause.kind not in (FailureKind.ERROR, FailureKind.EXIT):
         return cause is not None and cause.kind is FailureKind.HANG
+    if _is_inferred_exit(cause):
+        return True
     if job.spec.script is None or cause.exit_code == 0 or "host was silent" in command.reason:
         return False
     # Gloo closes its connections at a timeout, and the peers that notice it may exit first.
@@ -59,6 +64,11 @@ def amended(command: _Command, holdup: Holdup, nodes: Mapping[int, str]) -> _Com
             return command
         sentence = f"{_subject(holdup, nodes)}: {limit[1]}{limit[2]}"
         old = re.compile(re.escape(cause.error or ""))
+    elif _is_inferred_exit(cause):
+        if holdup.kind not in (HoldupKind.LATE, HoldupKind.NOBODY_WAITS):
+            return None
+        sentence, old = f"{_subject(holdup, nodes)}: other ranks have finished", _OF_AN_EXIT
+        cause = _as_hang(cause, holdup)
     else:
         errors = (place.standing.error for place in holdup.places)
         timeout = _timeout_in(cause) or next(filter(TIMED_OUT.search, errors), "")
@@ -87,6 +97,11 @@ def amended(command: _Command, holdup: Holdup, nodes: Mapping[int, str]) -> _Com
     return command
 
 
+def _is_inferred_exit(cause: Cause) -> bool:
+    """Return whether the ranks that have finished are blamed only because the remaining ones hang."""
+    return cause.error == LEFT_EARLY and cause.clues is None and not cause.traceback
+
+
 def _timeout_in(cause: Cause) -> str:
     """Return the line in which a failed rank reports a timeout, or an empty string."""
     # NCCL's watchdog prints its error and aborts. After an exception, the output may be that of an earlier start.
@@ -97,7 +112,7 @@ def _timeout_in(cause: Cause) -> str:
 def _is_no_fault_of_a_link(holdup: Holdup) -> bool:
     if holdup.kind is HoldupKind.CIRCLE:  # a lost message leaves its sender free to go on
         return len({place.standing.activity is Activity.MESSAGE for place in holdup.places}) == 1
-    return holdup.kind in (HoldupKind.LATE, HoldupKind.UNEVEN, HoldupKind.MISMATCH)
+    return holdup.kind not in (HoldupKind.ARRIVED, HoldupKind.NOBODY_WAITS, HoldupKind.UNCLEAR)
 
 
 def _as_hang(cause: Cause, holdup: Holdup) -> Cause:

@@ -24,7 +24,7 @@ from distroml.model.jobs.evidence.stacks import (
     Stacks,
     Standing,
 )
-from distroml.runtime.inspection.holdups.standings import standing_from
+from distroml.runtime.inspection.holdups.standings import TIMED_OUT, standing_from
 from distroml.runtime.inspection.probing import STOPPED
 
 MAX_PLACES: Final = 5
@@ -32,7 +32,9 @@ MAX_LISTED_RANKS: Final = 16
 """The most ranks that a place lists as awaited, or as the members of a group."""
 MAX_NAME_CHARS: Final = 80
 WAITING: Final = (Activity.COLLECTIVE, Activity.MESSAGE, Activity.MEETING, Activity.MAY_WAIT)
-_OF_EQUAL_SIZES: Final = re.compile(r"all_?reduce|broadcast|reduce|.*_base")
+_OF_EQUAL_SIZES: Final = re.compile(
+    r"all_?reduce|broadcast|reduce|_(all_?gather|reduce_scatter)_base"
+)
 """The collectives in which all ranks must pass tensors of the same dtype and number of elements."""
 _SIZES: Final = re.compile(r"\[([\d, ]*)\]")
 
@@ -135,6 +137,8 @@ class _Scene:
         if awaited:  # the ranks that are the fewer have left too early, or have gone on too long
             fewer = min(awaited, self.waits.keys(), key=len)
             return HoldupKind.UNEVEN, () if len(awaited) == len(self.waits) else fewer
+        if too_late := self._too_late():
+            return HoldupKind.TOO_LATE, too_late
         return HoldupKind.UNCLEAR if unknown else self._deadlock(), ()
 
     def places(self, guilty: Collection[int]) -> list[Place]:
@@ -216,6 +220,20 @@ class _Scene:
                     return {*entered} - {*most} if is_majority else ()
         return None
 
+    def _too_late(self) -> list[int]:
+        """Return the ranks that have entered a collective only when another one had timed out in it."""
+        standings = self.standings
+        expired = {
+            (wait.collective, wait.group)
+            for rank, wait in self.waits.items()
+            if wait.collective and TIMED_OUT.search(standings[rank].error)
+        }
+        return [
+            rank
+            for rank, wait in self.waits.items()
+            if standings[rank].failed_at_once and (wait.collective, wait.group) in expired
+        ]
+
     def _deadlock(self) -> HoldupKind:
         """Return the pattern of waits in which no rank is late."""
         waits, standings = self.waits, self.standings
@@ -253,7 +271,7 @@ class _Scene:
             return Place(standing=standing)
         if ranks[0] not in self.waits:
             awaiting = (wait for wait in self.waits.values() if ranks[0] in (wait.awaited or ()))
-            wait = next(awaiting, _Wait())
+            wait = min(awaiting, key=lambda wait: len(wait.awaited or ()), default=_Wait())
             return Place(
                 standing=standing, missed=_clipped(wait.collective), group=_few(wait.group)
             )
@@ -275,7 +293,8 @@ def _by_number(by_rank: Mapping[int, GroupProgress]) -> Iterator[dict[int, Colle
     entered: dict[int, dict[int, Collective]] = {}
     for rank, group in by_rank.items():
         for collective in group.recent:
-            entered.setdefault(collective.number, {})[rank] = collective
+            if collective.name != "coalesced":  # NCCL's batch of anything, also of messages
+                entered.setdefault(collective.number, {})[rank] = collective
     return (entered[number] for number in sorted(entered))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from collections.abc import Container, Sequence
@@ -32,6 +33,8 @@ TIMED_OUT: Final = re.compile(
 )
 """The errors with which Gloo, NCCL's watchdog and torch's store give up waiting for other ranks."""
 
+AT_ONCE_S: Final = 2.0
+"""The time from entering a collective to the exit within which a rank has not waited in it."""
 _C10D: Final = "torch/distributed/distributed_c10d.py"
 _OURS: Final = "distroml/runtime/"
 _HOOKS: Final = f"{_OURS}script/inside/injected/"
@@ -40,9 +43,8 @@ _COLLECTIVE: Final = re.compile(
 )
 _MESSAGE: Final = re.compile(r"i?(send|recv)(_object_list)?|batch_isend_irecv")
 _MAY_WAIT_IN: Final = ("torch/distributed/", "torch/nn/parallel/", "torch/autograd/", "torch/cuda/")
-_OUR_WAITS: Final = re.compile(
-    rf"{_OURS}(training/communication/|script/inside/(memory/network|in_place/(channel|member)))"
-)
+_OUR_WAITS: Final = re.compile(rf"{_OURS}(training/communication/|script/inside/(?!injected/))")
+"""DistroML's code that may wait for other ranks, such as that of memory snapshots."""
 _WAITS_FOR_DEVICE: Final = re.compile(r"\.(item|cpu|tolist|synchronize)\(")
 _ROOTS: Final = (" in <module>", " in _run_module_as_main", OMITTED)
 """The outermost frames of a script that has not yet returned."""
@@ -65,6 +67,8 @@ class _Account(Struct, frozen=True):
     error: _Text = ""
     peers: tuple[int, ...] = ()
     groups: tuple[GroupProgress, ...] = ()
+    entered_ago_s: float = math.inf
+    """The time since the process has entered its last collective."""
 
 
 def standing_of(fact: WorkerFact, processes: Sequence[Process]) -> Standing:
@@ -75,8 +79,7 @@ def standing_of(fact: WorkerFact, processes: Sequence[Process]) -> Standing:
     elif end is None and (fact.outcome or fact.phase is WorkerPhase.FINISHING):
         return replace(standing, activity=Activity.ENDING, state=ProcessState.FINISHED)
     error = standing.error or (end.error[:MAX_TEXT_CHARS] if end else "")
-    is_of_torch = error.startswith(("RuntimeError", "Dist"))
-    if end or TIMED_OUT.search(error) or (is_of_torch and is_peer_connection_error(error)):
+    if end or TIMED_OUT.search(error) or _is_loss_of_peer(error):
         return replace(standing, state=ProcessState.FAILED, error=error)
     return standing
 
@@ -99,7 +102,12 @@ def _of_processes(fact: WorkerFact, processes: Sequence[Process]) -> Standing:
     main, *children = processes
     standing = replace(_of_process(main, main.dump.folder)[0], ranks=(fact.rank,))
     # The worker knows of waits in DistroML's own collectives.
-    if fact.waiting_s > 0 and standing.activity is Activity.MAY_WAIT:
+    is_current = standing.state is not ProcessState.HOLDS_GIL
+    if (
+        fact.waiting_s > 0
+        and is_current
+        and standing.activity in (Activity.CODE, Activity.MAY_WAIT)
+    ):
         return replace(standing, activity=Activity.COLLECTIVE)
     if standing.activity is Activity.LOADER:
         for child in children:
@@ -150,6 +158,7 @@ def _of_frames(frames: Sequence[str], own: Container[str], account: _Account) ->
         spot=_spot(frames, site, own, account.line) if frames else Spot(),
         call=call,
         error=account.error,
+        failed_at_once=_is_loss_of_peer(account.error) and account.entered_ago_s < AT_ONCE_S,
         peers=account.peers,
         groups=account.groups,
     )
@@ -181,7 +190,8 @@ def _activity(inner: Sequence[str], call: str, account: _Account) -> Activity:
     is_hidden = not account.groups and (
         _WAITS_FOR_DEVICE.search(account.line) or (files and files[-1].startswith(_MAY_WAIT_IN))
     )
-    if is_hidden or ".wait(" in account.line or any(map(_OUR_WAITS.match, files)):
+    callers = [file for file in files if file.startswith((_OURS, "torch/"))]
+    if is_hidden or ".wait(" in account.line or (callers and _OUR_WAITS.match(callers[-1])):
         return Activity.MAY_WAIT
     return Activity.CODE
 
@@ -199,6 +209,10 @@ def _spot(frames: Sequence[str], site: int, own: Container[str], line: str) -> S
     return Spot(
         site=frames[site], frames=tuple(chosen), line=line if site == len(frames) - 1 else ""
     )
+
+
+def _is_loss_of_peer(error: str) -> bool:
+    return error.startswith(("RuntimeError", "Dist")) and is_peer_connection_error(error)
 
 
 def _is_loading(frames: Sequence[str]) -> bool:

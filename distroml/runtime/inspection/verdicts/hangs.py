@@ -35,6 +35,7 @@ _PROOFS: Final = {
     "it was not waiting": "hangs outside of any collective",
 }
 """The words of the coordinator's reasons that rest on more than a guess, and what they mean."""
+_SOME_COLLECTIVE: Final = "a collective"
 _SAME_CALLS: Final = "All ranks of a group must call the same collectives in the same order"
 _SAME_BATCHES: Final = "give all ranks the same number of batches"
 
@@ -55,7 +56,7 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
         summary = f"{setting.who([cause.rank])} kept the others waiting until they timed out"
         verdict = setting.verdict(VerdictKind.HANG, [cause.rank], summary, verdict.evidence)
     trigger, remedy = _ending(error, setting)
-    may_be_slow = holdup.kind is HoldupKind.NOBODY_WAITS or (
+    may_be_slow = holdup.kind in (HoldupKind.NOBODY_WAITS, HoldupKind.TOO_LATE) or (
         holdup.kind is HoldupKind.LATE
         and holdup.places[0].standing.state is not ProcessState.STOPPED
     )
@@ -105,6 +106,11 @@ def _conclusion(holdup: Holdup, setting: Setting) -> tuple[str, str]:
     match holdup.kind:
         case HoldupKind.LATE:
             return _of_late(holdup, setting)
+        case HoldupKind.TOO_LATE:
+            return (
+                f"{setting.who(holdup.ranks)} came to {_call(places[0])} only after other ranks had timed out in it",
+                "Find out what took so long before that line.",
+            )
         case HoldupKind.UNEVEN:
             return _of_uneven(holdup, setting)
         case HoldupKind.MISMATCH:
@@ -175,7 +181,10 @@ def _meanwhile(holdup: Holdup) -> str:
     calls = {*map(_call, waiting)}
     who = "the others" if holdup.others else numbered("rank", ranks)
     wait = "waits" if len(ranks) == 1 and not holdup.others else "wait"
-    return f", while {who} {wait}" + (f" in {calls.pop()}" if len(calls) == 1 else "")
+    if all(place.standing.state is ProcessState.FAILED for place in waiting):
+        wait = "waited"
+    is_named = len(calls) == 1 and _SOME_COLLECTIVE not in calls
+    return f", while {who} {wait}" + (f" in {calls.pop()}" if is_named else "")
 
 
 def _of_uneven(holdup: Holdup, setting: Setting) -> tuple[str, str]:
@@ -257,6 +266,8 @@ def _doing(place: Place) -> str:
     standing = place.standing
     if _waits(place):
         verb = "gave up waiting" if standing.state is ProcessState.FAILED else "waiting"
+        if standing.failed_at_once and place.collective is not None:
+            return f"failed as soon as it entered {_described(place.collective, place)}"
         if standing.activity is Activity.UNKNOWN and place.collective is None:
             return "ended with an error"
         if standing.activity is Activity.MAY_WAIT and place.collective is None:
@@ -283,7 +294,7 @@ def _doing(place: Place) -> str:
         return "gave no stack" if standing.state is ProcessState.ASLEEP else state
     elif standing.state is ProcessState.ASLEEP:
         state = "using no CPU"
-    return state + (f", has not entered {_described(place.missed, place)}" if place.missed else "")
+    return state + (f"; has not entered {_described(place.missed, place)}" if place.missed else "")
 
 
 def _described(collective: Collective, place: Place) -> str:
@@ -297,7 +308,7 @@ def _call(place: Place) -> str:
     if place.collective is not None:
         return place.collective.name
     is_message = place.standing.activity is Activity.MESSAGE
-    return place.standing.call or ("a send or receive" if is_message else "a collective")
+    return place.standing.call or ("a send or receive" if is_message else _SOME_COLLECTIVE)
 
 
 def _waits(place: Place) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,8 +64,8 @@ def summary(
     Args:
         background: the ids of the threads whose collectives the training need not wait for.
     """
-    by_group: dict[str, dict[int, dict[str, Any]]] = {}
-    peers, size = set(), max(map(len, members.values()), default=0)
+    by_group: dict[tuple[str, str], dict[int, dict[str, Any]]] = {}
+    peers, entered_ns, size = set(), 0, max(map(len, members.values()), default=0)
     for entry in entries:
         name, description = entry["process_group"]
         if name not in members and description != "default_pg":  # which may be destroyed by now
@@ -72,16 +73,21 @@ def summary(
         is_over = entry["retired"] or entry["state"] == "completed"
         is_pending = not is_over and entry.get("thread_id") not in background
         if not entry["is_p2p"]:
-            by_group[name] = by_group.pop(name, {})
-            by_group[name][entry["collective_seq_id"]] = {**entry, "is_pending": is_pending}
+            entered_ns = entry["time_created_ns"]
+            # Each backend of a group counts by itself, and a group that is made anew starts over.
+            key = name, entry["profiling_name"].partition(":")[0]
+            number, earlier = entry["collective_seq_id"], by_group.pop(key, {})
+            by_group[key] = {} if number == 1 else earlier
+            by_group[key][number] = {**entry, "is_pending": is_pending}
         elif is_pending and (peer := re.search(_PEER, entry["profiling_name"])):
             peers.update(members.get(name, [])[int(peer[1]) :][:1])
     groups = []
-    for name, by_number in reversed(by_group.items()):
+    for (name, backend), by_number in reversed(by_group.items()):
         ranks = members.get(name, [])
-        is_world = len(ranks) == size
-        groups.append({"name": name, "ranks": [] if is_world else ranks, **_progress(by_number)})
-    return {"groups": groups[:MAX_GROUPS], "peers": sorted(peers)}
+        ranks = [] if len(ranks) == size else ranks
+        groups.append({"name": f"{backend}:{name}", "ranks": ranks, **_progress(by_number)})
+    entered_ago_s = (time.time_ns() - entered_ns) / 1e9
+    return {"groups": groups[:MAX_GROUPS], "peers": sorted(peers), "entered_ago_s": entered_ago_s}
 
 
 def peers_in(frame: FrameType | None) -> list[int]:

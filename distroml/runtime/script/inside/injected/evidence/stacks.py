@@ -226,7 +226,7 @@ def _fill(
             if type(thread).__name__ not in ("_MainThread", "_DummyThread")
         }
         summary = collectives.summary(collectives.recorded(), members, background)
-        account.update(groups=summary["groups"], peers=peers or summary["peers"])
+        account.update(summary, peers=peers or summary["peers"])
     if place is not None:
         with open(place[0].f_code.co_filename, encoding="utf-8", errors="replace") as source:
             line = next(itertools.islice(source, place[1] - 1, None))

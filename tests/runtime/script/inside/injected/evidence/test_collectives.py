@@ -1,0 +1,60 @@
+"""The Flight Recorder's entries are condensed to the progress of the script's own process groups."""
+
+import os
+
+import pytest
+
+from distroml.runtime.script.inside.injected.evidence import collectives
+
+MEMBERS = {"0": [0, 1, 2, 3], "1": [1, 3]}
+
+
+def entry(number, group="0", name="nccl:all_reduce", **fields):
+    return {
+        "process_group": (group, "default_pg" if group == "0" else ""),
+        "collective_seq_id": number,
+        "profiling_name": name,
+        "input_dtypes": ["Float"],
+        "input_sizes": [[2, 3]],
+        "state": "scheduled",
+        "retired": False,
+        "is_p2p": False,
+        "thread_id": "1",
+        "time_created_ns": 0,
+    } | fields
+
+
+def test_a_gpu_that_is_far_behind_its_cpu_shows_the_first_pending_collective():
+    entries = [entry(n, retired=n < 49, state="completed" * (n == 49)) for n in range(1, 99)]
+    (group,) = collectives.summary(entries, MEMBERS, ())["groups"]
+    assert (group["ranks"], group["completed"], group["entered"]) == ([], 49, 98)
+    assert [recent["number"] for recent in group["recent"]] == [48, 49, 50, 51, 52, 53]
+    assert group["recent"][2] == {"number": 50, "name": "all_reduce", "tensors": "float[2, 3]"}
+
+
+def test_foreign_groups_are_left_out_and_background_threads_keep_nobody_waiting():
+    entries = [entry(1), entry(1, "1", thread_id="7"), entry(5, "")]
+    groups = collectives.summary(entries, MEMBERS, {"7"})["groups"]
+    assert [(group["ranks"], group["completed"]) for group in groups] == [([1, 3], 1), ([], 0)]
+
+
+def test_each_backend_counts_by_itself_and_a_new_group_starts_over():
+    entries = [entry(9), entry(4, name="gloo:barrier"), entry(1), entry(2)]
+    groups = collectives.summary(entries, MEMBERS, ())["groups"]
+    assert {group["name"]: group["entered"] for group in groups} == {"nccl:0": 2, "gloo:0": 4}
+
+
+def test_a_pending_message_names_its_peer_by_its_global_rank():
+    entries = [entry(0, "1", "nccl:recv 0<-1", is_p2p=True)]
+    summary = collectives.summary(entries, MEMBERS, ())
+    assert (summary["groups"], summary["peers"]) == ([], [3])
+
+
+@pytest.mark.parametrize("chosen", [None, *collectives.SIZE_VARIABLES])
+def test_the_recorder_is_switched_on_unless_the_user_has_chosen(monkeypatch, chosen):
+    put = {}
+    monkeypatch.setattr(os, "environ", {chosen: "0"} if chosen else {})
+    monkeypatch.setattr(os, "putenv", put.__setitem__)
+    collectives.switch_on()
+    monkeypatch.undo()
+    assert put == ({} if chosen else {"TORCH_FR_BUFFER_SIZE": "2000"})
