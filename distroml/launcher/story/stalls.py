@@ -44,6 +44,8 @@ class Stalls:
         self._seen: object = None
         """Where the ranks stood at the last look, if none of them was computing."""
         self._is_second_look = False
+        self.closing: list[str] = []
+        """The summary of the verdict at a signal, to be repeated below the tracebacks that the signal causes."""
 
     def about(self, job: JobView, now_s: float, look: Look) -> list[str]:
         """Take the job's progress, and return the lines about a stall that are due."""
@@ -83,7 +85,10 @@ class Stalls:
         # Without steps, one look cannot tell a stall from an ordinary wait.
         is_still = is_idle and _places(taken) == self._seen
         if is_still or (is_idle and self._has_stepped):
-            return verdict_lines(verdict, f"{self._pause(pause_s)}: ", columns=self._columns)
+            lead = f"{self._pause(pause_s)}: "
+            self.closing = wrapped(f"before the signal, {lead}{verdict['summary']}", self._columns)
+            advice = f"{verdict.get('advice', '')} If such a pause is normal, nothing was wrong."
+            return verdict_lines({**verdict, "advice": advice.strip()}, lead, columns=self._columns)
         if self._has_stepped or (is_idle and verdict.get("ranks")):
             return self._observation(taken, pause_s)
         return []

@@ -82,7 +82,7 @@ class Teller:
         if self.incidents:
             with contextlib.suppress(*_NO_ANSWER):
                 timeline = client.timeline(job["job_id"])
-        lines = self._story.ending(job, self.incidents, timeline, outcome)
+        lines = self._story.ending(job, self.incidents, timeline, outcome) + self._stalls.closing
         if lines and hint:
             lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
         tell(lines)

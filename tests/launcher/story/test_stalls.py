@@ -49,6 +49,7 @@ def test_a_signal_brings_the_verdict_only_after_a_long_pause_without_work():
     assert stalls.at_signal(20, lambda: STILL) == []
     assert stalls.at_signal(40, lambda: None) == []
     assert stalls.at_signal(40, lambda: STILL)[0] == "no step since step 7, 30 s ago: rank 1 hangs"
+    assert stalls.closing[0].endswith("rank 1 hangs")
     assert "hang" not in " ".join(stalls.at_signal(40, lambda: BUSY))
 
 

@@ -271,7 +271,9 @@ class _Scene:
             return Place(standing=standing)
         if ranks[0] not in self.waits:
             awaiting = (wait for wait in self.waits.values() if ranks[0] in (wait.awaited or ()))
-            wait = min(awaiting, key=lambda wait: len(wait.group or self.standings), default=_Wait())
+            wait = min(
+                awaiting, key=lambda wait: len(wait.group or self.standings), default=_Wait()
+            )
             return Place(
                 standing=standing, missed=_clipped(wait.collective), group=_few(wait.group)
             )
