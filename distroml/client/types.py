@@ -931,6 +931,7 @@ class SuspectedGpu(TypedDict):
 class Raised(TypedDict):
     at: float
     traceback: str
+    error: NotRequired[str]
     exit_code: NotRequired[int | None]
 
 
@@ -962,7 +963,7 @@ class Disk(TypedDict):
     path: NotRequired[str]
 
 
-class Ending(TypedDict):
+class EndEvidence(TypedDict):
     raised: NotRequired[Raised | None]
     kill: NotRequired[Kill | None]
     disk: NotRequired[Disk | None]
@@ -998,7 +999,7 @@ class Clues(TypedDict):
     of_device: NotRequired[bool]
     of_network: NotRequired[bool]
     alike: NotRequired[list[int]]
-    ending: NotRequired[Ending | None]
+    ending: NotRequired[EndEvidence | None]
     not_finite: NotRequired[NotFiniteClues | None]
     slow: NotRequired[SlowClues | None]
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.jobs.health import Anomaly
 from distroml.model.layout.script_facts import Risk, ScriptFact
 from distroml.model.nodes.gpus import GpuReadings
@@ -203,6 +204,8 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
     traceback: str = ""
     last_line: str = ""
     """The script's last line of output, if it exited with a code of its own."""
+    ending: EndEvidence | None = None
+    """Further evidence, or None from an older node."""
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):
@@ -299,6 +302,8 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """How the script would recover. None for an adapter, before the script starts, and from an older node."""
     state_risk: Risk | None = None
     """A warning that names the adapter's variables that a failure would lose."""
+    ending: EndEvidence | None = None
+    """What the kernel tells about the worker's own process, if SIGKILL has ended it."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """Return the record of the shards that this worker saved in ``generation``, or None if there is none."""

@@ -75,20 +75,16 @@ class ChildGroups:
         if "memory" not in self._own:
             return 0, 0
         group = self._path("memory", number)
+        version = self._own["memory"].version
+        events = _counts(group / ("memory.events" if version == 2 else "memory.oom_control"))
         # ``oom_kill`` also counts kills for which the whole host was out of memory.
-        if self._own["memory"].version == 2:
-            events, limit_bytes = _counts(group / "memory.events"), _count(group / "memory.max")
-            reached = events.get("oom", 0) > 0
-        else:
-            events = _counts(group / "memory.oom_control")
-            limit_bytes = _count(group / "memory.limit_in_bytes")
-            reached = _count(group / "memory.max_usage_in_bytes") >= NEARLY_FULL * limit_bytes
-        return events.get("oom_kill", 0) if reached else 0, limit_bytes
+        kills = events.get("oom_kill", 0) if reached_limit_bytes(group, version) else 0
+        return kills, _limit_bytes(group, version)
 
     def remove(self, number: int) -> bool:
         """Kill a group's remaining processes and remove the group. Return False if the caller must retry."""
         for group in self.directories(number):
-            for pid in _members(group):
+            for pid in members_of(group):
                 with contextlib.suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
             with contextlib.suppress(OSError):
@@ -110,10 +106,25 @@ class ChildGroups:
         return self._own[controller].directories[0] / f"{self._prefix}{number}"
 
 
+def reached_limit_bytes(group: Path, version: int) -> int:
+    """Return a group's memory limit if the group has ever reached it, or else 0."""
+    limit_bytes = _limit_bytes(group, version)
+    if version == 2:
+        # Only the local file leaves out the events of the groups below.
+        events = _counts(group / "memory.events.local") or _counts(group / "memory.events")
+        return limit_bytes if events.get("oom", 0) > 0 else 0
+    is_reached = _count(group / "memory.max_usage_in_bytes") >= NEARLY_FULL * limit_bytes
+    return limit_bytes if is_reached else 0
+
+
+def _limit_bytes(group: Path, version: int) -> int:
+    return _count(group / ("memory.max" if version == 2 else "memory.limit_in_bytes"))
+
+
 def attach(pid: int, groups: Iterable[Path]) -> None:
     """Move a process into the given control groups, unless it is already a member or has exited."""
     for group in groups:
-        if pid not in _members(group):
+        if pid not in members_of(group):
             with contextlib.suppress(ProcessLookupError):
                 (group / "cgroup.procs").write_text(str(pid))
 
@@ -166,7 +177,7 @@ def _enable(controller: str, own: Groups) -> None:
         )
     (group / LEAF).mkdir(exist_ok=True)
     for _ in range(MOVE_ROUNDS):
-        for pid in _members(group):
+        for pid in members_of(group):
             attach(pid, [group / LEAF])
     (group / "cgroup.subtree_control").write_text(f"+{controller}")
 
@@ -187,7 +198,7 @@ def _above_leaf(own: Groups) -> Groups:
     return Groups(2, own.directories[1:]) if in_leaf else own
 
 
-def _members(group: Path) -> list[int]:
+def members_of(group: Path) -> list[int]:
     """Return the pids in a group, omitting processes of other PID namespaces, which are listed as 0."""
     return [pid for pid in map(int, read_text(group / "cgroup.procs").split()) if pid]
 

@@ -142,6 +142,14 @@ def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
     return max(0, int(used or 0) - max(0, clean_bytes) - _field(stat, "slab_reclaimable"))
 
 
+def shared_memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
+    """Return the part of ``memory_in_use`` that is shared memory or files in memory, as in ``/dev/shm``."""
+    if capacity.memory_group is None:
+        return meminfo(root).get("Shmem", 0)
+    stat = read_text(capacity.memory_group / "memory.stat")
+    return _field(stat, "total_shmem") or _field(stat, "shmem")
+
+
 def _field(stat: str, name: str) -> int:
     """Return the value of ``name`` in a file of name-number lines, or 0 if it is missing."""
     for line in stat.splitlines():

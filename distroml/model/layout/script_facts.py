@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from distroml.model.jobs.evidence.ends import Raised
 from distroml.model.jobs.evidence.warnings import Numerics, Pace
 
 
@@ -90,6 +91,8 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     writing: Writing | None = None
     numerics: Numerics | None = None
     pace: Pace | None = None
+    raised: Raised | None = None
+    """The exception with which the script is leaving. Its exit handlers may take long."""
     is_launched: bool = False
     """Whether the script runs under ``distroml-run``, whose options differ from those of ``submit``."""
     has_state_dir: bool = False

@@ -8,6 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from distroml.common.host.capacity import meminfo
+from distroml.common.host.memory.oom_kills import OomKills
+from distroml.model.jobs.evidence.ends import Kill, Proof
+
 _INFO, _WARNING = "distroml: {} memory: ", "distroml: warning: {} memory may run out. "
 
 
@@ -39,3 +43,23 @@ def explain_kill(error: str, note: MemoryNote | None) -> str:
     if note is not None and note.is_warning and not error:
         return f"killed by SIGKILL, probably because its host was out of memory. {note.text}"
     return error
+
+
+def past_kill(pid: int | None, kills: OomKills | None = None) -> Kill:
+    """Return what the kernel still tells about a process that got SIGKILL while nobody watched its memory."""
+    kills = kills or OomKills()
+    counts = [count for count in kills.counts() if count is not None]
+    if not any(counts):
+        return Kill(proof=Proof.INNOCENT if counts else Proof.UNKNOWN)
+    is_readable = kills.open_log(from_now=False)
+    kills.read_log()
+    kills.close()
+    if (logged := kills.logged.get(pid or 0)) is None:
+        return Kill(proof=Proof.INNOCENT if is_readable else Proof.UNSURE)
+    limit_bytes = kills.reached_limit_bytes() if logged.limit_bytes is None else logged.limit_bytes
+    return Kill(
+        proof=Proof.LOG,
+        limit_mib=(limit_bytes or meminfo().get("MemTotal", 0)) // 2**20,
+        is_cgroup=limit_bytes > 0,
+        victim_mib=logged.private_bytes // 2**20,
+    )

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from distroml.model.jobs.evidence.ends import Ending
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.jobs.evidence.warnings import NotFiniteClues, SlowClues
 
 MAX_NAMED_RANKS: Final = 1024
@@ -28,7 +28,7 @@ class Clues(Struct, frozen=True, gc=False, kw_only=True):
     """Whether the first error is a network's or a collective's."""
     alike: tuple[int, ...] = ()
     """The ranks among ``others`` that failed with the same error as the first."""
-    ending: Ending | None = None
+    ending: EndEvidence | None = None
     """What the first rank's process and host showed, if it ran a script."""
     not_finite: NotFiniteClues | None = None
     slow: SlowClues | None = None

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
+
+NO_SPACE: Final = re.compile(
+    r"No space left on device|[Qq]uota exceeded|StorageFull|Not enough (free )?disk space|database or disk is full"
+    # These do not give their reason.
+    r"|PytorchStreamWriter failed writing|unexpected pos \d+ vs|basic_ios::clear|\d+ requested and \d+ written"
+    r"|unable to (write to|resize) file <|Error while creating shared memory segment|out of shared memory"
+)
+"""The errors that a full file system causes."""
+STANDBY: Final = "standby"
+"""The name of a ``MemoryUser`` that is a rank's standby process."""
 
 
 class Raised(Struct, frozen=True, gc=False, kw_only=True):
@@ -14,6 +26,8 @@ class Raised(Struct, frozen=True, gc=False, kw_only=True):
     """The Unix time at which it was first seen, which is before any exit handler has run."""
     traceback: str
     """A traceback in Python's format, with only the script's innermost frames and the one that raised."""
+    error: str = ""
+    """The line of that traceback with the last exception; empty for a call of ``sys.exit``."""
     exit_code: int | None = None
     """The code that the script passed to ``sys.exit``, or None for any other exception."""
 
@@ -46,10 +60,12 @@ class MemorySample(Struct, frozen=True, gc=False, array_like=True):
 
 
 class MemoryUser(Struct, frozen=True, gc=False, array_like=True):
-    """A rank with its child processes, or the other processes of one name, with their private memory."""
+    """A process with its private memory."""
 
     rank: int | None
+    """The rank of this run to which it belongs, if any."""
     name: str
+    """The kernel's name for it, ``STANDBY``, or empty for the rank's own process."""
     mib: int
 
 
@@ -94,7 +110,7 @@ class Disk(Struct, frozen=True, gc=False, kw_only=True):
         return self.lacks_inodes or (self.size_bytes > 0 and self.free_bytes <= margin_bytes)
 
 
-class Ending(Struct, frozen=True, gc=False, kw_only=True):
+class EndEvidence(Struct, frozen=True, gc=False, kw_only=True):
     """The evidence about the end of one rank's script."""
 
     raised: Raised | None = None

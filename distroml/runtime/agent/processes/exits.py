@@ -16,6 +16,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.agent.processes.process_state import is_stopped
@@ -23,7 +24,7 @@ from distroml.runtime.agent.processes.roster import Roster
 from distroml.runtime.agent.processes.spawner import WorkerId
 from distroml.runtime.agent.processes.worker_facts import failure_of
 from distroml.runtime.agent.processes.worker_output import WorkerOutput
-from distroml.runtime.control.memory_notes import explain_kill
+from distroml.runtime.control.memory_notes import explain_kill, past_kill
 from distroml.runtime.control.messages import PULSE_S
 from distroml.runtime.control.worker_side.error_text import summary_of
 
@@ -153,6 +154,7 @@ class Exits:
         self._output.ship_log(local, final=True)
         if local.exit_code == -signal.SIGKILL and local.killed_at_s is None:
             local.exit_reason = explain_kill(local.exit_reason, local.memory_note)
+            local.update(ending=EndEvidence(kill=past_kill(local.fact.pid)))
         local.settle_end()
         self._settled()
 

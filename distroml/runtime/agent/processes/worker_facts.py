@@ -138,7 +138,8 @@ def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
     is_beginning = message.phase in (WorkerPhase.RESTORING, WorkerPhase.TRAINING)
     if is_beginning and marks and marks.stepped_at is None and message.program_pid is None:
         return False
-    return message.phase is not fact.phase or marks is not None
+    has_raised = message.script and message.script.raised and message.script != fact.script
+    return message.phase is not fact.phase or marks is not None or bool(has_raised)
 
 
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:

@@ -232,7 +232,7 @@ def _with_gpus(turn: Turn, run: RunView, verdict: Blame, evidence: Iterable[Evid
         (sign for sign in evidence if sign.gpu), key=lambda sign: (sign.rank != cause.rank, sign.at)
     )
     places = [(sign.node, sign.gpu) for sign in failed]
-    # A script's error is dated at its exit, so a peer's may seem to be the first.
+    # An error that a script has only printed is dated at its exit, so a peer's may seem to be the first.
     is_gpu_fault = bool(failed) and (
         failed[0].rank == cause.rank or cause.kind is FailureKind.ERROR
     )

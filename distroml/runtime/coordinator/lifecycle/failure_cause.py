@@ -6,23 +6,28 @@ within milliseconds. Such secondary errors are called *echoes*; the cause is the
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
+from distroml.model.jobs.evidence.ends import EndEvidence, Raised
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
     INSTALLED_OVER,
     STORE_OUTDATED,
+    ProgramEnd,
     WorkerFact,
     WorkerFailure,
     WorkerPhase,
+    fatal_signal,
     is_peer_connection_error,
 )
 from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
@@ -41,6 +46,10 @@ MAX_ERROR_BYTES = 1024
 MAX_TRACEBACK_BYTES = 8192
 MAX_LAST_LINES = 20
 MAX_LINE_BYTES = 400
+MAX_ENDING_BYTES = 7168
+"""The size limit of an ``EndEvidence``. Half the room of the traceback and the last lines goes to it."""
+DYING_S = 0.5
+"""How much sooner than its worker a rank's peers may notice that a signal has killed it."""
 MAX_CULPRITS = 128
 """The most processes that one verdict blames. If more fail together, they are dead and need no killing."""
 STILL_S = 2.0
@@ -50,6 +59,7 @@ MAX_REASON_BYTES = MAX_ERROR_BYTES + 256
 
 Together these limits are well under ``commands.MAX_ENTRY_BYTES``.
 """
+_NUMBER = re.compile(r"(?<!line )\b(0x[0-9a-f]+|\d+)\b|(?<=[a-z_])\d+")
 
 
 class Evidence(Struct, frozen=True, kw_only=True):
@@ -78,6 +88,19 @@ class Evidence(Struct, frozen=True, kw_only=True):
     """Whether the rank failed with a device error, even if the job was assigned no GPU."""
     of_network: bool = False
     """Whether a script's error shows a fault of the network, unless another rank's failure explains it."""
+    is_exiting: bool = False
+    """Whether the script has raised its exception, but has not exited yet."""
+
+    @property
+    def ending(self) -> EndEvidence | None:
+        """What the rank's process and host showed, if that was reported."""
+        if self.fact is None:
+            return None
+        return self.fact.program_end.ending if self.fact.program_end else self.fact.ending
+
+    @property
+    def raised(self) -> Raised | None:
+        return self.ending.raised if self.ending else None
 
 
 class Blame(Struct, frozen=True, kw_only=True):
@@ -120,6 +143,7 @@ def gather(
             signs.append(replace(evidence, joins=joins))
     if signs and all(sign.echo for sign in signs):
         signs += _of_nodes_cut_off(scene, known, {sign.rank for sign in signs})
+    signs += _of_exiting_scripts(scene, known, signs)
     places = {(member.rank, member.node) for member in generation.members}
     for member in job.outgoing.members if job.outgoing else ():
         fact = before.get(member.rank)
@@ -174,17 +198,61 @@ def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -
     return None
 
 
+def _of_exiting_scripts(
+    scene: _Scene, known: Mapping[int, WorkerFact], signs: Sequence[Evidence]
+) -> list[Evidence]:
+    """Return evidence for the scripts that have raised an exception and still run, once another has ended.
+
+    An exception alone ends no generation, since the script's exit handlers are to have their time.
+    """
+    ends = [sign.fact.program_end for sign in signs if sign.fact and sign.fact.program_end]
+    if not ends or any(end.error.startswith(GIVEN_UP) for end in ends):
+        return []
+    failed, exiting = {sign.rank for sign in signs}, []
+    for member in scene.generation.members:
+        fact = known.get(member.rank)
+        raised = fact.script.raised if fact and fact.script and not fact.outcome else None
+        if fact is None or raised is None or raised.exit_code == 0 or member.rank in failed:
+            continue
+        end = ProgramEnd(
+            exit_code=raised.exit_code or 1,
+            at=raised.at,
+            error=raised.error,
+            traceback=raised.traceback,
+            ending=EndEvidence(raised=raised),
+        )
+        sign = _classified(scene.job, _of_worker(member, replace(fact, program_end=end)))
+        exiting.append(replace(sign, is_exiting=True))
+    return exiting
+
+
+def first_failure(evidence: Sequence[Evidence]) -> Evidence:
+    """Return the root cause among ``evidence``, which must not be empty.
+
+    Primary failures take precedence over secondary errors, then earlier ones, then lower ranks.
+    """
+    return min(evidence, key=lambda e: (e.echo, e.of_network, _began_at(e), e.rank))
+
+
+def _began_at(sign: Evidence) -> float:
+    """Return when a failure began, which for a script is before its exit."""
+    if sign.raised is not None:
+        return sign.raised.at
+    if sign.ending is None or sign.fact is None:
+        return sign.at
+    # An abort may itself follow from a lost peer.
+    is_sudden = fatal_signal(sign.fact.exit_code or 0) not in (None, signal.SIGABRT)
+    return sign.at - DYING_S if is_sudden else sign.at
+
+
 def blame(
     evidence: Sequence[Evidence],
     generation: Generation,
     wall_s: float,
     outgoing: Generation | None = None,
 ) -> Blame:
-    """Choose the root cause of a failed generation from ``evidence``, which must not be empty.
-
-    Primary failures take precedence over secondary errors, then earlier ones, then lower ranks.
-    """
-    root = min(evidence, key=lambda e: (e.echo, e.of_network, e.at, e.rank))
+    """Blame the root cause of a failed generation, from ``evidence``, which must not be empty."""
+    root = first_failure(evidence)
     guilty = [e for e in evidence if e is root or not (e.echo or (e.joins and not root.joins))]
     own_fault = {e.rank for e in guilty}
     together = [e.rank for e in evidence if root.of_node and e.of_node and e.node == root.node]
@@ -489,6 +557,7 @@ def _cause(root: Evidence, *, alone: bool) -> Cause:
     fact = root.fact
     failure = fact.failure if fact else None
     exit_code = fact.exit_code if fact else None
+    parts = 2 if root.ending else 1
     return Cause(
         kind=root.kind,
         rank=root.rank if alone else None,
@@ -498,24 +567,48 @@ def _cause(root: Evidence, *, alone: bool) -> Cause:
         signal=signal_name(exit_code) if exit_code is not None and exit_code < 0 else None,
         error=shortened(failure.error, MAX_ERROR_BYTES) if failure else root.description,
         step=fact.step if fact and failure else None,
-        traceback=clip_front(failure.traceback, MAX_TRACEBACK_BYTES) if failure else None,
+        traceback=clip_front(failure.traceback, MAX_TRACEBACK_BYTES // parts) if failure else None,
         last_lines=tuple(
-            shortened(line, MAX_LINE_BYTES)
+            shortened(line, MAX_LINE_BYTES // parts)
             for line in (fact.last_lines[-MAX_LAST_LINES:] if fact else ())
         ),
     )
 
 
 def _clues(root: Evidence, evidence: Sequence[Evidence]) -> Clues:
-    raised = (e.rank for e in evidence if e.echo and e.fact and e.fact.failure)
-    others = (e.rank for e in evidence if not e.echo and e is not root)
+    echoes = {
+        e.rank for e in evidence if (e.echo and e.fact and e.fact.failure) or _has_lost_peer(e)
+    }
+    others = [e for e in evidence if not (e.echo or e is root or e.rank in echoes)]
+    alike = (e.rank for e in others if _gist(e) == _gist(root))
     return Clues(
-        echoes=tuple(sorted(raised)[:MAX_NAMED_RANKS]),
-        others=tuple(sorted(others)[:MAX_NAMED_RANKS]),
+        echoes=tuple(sorted(echoes)[:MAX_NAMED_RANKS]),
+        others=tuple(sorted(e.rank for e in others)[:MAX_NAMED_RANKS]),
         is_echo=root.echo,
         of_device=root.of_device,
         of_network=root.of_network,
+        alike=tuple(sorted(alike)[:MAX_NAMED_RANKS]),
+        ending=bounded(root.ending),
     )
+
+
+def bounded(ending: EndEvidence | None) -> EndEvidence | None:
+    """Return an ending if it fits into a log entry, as those of genuine workers do."""
+    return ending if len(msgspec.json.encode(ending)) <= MAX_ENDING_BYTES else None
+
+
+def _has_lost_peer(sign: Evidence) -> bool:
+    """Return whether a script's exception shows a lost peer, although the script may have printed something else."""
+    return sign.raised is not None and network_error_in(sign.raised.traceback) is not None
+
+
+def _gist(sign: Evidence) -> tuple[int | None, str]:
+    """Return what equal failures of different ranks have in common."""
+    raised = sign.raised
+    if raised is not None:  # the frames name the place, also for a call of sys.exit
+        lines = raised.traceback.splitlines()
+        return raised.exit_code, _NUMBER.sub("#", "\n".join(lines[-3:]))
+    return sign.fact.exit_code if sign.fact else None, _NUMBER.sub("#", sign.description)
 
 
 def _sentence(root: Evidence, together: Sequence[int]) -> str:

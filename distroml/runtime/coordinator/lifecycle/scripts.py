@@ -12,6 +12,8 @@ from distroml.consensus import restarts
 from distroml.model import BLAMELESS, FailureKind, Job, Member
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.layout.script_facts import Recovery
 from distroml.model.levels import Feature
@@ -34,6 +36,8 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
     Blame,
     Evidence,
+    bounded,
+    first_failure,
     ranks_text,
 )
 from distroml.runtime.coordinator.monitoring.facts import (
@@ -84,8 +88,15 @@ def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
     if not done or not missed or run.generation.vacated or run.job.should_stop:
         return verdict
     node = next(member.node for member in run.generation.members if member.rank == done[0])
+    script, clues = run.ranks[done[0]].script, verdict.cause.clues
     cause = replace(
         verdict.cause,
+        clues=clues
+        and Clues(
+            echoes=clues.echoes,
+            alike=tuple(done[1:MAX_NAMED_RANKS]),
+            ending=bounded(EndEvidence(raised=script.raised if script else None)),
+        ),
         kind=FailureKind.EXIT,
         rank=done[0],
         node=node,
@@ -153,7 +164,8 @@ def awaited_news(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> str:
     }
     if waited_s < WORKER_WAIT_S and others and _is_behind(turn, seen, others, waited_s):
         return "a word from every other rank"
-    if others and waited_s < EXIT_S and all(sign.of_network for sign in evidence):
+    is_untold = all(sign.of_network for sign in evidence) or first_failure(evidence).is_exiting
+    if others and waited_s < EXIT_S and is_untold:
         return "the error of a script that is still exiting"
     return ""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from distroml.model.jobs.evidence.ends import Raised
 from distroml.model.reports import WorkerFact
 
 SLOWEST_REPORT_S = 5.0
@@ -34,9 +35,16 @@ def on_our_clock(fact: WorkerFact, behind_s: float) -> WorkerFact:
     def later(at: float | None) -> float | None:
         return None if at is None else at + behind_s
 
-    marks, failure = fact.marks, fact.failure
+    def raised_later(raised: Raised | None) -> Raised | None:
+        return raised and replace(raised, at=raised.at + behind_s)
+
+    marks, failure, script, end = fact.marks, fact.failure, fact.script, fact.program_end
+    ending = end and end.ending
+    ending = ending and replace(ending, raised=raised_later(ending.raised))
     return replace(
         fact,
+        script=script and replace(script, raised=raised_later(script.raised)),
+        program_end=end and replace(end, at=end.at + behind_s, ending=ending),
         started_at=fact.started_at + behind_s,
         step_at=fact.step_at + behind_s,
         parked_at=later(fact.parked_at),

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from distroml.common.host.memory.oom_kills import OomKills
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.script_facts import ScriptFact
@@ -59,6 +60,7 @@ from distroml.runtime.script.worker.processes.on_restart import lacked_save
 from distroml.runtime.script.worker.processes.orders import Orders
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.processes.standby import Activity
+from distroml.runtime.script.worker.progress.ends.witness import Witness
 from distroml.runtime.script.worker.progress.failure import end_of
 from distroml.runtime.script.worker.progress.native_output import NativeOutput
 from distroml.runtime.script.worker.progress.observer import Observer
@@ -137,6 +139,8 @@ class Membership:
         self._native: NativeOutput | None = before._native if before else None
         if self._native is None and (launcher := context.manager.launcher) is not None:
             self._native = NativeOutput(context.plan.log_path, launcher.streams[2])
+        self._kills: OomKills = before._kills if before else OomKills()
+        self._witness: Witness | None = before._witness if before else None
         self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
         deadline.announce(self._deadline_file, None)
         if context.saver is not None:
@@ -311,6 +315,7 @@ class Membership:
                 observer.continues(last)
         if manager.program is None:
             self.progress.save_times.start(file_time_ns())
+            self._witness = None
             if self._native is not None:
                 self._native.begin()
         if join.generation == 1 and join.rank == 0:
@@ -322,6 +327,7 @@ class Membership:
         )
         manager.last_start = LastStart(manager.last_start.error, step=manager.last_start.step)
         observer.begin(program)
+        self._witness = self._witness or Witness(program, self._kills)
         self._observer, self._last_observer = observer, None
         manager.folder.watch(join, program.pid)
         self._relay.begin(join)
@@ -437,6 +443,9 @@ class Membership:
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
             script = self._with_state(script, program, observer)
+            if self._witness is not None:
+                self._witness.poll(observer.pids, standby.pids, self.progress.step)
+                script = replace(script, raised=self._witness.leaving())
             if (launcher := self._manager.launcher) is not None:
                 for text in self._outlook.take_warnings(program):
                     launcher.warn(text)
@@ -561,7 +570,10 @@ class Membership:
         """Classify the script's failure, and clean up its processes and working directory."""
         self._manager.folder.pause()
         native = self._native.read() if self._native is not None else None
-        end = end_of(exit_code, host_time(), program.error_file, observer.last_output(), native)
+        output = observer.last_output()
+        end = end_of(exit_code, host_time(), program.error_file, output, native)
+        if self._witness is not None:
+            end = replace(end, ending=self._witness.ending(end, self._join.rank, output, native))
         self._poll(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         if reason := self._survival.kill_if_restart_needed(error):

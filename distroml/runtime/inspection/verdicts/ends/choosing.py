@@ -14,7 +14,7 @@ from distroml.model.reports import (
     REFUSES,
     STORE_OUTDATED,
 )
-from distroml.runtime.inspection.verdicts.ends import crashes, errors, kills
+from distroml.runtime.inspection.verdicts.ends import crashes, errors, exhaustion, hardware, kills
 from distroml.runtime.inspection.verdicts.ends.end import end_of
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
 
@@ -23,6 +23,10 @@ _DECISIONS: Final = (GIVEN_UP, GIVES_WAY, GROWS, HOST_LEAVES, NO_SAVE_YET, REFUS
 """The errors with which DistroML itself ends a script. They say all that there is to say."""
 _EXPLAINERS: Final = (
     errors.early_exit,
+    hardware.device,
+    hardware.link,
+    exhaustion.full_disk,
+    exhaustion.refused_memory,
     crashes.crash,
     kills.kill,
     errors.exception,
@@ -36,7 +40,8 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
     cause = incident.cause
     if cause.kind not in _KINDS or any(text in (cause.error or "") for text in _DECISIONS):
         return None
-    if cause.rank is None or (cause.clues and cause.clues.is_echo and cause.exit_code != 0):
-        return None
+    if cause.rank is None:  # no process has ended, but all have lost their connections
+        is_link = cause.clues is not None and cause.clues.is_echo
+        return hardware.link(end_of(cause, 0, setting)) if is_link else None
     end = end_of(cause, cause.rank, setting)
     return next(filter(None, (explainer(end) for explainer in _EXPLAINERS)), None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from signal import Signals
 from typing import Final
 
+from distroml.common.text.sizes import size
 from distroml.model.reports import CRASHES
 from distroml.runtime.inspection.verdicts.ends.end import MAX_QUOTED_CHARACTERS, End
 from distroml.runtime.inspection.verdicts.ends.tracebacks import (
@@ -16,6 +17,8 @@ from distroml.runtime.inspection.verdicts.ends.tracebacks import (
 )
 from distroml.runtime.inspection.verdicts.verdict import Verdict, VerdictKind
 
+SMALL_SHARED_BYTES: Final = 2**30
+"""The space in ``/dev/shm`` below which a few batches or NCCL's buffers can fill it."""
 _USUAL_ADVICE: Final = (
     "Check the arguments of the native call, and that compiled packages match the installed torch. "
     "A core dump (ulimit -c unlimited) shows the native frames."
@@ -57,13 +60,19 @@ def crash(end: End) -> Verdict | None:
     frames, evidence = crash_frames(end), []
     if end.ending.last_words:
         message = brief(" ".join(end.ending.last_words), MAX_QUOTED_CHARACTERS)
-        evidence.append(f"The last message of native code, which may be older: {message}")
+        may_be_older = "" if number is Signals.SIGABRT else ", which may be unrelated"
+        evidence.append(f"The last message of native code{may_be_older}: {message}")
     if frames:
         evidence[:0] = quoted(frames)
     elif end.clues.ending is not None:
         evidence.append(
             "No Python line is known: the thread ran no Python, or the script handles this signal itself."
         )
+    if disk := end.ending.disk:
+        free = f"{size(disk.free_bytes)} of {size(disk.size_bytes)}"
+        evidence.append(f"After the crash, {disk.mount} had {free} free.")
+        if disk.size_bytes <= SMALL_SHARED_BYTES:
+            advice = f"{disk.mount} is small, and may have run full: enlarge it (docker run --shm-size). {advice}"
     summary = (
         f"{end.victim} crashed in native code with {number.name} ({meaning}){own_place(frames)}"
     )

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from distroml.common.text.quantities import numbered
 from distroml.model import Cause
 from distroml.model.jobs.evidence.clues import Clues
-from distroml.model.jobs.evidence.ends import Ending
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.reports import AGAIN, fatal_signal, killed_loader_worker
 from distroml.runtime.inspection.verdicts.ends.tracebacks import (
     Error,
@@ -22,7 +22,7 @@ from distroml.runtime.inspection.verdicts.ends.tracebacks import (
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 MAX_QUOTED_CHARACTERS: Final = 380
-_PLAIN_END: Final = re.compile(r"killed by (SIG|signal )|exited with code ")
+_EXCEPTION: Final = re.compile(r"(\w+\.)*[A-Z_]\w*(: |\Z)")
 
 
 class End(NamedTuple):
@@ -32,7 +32,7 @@ class End(NamedTuple):
     setting: Setting
     rank: int
     clues: Clues
-    ending: Ending
+    ending: EndEvidence
     errors: list[Error]
     """The chain of exceptions, the first one first. It is empty if there was none."""
     exit_frames: list[Frame]
@@ -77,6 +77,12 @@ class End(NamedTuple):
         who = self.setting.who(self.ranks)
         return f"every rank ({who})" if self.is_everywhere else who
 
+    @property
+    def frames(self) -> list[Frame]:
+        """The frames of the first exception that has any of the user's, or else of the first."""
+        own = (error for error in self.errors if any(frame.is_own for frame in error.frames))
+        return next(own, self.errors[0]).frames if self.errors else []
+
     def quotation(self) -> list[str]:
         """Return lines of evidence with the first exception and its frames."""
         if not self.errors:
@@ -84,7 +90,7 @@ class End(NamedTuple):
         first = self.errors[0]
         return [
             f"The error: {brief(first.text, MAX_QUOTED_CHARACTERS // 2)}",
-            *quoted(first.frames),
+            *quoted(self.frames),
         ]
 
     def verdict(
@@ -110,9 +116,9 @@ class End(NamedTuple):
 
 
 def end_of(cause: Cause, rank: int, setting: Setting) -> End:
-    """Prepare the cause of an incident. Those of adapters and of older releases have no ``Ending``."""
+    """Prepare the cause of an incident. Those of adapters and of older releases have no ``EndEvidence``."""
     clues = cause.clues or Clues()
-    ending, error = clues.ending or Ending(), (cause.error or "").removeprefix(AGAIN)
+    ending, error = clues.ending or EndEvidence(), (cause.error or "").removeprefix(AGAIN)
     errors = errors_in(ending.raised.traceback) if ending.raised else []
     is_exit = bool(errors) and errors[-1].headline.startswith("SystemExit")
     exit_frames = errors.pop().frames if is_exit else []
@@ -120,7 +126,7 @@ def end_of(cause: Cause, rank: int, setting: Setting) -> End:
         errors = [found for found in errors_in(cause.traceback) if found.frames]
         if errors and not errors[-1].lines:
             errors[-1].lines.append(error)
-    if not errors and cause.traceback is not None and not _PLAIN_END.match(error):
-        errors = [Error(error.splitlines(), [])] if error else []
+    if not errors and _EXCEPTION.match(error):  # a finished job drops most tracebacks
+        errors = [Error(error.splitlines(), [])]
     errors.sort(key=lambda found: not found.is_original)
     return End(cause, setting, rank, clues, ending, errors, exit_frames)

@@ -35,14 +35,15 @@ def exception(end: End) -> Verdict | None:
         return None
     first, last = errors[0], errors[-1]
     headline = brief(first.headline, MAX_HEADLINE_CHARACTERS)
-    where = own_place(first.frames) or own_place(last.frames)
+    frames = first.frames if own_place(first.frames) else end.frames
+    where = own_place(frames)
     is_of_loader = first.is_original and "DataLoader worker" in end.text
     summary = f"{end.all_who} raised {headline}"
     if is_of_loader:
         summary += f" (in a DataLoader worker{where})"
     elif where:
         summary += f" ({where.removeprefix(' at ')})"
-    evidence = quoted(first.frames)
+    evidence = quoted(frames)
     if len(first.lines) > 1 or headline.endswith("[...]"):
         evidence.append(f"Its message: {brief(first.text, MAX_QUOTED_CHARACTERS)}")
     if last is not first and not first.is_original:
@@ -88,7 +89,7 @@ def early_exit(end: End) -> Verdict | None:
 def exit_code(end: End) -> Verdict | None:
     """Return the verdict on a rank that exited with a code of its own and no exception, or None."""
     code = end.cause.exit_code
-    if code is None or code < 0:
+    if code is None or not (end.cause.error or "").startswith("exited with code"):
         return None
     printed = (end.cause.error or "").partition(" after it printed: ")[2]
     words = end.ending.last_words or ((printed,) if printed else ())

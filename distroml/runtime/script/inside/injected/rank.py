@@ -13,7 +13,7 @@ import sys
 import time
 
 from . import launchers
-from .evidence import collectives, stacks
+from .evidence import collectives, crashes, exceptions, stacks
 from .imports import Imports, wrap
 from .in_place import loading
 from .line import (
@@ -85,6 +85,7 @@ def install() -> None:
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
     sources = _sources(line) if boundaries.external else None  # nobody edits submitted code
+    crashes.install(directory, imports)
     gate = _gate(directory, line, imports) if GATE in os.environ else None
     current = Rank(line, gate, boundaries, sources)
     current.watch(imports, directory)
@@ -150,6 +151,7 @@ class Rank:
     ) -> None:
         self._line, self._gate, self._boundaries = line, gate, boundaries
         self.sources = sources
+        self._exceptions = exceptions.Reporter(line, lambda: gate is not None and gate.holds)
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None
@@ -175,6 +177,7 @@ class Rank:
     def watch(self, imports: Imports, directory: str) -> None:
         self._imports = imports
         imports.after("torch", functools.partial(self._watch_training, imports))
+        self._exceptions.install(imports)
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
@@ -461,7 +464,11 @@ class Rank:
             self._guard.rewrites(path)
         self._boundaries.writes(path)
         self._note_save()  # also for a save into memory, which Lightning then writes by itself
-        result = save(*arguments, **named)
+        try:
+            result = save(*arguments, **named)
+        except Exception:
+            self._exceptions.write_failed(path)
+            raise
         self._boundaries.has_written(path)
         return result
 

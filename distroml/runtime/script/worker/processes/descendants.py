@@ -136,6 +136,10 @@ def set_expendable(pid: int, expendable: bool) -> None:
         Path(f"/proc/{pid}/oom_score_adj").write_bytes(score)
 
 
+def is_expendable(pid: int) -> bool:
+    return read_proc(Path(f"/proc/{pid}/oom_score_adj")).strip() == b"1000"
+
+
 def own_memory_bytes(pid: int) -> int:
     """Return a process's resident memory, excluding shared and file-backed pages such as libraries."""
     pages = read_proc(Path(f"/proc/{pid}/statm")).split()

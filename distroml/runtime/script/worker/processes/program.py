@@ -10,7 +10,7 @@ import re
 import signal
 import subprocess
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -126,6 +126,8 @@ class Program:
         """The first version of each file that its processes have imported, by name."""
         self.reimported: set[str] = set()
         """The files of which they have then imported an edited version, as spawned loader workers do."""
+        self.witness: Callable[[News], None] = lambda message: None
+        """A callback that sees the messages of a script that has become a rank, for the evidence about its end."""
         self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -214,6 +216,7 @@ class Program:
                 self._note_import(message)
                 continue
             self._pending_messages.append(message)
+            self.witness(message)
             if isinstance(message, Started):
                 self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
             elif isinstance(message, Met):

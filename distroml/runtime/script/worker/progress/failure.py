@@ -128,14 +128,14 @@ def _printed(exit_code: int, output: str, native: NativeText) -> tuple[str, str]
     error, traceback = last_traceback(text) if exit_code == 1 or has_aborted else ("", "")
     messages = []
     if has_aborted:
-        own = _fatal_message(native.last_message) or _fatal_message(text)
-        messages.append(own or _fatal_message(native.of_all_ranks))
-    last_lines = _message_lines(text)[-MESSAGE_LINES:]
+        own = fatal_message(native.last_message) or fatal_message(text)
+        messages.append(own or fatal_message(native.of_all_ranks))
+    last_lines = message_lines(text)[-MESSAGE_LINES:]
     if (has_aborted or exit_code > 0) and exit_code != MISCONFIGURED_EXIT and not any(messages):
         if error not in last_lines:  # otherwise they are what followed the error
             messages.append(last_lines)
         if not error:
-            messages.append(_message_lines(native.last_message)[:MESSAGE_LINES])
+            messages.append(message_lines(native.last_message)[:MESSAGE_LINES])
     for message in map("\n".join, messages):
         if fault := device_error_in(message) or network_error_in(message):
             return fault, message
@@ -151,20 +151,20 @@ def _with_context(text: str, error: str, traceback: str) -> str:
     chain: list[str] = []
     while found and before.rstrip().endswith(_CHAINED):
         before, found, earlier = before.rpartition(_BEGINNING)
-        chain[:0] = _message_lines(earlier)[:MESSAGE_LINES] if found else ()
+        chain[:0] = message_lines(earlier)[:MESSAGE_LINES] if found else ()
     if not names_device_or_network("\n".join((*chain, error))):
         return traceback
-    rest = _message_lines(after)[:MESSAGE_LINES]
+    rest = message_lines(after)[:MESSAGE_LINES]
     return "\n".join((*chain, traceback, *rest))
 
 
-def _fatal_message(text: str) -> list[str]:
+def fatal_message(text: str) -> list[str]:
     """Return the lines of the last message with which native code aborted a process, if any."""
     _, *others = _FATAL.split(text)
-    return _message_lines(others[-1])[:MESSAGE_LINES] if others else []
+    return message_lines(others[-1])[:MESSAGE_LINES] if others else []
 
 
-def _message_lines(text: str) -> list[str]:
+def message_lines(text: str) -> list[str]:
     """Return the lines of ``text`` that are neither empty nor frames of a stack trace."""
     lines = (line for line in text.splitlines() if line.strip())
     return [line for line in lines if not line.startswith(("  File ", "    ", "frame #"))]

@@ -47,6 +47,8 @@ class Observer:
     ) -> None:
         self.progress, self._log = progress, log
         self.pid: int | None = None
+        self.pids: list[int] = []
+        """The script's processes at the last survey, parents first."""
         self._program: Program | None = None
         self._lock = threading.RLock()
         self._log_begins = self._log_bytes = _log_bytes()
@@ -97,7 +99,8 @@ class Observer:
             if has_ended:
                 self.progress.warnings.end()
         if now_s - self._surveyed_s >= SURVEY_S:
-            self._survey(descendants(standby), now_s)
+            self.pids = descendants(standby)
+            self._survey(self.pids, now_s)
 
     def last_output(self) -> str:
         return end_of_file(self._log, self._log_begins)

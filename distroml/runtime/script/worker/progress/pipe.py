@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.model.jobs.evidence.ends import Disk
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
 from distroml.runtime.script.inside.log import LAST_STEP
 
@@ -206,8 +207,27 @@ class Paced(_News, frozen=True):
     pace: Pace
 
 
+class Raises(_News, frozen=True):
+    """An exception is on its way out of a process. The fields are as in ``Raised``."""
+
+    pid: int
+    monotonic_s: float
+    traceback: str
+    exit_code: int | None
+    is_leaving: bool
+    """Whether it has reached the top of the script or ended its process group. A mere ``sys.exit`` may be caught."""
+
+
+class WriteFailed(_News, frozen=True):
+    """A write to this file system has failed just now."""
+
+    disk: Disk
+
+
 News = (
     Started
+    | Raises
+    | WriteFailed
     | Imported
     | Waits
     | Meets

@@ -2,7 +2,7 @@
 
 from distroml.model import Cause, FailureKind, Incident
 from distroml.model.jobs.evidence.clues import Clues
-from distroml.model.jobs.evidence.ends import Ending
+from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.runtime.inspection.verdicts.explaining import explain
 from distroml.runtime.inspection.verdicts.verdict import Setting
 from distroml.spec import JobSpec
@@ -27,12 +27,13 @@ def raised(error, line=41):
 def verdict(exit_code=1, traceback=None, *, clues=None, launched=True, cause=None, **ending):
     """Return the verdict on rank 1 of three, which runs on host b. Without evidence, the incident has no clues."""
     if ending or clues:
-        clues = Clues(ending=Ending(**ending), **clues or {})
+        clues = Clues(ending=EndEvidence(**ending), **clues or {})
+    ended = "killed by a signal" if (exit_code or 0) < 0 else f"exited with code {exit_code}"
     fields = {
         "kind": FailureKind.ERROR if traceback else FailureKind.EXIT,
         "rank": 1,
         "node": "b",
-        "error": traceback.splitlines()[-1] if traceback else f"exited with code {exit_code}",
+        "error": traceback.splitlines()[-1] if traceback else ended,
     }
     incident = Incident(
         number=1,

@@ -70,3 +70,8 @@ def test_wrong_arguments_an_early_exit_and_a_missing_command_are_told_apart():
 
 def test_a_restart_that_distroml_chose_is_not_taken_for_the_scripts_error():
     assert verdict(1, raised("OSError: no save"), cause={"error": NO_SAVE_YET}).kind == "other"
+
+
+def test_an_exception_is_still_known_when_a_finished_job_has_dropped_its_traceback():
+    found = verdict(1, cause={"error": "torch.linalg.LinAlgError: singular"})
+    assert found.summary == "rank 1 on host b raised LinAlgError: singular"

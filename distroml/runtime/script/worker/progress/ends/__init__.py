@@ -1,0 +1,1 @@
+"""The evidence that a worker gathers about the end of its script. ``witness`` puts it together."""
