@@ -100,7 +100,7 @@ def _write_page(records: list[Record], output: Path | None) -> Path | None:
 def _about(page: Path | None) -> list[str]:
     if page is None:
         return []
-    words = "The page, with curves and output, is in", str(page)
+    words = "The page, which opens offline and can be shared, is in", str(page)
     return ["", *(words if len(" ".join(words)) > COLUMNS else [" ".join(words)])]
 
 

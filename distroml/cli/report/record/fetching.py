@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from distroml.cli.report.page.requests import bulk_requests, job_request, story_requests
 from distroml.cli.report.record.format import Answer, Record, timestamp
 from distroml.cli.report.record.secrets import Secrets, values_in_spec, without_arguments
-from distroml.errors import DistroMLError, NotFound
+from distroml.errors import DistroMLError, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
     from distroml.client import AsyncClient
+
+_TIMES: Final = "&times=true"
+"""The end of the request for curves, which older nodes refuse."""
 
 
 def each_bulk_request(job_id: str, bodies: Mapping[str, Any]) -> Iterator[str]:
@@ -35,14 +38,23 @@ async def record_of_job(client: AsyncClient, job_id: str, note: Callable[[str], 
     bodies: dict[str, Any] = {}
     needed = (job, f"{job}/incidents")
 
+    async def answer(path: str) -> dict[str, Any]:
+        try:
+            return await document_at(client, path)
+        except InvalidRequest:
+            if not path.endswith(_TIMES):
+                raise
+            return await document_at(client, path.removesuffix(_TIMES))
+
     async def fetch(path: str) -> None:
         try:
-            bodies[path] = await document_at(client, path)
+            bodies[path] = await answer(path)
         except DistroMLError as error:
             if path in needed:
                 raise
-            if not isinstance(error, NotFound):  # an older node lacks the route
-                note(f"The page lacks {path.partition('?')[0].removeprefix(job + '/')}. {error}")
+            part = path.partition("?")[0].removeprefix(f"{job}/").partition("/")[0]
+            why = "The node's version has no route for that." if isinstance(error, NotFound) else error  # fmt: skip
+            note(f"The page lacks the job's {part}. {why}")
 
     for path in story_requests(job_id):
         await fetch(path)

@@ -186,13 +186,17 @@ def test_a_job_of_an_older_node_is_reported_without_its_secrets(cli, serve, tmp_
         "/api/jobs": {"jobs": [failed], "next_cursor": None},
         PATH: failed,
         f"{PATH}/incidents": {"incidents": [old]},
+        f"{PATH}/metrics": {"names": ["a curve"]},
     }
 
     async def answer(request):
+        if "times" in request.query:
+            return web.json_response({"type": "/problems/invalid-request"}, status=400)
         return web.json_response(bodies.get(request.path, {}), status=200 if request.path in bodies else 404)  # fmt: skip
 
     result = cli("--url", serve(answer).url, "report", JOB_ID)
     assert "rank 1 on node b failed Traceback ValueError: ***" in words(result)
-    assert not result.err
+    assert "The page lacks the job's timeline" in result.err
     kept = json.dumps(page(tmp_path))
+    assert "&times=true" in kept
     assert not [word for word in ("of-the-job", "--token", "private") if word in kept]
