@@ -946,6 +946,7 @@ MemoryUser = list[Any]
 
 class Kill(TypedDict):
     proof: Proof
+    is_of_worker: NotRequired[bool]
     limit_mib: NotRequired[int]
     is_cgroup: NotRequired[bool]
     victim_mib: NotRequired[int]

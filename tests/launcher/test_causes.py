@@ -1,6 +1,7 @@
 """``distroml-run`` tells the failures of the infrastructure from those of a real script."""
 
 import os
+import re
 
 import pytest
 
@@ -60,7 +61,7 @@ def test_a_bug_ends_the_run_although_its_peer_reports_the_network_first(launch):
     run = launch("--nproc-per-node 2 --no-standby script.py", script)
     run.exits(1)
     assert run.out.count("started") == 2
-    assert run.err.endswith("ValueError: a typo\n")
+    assert re.search(r"cause: rank 1 on host \S+ raised ValueError", run.err)
 
 
 @pytest.mark.slow

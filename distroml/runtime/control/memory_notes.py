@@ -1,4 +1,4 @@
-"""Formats and parses the log lines that carry a worker's memory estimate.
+"""Explains the kill of a worker, from the kernel's records and the log lines with the worker's memory estimate.
 
 The agent stores the host memory estimate to explain an OOM kill, which the worker cannot report.
 """
@@ -46,18 +46,19 @@ def explain_kill(error: str, note: MemoryNote | None) -> str:
 
 
 def past_kill(pid: int | None, kills: OomKills | None = None) -> Kill:
-    """Return what the kernel still tells about a process that got SIGKILL while nobody watched its memory."""
+    """Return what the kernel still tells about a worker that got SIGKILL."""
     kills = kills or OomKills()
     counts = [count for count in kills.counts() if count is not None]
     if not any(counts):
-        return Kill(proof=Proof.INNOCENT if counts else Proof.UNKNOWN)
+        return Kill(is_of_worker=True, proof=Proof.INNOCENT if counts else Proof.UNKNOWN)
     is_readable = kills.open_log(from_now=False)
     kills.read_log()
     kills.close()
     if (logged := kills.logged.get(pid or 0)) is None:
-        return Kill(proof=Proof.INNOCENT if is_readable else Proof.UNSURE)
+        return Kill(is_of_worker=True, proof=Proof.INNOCENT if is_readable else Proof.UNSURE)
     limit_bytes = kills.reached_limit_bytes() if logged.limit_bytes is None else logged.limit_bytes
     return Kill(
+        is_of_worker=True,
         proof=Proof.LOG,
         limit_mib=(limit_bytes or meminfo().get("MemTotal", 0)) // 2**20,
         is_cgroup=limit_bytes > 0,

@@ -27,7 +27,7 @@ class Clues(Struct, frozen=True, gc=False, kw_only=True):
     of_network: bool = False
     """Whether the first error is a network's or a collective's."""
     alike: tuple[int, ...] = ()
-    """The ranks among ``others`` that failed with the same error as the first."""
+    """The other ranks that failed with the same error as the first."""
     ending: EndEvidence | None = None
     """What the first rank's process and host showed, if it ran a script."""
     not_finite: NotFiniteClues | None = None

@@ -73,6 +73,8 @@ class Kill(Struct, frozen=True, gc=False, kw_only=True):
     """The facts about memory when one of a rank's processes got SIGKILL."""
 
     proof: Proof
+    is_of_worker: bool = False
+    """Whether the process was the worker's own, whose memory nobody follows."""
     limit_mib: int = 0
     """The limit that was reached, or else the tightest one."""
     is_cgroup: bool = False

@@ -580,7 +580,8 @@ def _clues(root: Evidence, evidence: Sequence[Evidence]) -> Clues:
         e.rank for e in evidence if (e.echo and e.fact and e.fact.failure) or _has_lost_peer(e)
     }
     others = [e for e in evidence if not (e.echo or e is root or e.rank in echoes)]
-    alike = (e.rank for e in others if _gist(e) == _gist(root))
+    gist = _gist(root)
+    alike = (e.rank for e in evidence if e is not root and _gist(e) == gist)
     return Clues(
         echoes=tuple(sorted(echoes)[:MAX_NAMED_RANKS]),
         others=tuple(sorted(e.rank for e in others)[:MAX_NAMED_RANKS]),

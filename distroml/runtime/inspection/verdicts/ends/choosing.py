@@ -24,8 +24,8 @@ _DECISIONS: Final = (GIVEN_UP, GIVES_WAY, GROWS, HOST_LEAVES, NO_SAVE_YET, REFUS
 _EXPLAINERS: Final = (
     errors.early_exit,
     hardware.device,
-    hardware.link,
     exhaustion.full_disk,
+    hardware.link,
     exhaustion.refused_memory,
     crashes.crash,
     kills.kill,

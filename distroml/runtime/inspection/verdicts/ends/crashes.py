@@ -47,15 +47,22 @@ def crash_frames(end: End) -> list[Frame]:
     return [frame for error in errors_in(dump) for frame in error.frames][::-1]
 
 
+def _follows_exception(end: End) -> bool:
+    """Return whether a rank crashed while it exited with an exception. A printed one may have been handled."""
+    if not any(error.frames for error in end.errors):
+        return False
+    words = " ".join(end.ending.last_words)
+    is_of_exit = not crash_frames(end) and (not words or "without an active exception" in words)
+    return end.ending.raised is not None or is_of_exit
+
+
 def crash(end: End) -> Verdict | None:
     """Return the verdict on a crash, or None if there was none, or it only followed an exception."""
     number = end.fatal_signal
     if number is None or number not in CRASHES:
         return None
-    if end.victim == end.who and any(error.frames for error in end.errors):
-        is_at_exit = end.ending.raised is not None or not crash_frames(end)
-        if is_at_exit:
-            return None
+    if end.victim == end.who and _follows_exception(end):
+        return None
     meaning, advice = _MEANINGS[number]
     frames, evidence = crash_frames(end), []
     if end.ending.last_words:

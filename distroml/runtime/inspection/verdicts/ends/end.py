@@ -59,6 +59,8 @@ class End(NamedTuple):
         """The process that got ``fatal_signal``, in words."""
         if killed_loader_worker(self.text):
             return f"a DataLoader worker of {self.who}"
+        if self.ending.kill and self.ending.kill.is_of_worker and self.setting.spec.script:
+            return f"the DistroML process that supervises {self.who}"
         return self.who
 
     @property

@@ -56,7 +56,7 @@ def full_disk(end: End) -> Verdict | None:
         advice = "Remove files there: their number is the limit, not their size."
     elif disk is not None and disk.is_full:
         what = f"{where} is full"
-    elif "No space left" in end.text or "file </torch_" in end.text:
+    elif "No space left" in end.text or (disk is not None and _is_small_shared_memory(disk)):
         what = f"{where or 'a file system'} had no space left"
         evidence.insert(1, _NOT_FULL_NOW if disk else "The error does not say which one; 'df' may.")
     else:
@@ -81,8 +81,7 @@ def _bus_error(end: End, disk: Disk) -> Verdict | None:
     """Return the verdict on a bus error that ``/dev/shm`` explains. The dead process's share is free again."""
     frames = crash_frames(end)
     was_sharing = bool(frames) and _SHARING.search(frames[-1].file) is not None
-    is_small = disk.free_bytes < SMALL_SHARED_BYTES
-    if not (disk.is_full or (was_sharing and is_small)):
+    if not (disk.is_full or (was_sharing and _is_small_shared_memory(disk))):
         return None
     evidence = [_state_of(disk), *quoted(frames)]
     if not disk.is_full:
@@ -95,6 +94,10 @@ def _bus_error(end: End, disk: Disk) -> Verdict | None:
         evidence,
         _SHARED_ADVICE,
     )  # fmt: skip
+
+
+def _is_small_shared_memory(disk: Disk) -> bool:
+    return disk.mount == _SHARED_MEMORY and disk.free_bytes < SMALL_SHARED_BYTES
 
 
 def _state_of(disk: Disk) -> str:

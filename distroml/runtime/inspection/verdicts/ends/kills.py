@@ -37,7 +37,7 @@ def kill(end: End) -> Verdict | None:
         return end.verdict(VerdictKind.OUT_OF_MEMORY, summary, (), advice[:1].upper() + advice[1:])
     if number is None or (end.victim == end.who and any(found.frames for found in end.errors)):
         return None
-    if end.victim == end.who and not (end.errors or _KILLED.match(error)):
+    if not (end.errors or facts or _KILLED.match(error)):
         return None  # its node has killed it, and says why
     summary = f"{end.victim} was killed by {number.name}"
     if number is not Signals.SIGKILL:

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
+from distroml.common.text.printable import SEQUENCE
+
 MAX_OWN_FRAMES: Final = 3
 MAX_PATH_CHARACTERS: Final = 36
 _HEADER: Final = re.compile(r"(Original )?Traceback \(most recent call last\):\Z")
@@ -65,7 +67,7 @@ class Error(NamedTuple):
 def errors_in(traceback: str) -> list[Error]:
     """Return the exceptions of a traceback in the order in which it prints them. Its beginning may be cut off."""
     errors = [Error([], [])]
-    for line in traceback.splitlines():
+    for line in SEQUENCE.sub("", traceback).splitlines():
         last = errors[-1]
         if header := _HEADER.match(line):
             is_passed_on = bool(header[1]) or "terminated with the following error" in last.text
@@ -102,7 +104,7 @@ def quoted(frames: Sequence[Frame], most: int = MAX_OWN_FRAMES) -> list[str]:
 
 def brief(text: str, most: int) -> str:
     """Return ``text`` on one line without a final full stop, cut at a word if it has more than ``most`` characters."""
-    line = " ".join(text.split()).rstrip(".")
+    line = " ".join(SEQUENCE.sub("", text).split()).rstrip(".")
     if len(line) <= most:
         return line
     whole_words = line[:most].rpartition(" ")[0]

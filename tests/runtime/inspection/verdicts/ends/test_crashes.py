@@ -33,3 +33,5 @@ def test_an_abort_at_the_exit_after_an_exception_is_that_exception():
     assert verdict(-6, error).kind == "exception"
     assert verdict(-6, error, raised=Raised(at=0, traceback=error), crash=DUMP).kind == "exception"
     assert verdict(-6, raised("KeyError: handled long ago"), crash=DUMP).kind == "crash"
+    handled = raised("KeyError: handled long ago")
+    assert verdict(-6, handled, last_words=("double free or corruption",)).kind == "crash"

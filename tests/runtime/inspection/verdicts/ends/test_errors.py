@@ -75,3 +75,9 @@ def test_a_restart_that_distroml_chose_is_not_taken_for_the_scripts_error():
 def test_an_exception_is_still_known_when_a_finished_job_has_dropped_its_traceback():
     found = verdict(1, cause={"error": "torch.linalg.LinAlgError: singular"})
     assert found.summary == "rank 1 on host b raised LinAlgError: singular"
+
+
+def test_colours_in_a_message_are_dropped():
+    assert (
+        "raised ValueError: red (" in verdict(1, raised("ValueError: \x1b[31mred\x1b[0m")).summary
+    )

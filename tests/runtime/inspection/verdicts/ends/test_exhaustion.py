@@ -58,3 +58,12 @@ def test_a_bus_error_is_blamed_on_shared_memory_only_with_evidence():
 )
 def test_a_failed_allocation_names_the_memory_and_the_size(error, words):
     assert words in verdict(1, raised(error)).summary
+
+
+def test_nccls_lack_of_shared_memory_is_not_taken_for_a_link():
+    error = (
+        "DistBackendError: NCCL error: Error while creating shared memory segment /dev/shm/nccl-a"
+    )
+    small = disk(2**22, "/dev/shm", 64 * 2**20)
+    found = verdict(1, raised(error), clues={"is_echo": True}, disk=small)
+    assert found.summary.endswith("/dev/shm (64.0 MiB) had no space left")

@@ -86,3 +86,8 @@ def test_incidents_without_clues_get_what_their_errors_say():
     assert "does not decide" in verdict(-9).summary
     assert "SIGTERM from outside" in verdict(-15).summary
     assert verdict(-9, cause={"error": "the forkserver of its node ended"}).kind == "other"
+
+
+def test_the_kill_of_a_scripts_worker_is_not_called_the_scripts():
+    found = verdict(-9, kill=Kill(proof=Proof.INNOCENT, is_of_worker=True))
+    assert found.summary.startswith("the DistroML process that supervises rank 1 on host b was")

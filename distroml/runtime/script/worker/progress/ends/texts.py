@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from distroml.common.text.printable import SEQUENCE
 from distroml.runtime.control.worker_side.error_text import clip
 from distroml.runtime.control.worker_side.libraries import is_in_environment
 from distroml.runtime.script.inside.injected import line as injected
@@ -79,4 +80,6 @@ def last_words(
         lines = fatal_message(own) or fatal_message(output) or message_lines(own)[:1]
         if number is signal.SIGABRT and not fatal_message(own):
             lines = _BROKEN_HEAP.findall(native.of_all_ranks)[-1:] or lines
-    return tuple(clip(line.strip(), MAX_WORDS_BYTES) for line in lines[:MAX_LAST_WORDS])
+    return tuple(
+        clip(SEQUENCE.sub("", line).strip(), MAX_WORDS_BYTES) for line in lines[:MAX_LAST_WORDS]
+    )
