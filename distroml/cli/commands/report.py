@@ -51,9 +51,9 @@ def report(
     if not ctx.json:
         for line in telling.story_lines(story, fates, MAX_DETAILED):
             say(line)
-    page = _write_page([record for record in story[-MAX_DETAILED:] if record.job], output)
+    page = _write_page(story, output)
     document = {
-        "page": page and str(page.absolute()),
+        "page": str(page.absolute()),
         "totals": telling.totals_of(story)._asdict(),
         "runs": [*map(_document, story, fates)],
     }
@@ -90,16 +90,14 @@ def _story(what: str | None, ctx: Context) -> list[Record]:
         raise type(error)(f"{lack} {error.detail}") from None
 
 
-def _write_page(records: list[Record], output: Path | None) -> Path | None:
-    if not records or (job := records[-1].job) is None:
-        return None
-    stem = page_file.default_stem(job["name"], telling.started_at(records[-1]), job["job_id"])
-    return page_file.write_page(page_of(records), output, stem)
+def _write_page(story: list[Record], output: Path | None) -> Path:
+    last = story[-1]
+    name = last.job["name"] if last.job else "run"
+    stem = page_file.default_stem(name, telling.started_at(last), last.job_id)
+    return page_file.write_page(page_of(story), output, stem)
 
 
-def _about(page: Path | None) -> list[str]:
-    if page is None:
-        return []
+def _about(page: Path) -> list[str]:
     words = "The page, which opens offline and can be shared, is in", str(page)
     return ["", *(words if len(" ".join(words)) > COLUMNS else [" ".join(words)])]
 

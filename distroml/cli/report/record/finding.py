@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -45,7 +46,7 @@ def last_story(environ: Mapping[str, str], note: Note) -> list[Record]:
         DistroMLError: there is none, or it cannot be read.
     """
     folder = places.home(environ) / RECORDS
-    files, last = _in_folder(folder) if folder.is_dir() else [], None
+    files, last = _in_folder(folder) if os.path.isdir(folder) else [], None
     with contextlib.suppress(OSError, *UNDECODABLE):
         last = msgspec.json.decode((folder / places.LAST).read_bytes(), type=places.Last)
     if last is None:
@@ -72,17 +73,19 @@ def story_at(what: str, environ: Mapping[str, str], note: Note) -> list[Record]:
         DistroMLError: it cannot be read.
     """
     path = Path(what)
-    if "://" not in what and path.is_file():
+    if "://" not in what and os.path.isfile(path):
         if (name := name_in(path.name)) is None:
             return [decode(_read(path), what)]
         return _story(_around(str(path.absolute().parent)), name.run, note)
-    if "://" in what or path.is_dir():
+    if "://" in what or os.path.isdir(path):
         files = _in_bucket(what) if "://" in what else _below(path)
         if files and "://" not in what and (own := _in_folder(path)):
             return _story(files + _around(str(path.absolute())), _newest(own), note)
         return _story(files, _newest(files), note) if files else []
     folder = places.home(environ) / RECORDS
-    files = _in_folder(folder) if re.fullmatch("[0-9a-f]{8}", what) and folder.is_dir() else []
+    files = (
+        _in_folder(folder) if re.fullmatch("[0-9a-f]{8}", what) and os.path.isdir(folder) else []
+    )
     return _story(files, what, note) if any(file.name.run == what for file in files) else []
 
 
@@ -137,7 +140,7 @@ def _around(place: str) -> list[File]:
     """Return the records at a launcher's own place, and those of other launchers beside it."""
     if "://" in place:
         return _in_bucket(place)
-    if not (folder := Path(place)).is_dir():
+    if not os.path.isdir(folder := Path(place)):
         return []
     files = _in_folder(folder)
     if _LOG_ROOT.fullmatch(folder.name):

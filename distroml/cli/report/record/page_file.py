@@ -21,7 +21,7 @@ _END: Final = b"\n<!-- written by distroml report -->\n"
 def default_stem(name: str, started_at: float, job_id: str) -> str:
     """Return a file name that only the pages of one job have."""
     words = name, datetime.fromtimestamp(started_at).strftime("%Y%m%d-%H%M"), job_id[-4:]
-    return re.sub(r"[^\w.-]", "_", "-".join(("report", *words)), flags=re.ASCII)
+    return re.sub(r"[^\w.-]", "_", "-".join(filter(None, ("report", *words))), flags=re.ASCII)
 
 
 def write_page(page: bytes, output: Path | None, stem: str) -> Path:

@@ -60,7 +60,7 @@ def fate_of(record: Record, is_running: Callable[[Launcher], bool]) -> Fate:
         return Fate("running", "", "The job has not finished.")
     last = (running or launchers)[-1]
     if running:
-        still = f"The run was still going at {_local(last.heard_at)}, when it last wrote its record."  # fmt: skip
+        still = f"The run was still going at {_zoned(last.heard_at)}, when it last wrote its record."  # fmt: skip
         return Fate("running", "is still running", " ".join([still, *remarks]))
     hosts = {worker["node"] for worker in job.get("workers", ())} if job else set()
     if len(hosts) > len(launchers):
@@ -71,7 +71,7 @@ def fate_of(record: Record, is_running: Callable[[Launcher], bool]) -> Fate:
         remarks.append("The run may have got further than this report shows.")
         return Fate("silent", "was last heard of", " ".join(remarks))
     outcome, reason = last.ending.outcome or "was interrupted", last.ending.reason
-    ended = f"On {last.host}, the run {outcome} at {_local(last.ending.at)}"
+    ended = f"On {last.host}, the run {outcome} at {_zoned(last.ending.at)}"
     ended += f": {reason.rstrip('.')}." if reason else "."
     return Fate("ended", outcome, " ".join([ended, *remarks]))
 
@@ -92,8 +92,8 @@ def totals_of(story: Sequence[Record]) -> Totals:
 def story_lines(story: Sequence[Record], fates: Sequence[Fate], detailed: int) -> list[str]:
     """Return the report: an overview if there are several runs, and then the newest ``detailed`` ones in full."""
     parts = [_overview(story, fates)] if len(story) > 1 else []
-    for record, fate in list(zip(story, fates, strict=True))[-detailed:]:
-        parts.append(_summary(record, fate, is_numbered=len(story) > 1))
+    for number, (record, fate) in list(enumerate(zip(story, fates, strict=True), 1))[-detailed:]:
+        parts.append(_summary(record, fate, f"Run {number}" if len(story) > 1 else "Run"))
         parts += map(_verdict, record.incidents)
         parts.append(_messages(record))
     return [line for part in parts if part for line in ("", *part)][1:]
@@ -113,7 +113,7 @@ def _overview(story: Sequence[Record], fates: Sequence[Fate]) -> list[str]:
         f"with {restarts}{repeated(totals.steps_repeated)}"
     )
     before = None
-    for record, fate, (first, last) in zip(story, fates, _spans(story), strict=True):
+    for at, (record, fate, (first, last)) in enumerate(zip(story, fates, _spans(story), strict=True)):  # fmt: skip
         assert record.state is not None  # or it would be a story by itself
         number, job = record.state.number, record.job
         if (first and before is None) or (before is not None and number > before + 1):
@@ -121,7 +121,7 @@ def _overview(story: Sequence[Record], fates: Sequence[Fate]) -> list[str]:
         outcome = fate.outcome or (job["status"].lower() if job else "")
         if fate.kind == "silent":
             outcome = "ended without a word"
-        entry = f"- run {number}, {_local(started_at(record))}: steps {first:,} to {last:,} in {duration(_lasted_s(record))}; {outcome}"  # fmt: skip
+        entry = f"- run {at + 1}, {_local(started_at(record))}: steps {first:,} to {last:,} in {duration(_lasted_s(record))}; {outcome}"  # fmt: skip
         lines += (INDENT + line for line in wrapped(entry, COLUMNS - len(INDENT)))
         before = number
     return lines
@@ -143,11 +143,10 @@ def _lasted_s(record: Record) -> float:
     return max(0.0, until - started_at(record))
 
 
-def _summary(record: Record, fate: Fate, *, is_numbered: bool) -> list[str]:
+def _summary(record: Record, fate: Fate, title: str) -> list[str]:
     job, use, started = record.job, record.state, _local(started_at(record))
     if record.launchers:
         subject = record.launchers[0].script or "the run"
-        title = f"Run {use.number}" if use and is_numbered else "Run"
         head = f"{title} of {subject}, started {started} on {_hosts(record.launchers)}"
         head += f", from the state of step {use.from_step:,}" if use and use.from_step else ""
     else:
@@ -214,7 +213,7 @@ def _messages(record: Record) -> list[str]:
 
 def _about_silence(silent: Sequence[Launcher]) -> str:
     return (
-        f"On {_hosts(silent)}, the launcher ended without a word, and was last heard at {_local(silent[-1].heard_at)}: "
+        f"On {_hosts(silent)}, the launcher ended without a word, and was last heard at {_zoned(silent[-1].heard_at)}: "
         "it was killed, its host failed, or it could no longer write its record."
     )
 
@@ -230,6 +229,11 @@ def _squeezed(text: str) -> str:
 
 def _unix(at: str) -> float:
     return datetime.fromisoformat(at).timestamp()
+
+
+def _zoned(at: float) -> str:
+    """Format a time for a remark, which the page shows to readers in other time zones."""
+    return f"{_local(at)} {datetime.fromtimestamp(at).astimezone():%Z}"
 
 
 def _local(at: float) -> str:

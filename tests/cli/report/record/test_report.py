@@ -119,6 +119,14 @@ def test_an_unfinished_run_is_told_as_such(cli, home, tmp_path, launcher, fate, 
     assert run["remark"] == page(tmp_path)[0]["remark"] != ""
 
 
+def test_a_run_that_ended_before_it_had_a_job_is_told_with_its_error(cli, home):
+    early = record(ending=Ending(at=START, reason="no quorum"))
+    store(home, msgspec.structs.replace(early, job_id="", responses={}))
+    text = words(cli("report"))
+    assert "train.py has started no ranks" in text
+    assert ": no quorum." in text
+
+
 def test_several_hosts_give_one_report_with_all_that_any_has_seen(cli, tmp_path):
     first = incident(summary="the whole verdict", cause={"last_lines": ["output"]})
     said = [(START, ["all say this"]), (START, ["only a says this"])]
@@ -152,7 +160,6 @@ def test_runs_that_continued_one_state_form_one_story(cli, tmp_path):
     assert "10 steps repeated" in text
     spans = ["steps 0 to 40", "steps 40 to 90", "steps 80 to 80", "steps 80 to 100"]
     assert sorted(spans, key=text.index) == spans
-    assert "run 1," not in text
     assert [run["state"]["number"] for run in page(tmp_path)] == [2, 3, 4, 5]
 
 
@@ -162,7 +169,8 @@ def test_a_long_chain_is_bounded_and_says_so(cli, tmp_path, monkeypatch):
     text = words(cli("report", "state"))
     assert "12 runs continued one state" in text
     assert "earlier runs, which are not counted" in text
-    assert text.count("from the state of step") == len(page(tmp_path)) == finding.MAX_DETAILED
+    assert text.count("from the state of step") == finding.MAX_DETAILED
+    assert len(page(tmp_path)) == 12
 
 
 def test_the_page_replaces_no_other_file(cli, home, tmp_path):

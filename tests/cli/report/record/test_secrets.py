@@ -21,11 +21,11 @@ def test_the_values_of_secret_looking_variables_and_arguments_are_found():
         *["--api-key", "separate", "--hubToken=attached", "wandb.api_key=of-hydra"],
         *["python x.py --password in-a-shell", '{"secret": "in-json"}'],
         *["--eos_token", "<|endoftext|>", "--text-key", "content", "--max_tokens", "1000000"],
-        *["--use_auth_token", "--resume"],
+        *["--use_auth_token", "--resume", "--logger.wandb.key", "of-a-section"],
     ]
     assert values_in(variables, arguments) == {
         *("variable", "joined", "in-a-url", "separate", "attached", "of-hydra"),
-        *("in-a-shell", "in-json"),
+        *("in-a-shell", "in-json", "of-a-section"),
     }
 
 
