@@ -41,11 +41,12 @@ function RunCard({ run }: { run: Run }) {
   );
 }
 
-function factsOf({ job, recorded_at }: Run): string {
+function factsOf({ job, recorded_at, from_step }: Run): string {
   if (!job) return joined(dateAndTime(recorded_at), "it started no ranks");
   return joined(
     dateAndTime(job.created_at),
     duration((Date.parse(job.finished_at ?? recorded_at) - Date.parse(job.created_at)) / 1000),
+    from_step !== null && `continued from step ${count(from_step)}`,
     job.step > 0 ? `reached step ${count(job.step)}` : "no step was seen",
     plural(job.world_size, "rank"),
     job.restarts > 0 && plural(job.restarts, "restart"),

@@ -16,6 +16,8 @@ export interface RecordedRun {
   recorded_at: string;
   /** The hosts of the run's launchers. A job of a cluster has none. */
   hosts: string[];
+  /** The step of the state that the run continued, if any. */
+  from_step: number | null;
   /** Sentences on how a run ended whose job had not finished, or that it went on. */
   remark: string;
   said: Message[];

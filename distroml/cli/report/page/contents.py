@@ -29,6 +29,7 @@ def runs_of(records: Sequence[Record]) -> list[Json]:
             "job_id": record.job_id,
             "recorded_at": record.recorded_at,
             "hosts": [launcher.host for launcher in record.launchers],
+            "from_step": record.state and record.state.from_step,
             "remark": record.remark,
             "said": _messages(record.launchers),
             "responses": _responses(record, is_in_full=len(records) - index <= MAX_RUNS_IN_FULL),
