@@ -136,7 +136,7 @@ async def test_a_search_leads_to_a_line_that_can_be_linked(api: Api, tab: Tab) -
     await tab.page.reload()
     await expect(current(tab)).to_contain_text("OutOfMemoryError")
     await expect(current(tab)).to_be_in_viewport()
-    await tab.shows("Generation 2 after a failure: worker 3 on node a ran out of GPU memory")
+    await tab.shows("Generation 2 after a failure: rank 3 on node a ran out of GPU memory")
     await tab.screenshot("logs")
     await expect(current(tab)).to_be_in_viewport()
 

@@ -118,6 +118,14 @@ def link(tab: Tab, name: str) -> Locator:
     return tab.page.get_by_role("link", name=name, exact=True)
 
 
+def events(tab: Tab) -> Locator:
+    return tab.page.get_by_role("region", name="What happened")
+
+
+def verdicts(tab: Tab) -> Locator:
+    return tab.page.get_by_role("region", name="Verdicts")
+
+
 def legend(tab: Tab) -> Locator:
     return tab.page.get_by_role("list", name="Legend of the timeline").get_by_role("listitem")
 
@@ -163,7 +171,8 @@ async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab
     await tab.shows("30 steps done again")
     await tab.shows("LossNaN")
     await expect(tab.page.locator("pre")).to_be_hidden()  # as it was left
-    await expect(tab.page.get_by_text(why)).to_have_count(1)
+    await expect(events(tab).get_by_text("was killed")).to_have_count(1)
+    await expect(verdicts(tab)).to_contain_text("Failure after step 30, recovered: ")
     await expect(tab.page.get_by_text("from scratch")).to_have_count(0)  # only its reason knows
 
     finish(node, JOB)
@@ -263,6 +272,7 @@ async def test_a_failed_job_shows_its_traceback_first(api: Api, tab: Tab) -> Non
     hang = Cause(kind=FailureKind.HANG, rank=0, node="a", stacks=Stacks(stacks=(stuck,)))
     past.fail(200, hang, "worker 0 hangs", 70, unseen_s=60)
     past.train(201, [*"aa"], 0)
+    past.apply(212, c.MarkFirstStep(job_id=JOB, generation=2, stepped_at=past.began + 211.4))
     why = "worker 1 on node a raised an error; no restarts are left"
     failure: dict[str, Any] = {"cause": RAISED, "observed_at": past.began + 300, "reason": why}
     past.apply(300, c.FinishRun(job_id=JOB, generation=2, status=JobStatus.FAILED, **failure))
@@ -270,9 +280,9 @@ async def test_a_failed_job_shows_its_traceback_first(api: Api, tab: Tab) -> Non
     await expect(tab.page.get_by_text(TRACEBACK)).to_be_in_viewport(ratio=1)
     await expect(tab.page.get_by_text(why)).to_have_count(1)
     await tab.shows("Took4 min 59 s")
-    await expect(legend(tab)).to_contain_text(["training 3 min 57 s", "failure 1 min 0 s"])
-    await tab.page.get_by_text("Worker 0 hangs").click()
-    await expect(tab.page.get_by_text("in read_batch")).to_be_visible()
+    await expect(legend(tab)).to_contain_text(["training 3 min 47 s", "failure 1 min 0 s"])
+    await verdicts(tab).get_by_role("link").click()
+    await expect(events(tab).get_by_text("in read_batch").first).to_be_visible()
     await tab.screenshot("story-failed")
 
 

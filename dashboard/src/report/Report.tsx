@@ -88,7 +88,9 @@ function RunPage({ runs }: { runs: readonly Run[] }) {
     </Notice>
   );
   return (
-    <RecordContext value={{ notice: notice || remark, terminal, recordedAt: run.recorded_at }}>
+    <RecordContext
+      value={{ notice: notice || remark, terminal, recordedAt: run.recorded_at, specification: run.specification }}
+    >
       <JobPage />
     </RecordContext>
   );

@@ -20,6 +20,8 @@ export interface RecordedRun {
   from_step: number | null;
   /** Sentences on how a run ended whose job had not finished, or that it went on. */
   remark: string;
+  /** The job's specification without defaults, as JSON. */
+  specification: string;
   said: Message[];
   responses: RecordingFile["responses"];
 }
@@ -40,9 +42,9 @@ export interface Run extends RecordedRun {
 export function runsOf({ runs }: Contents): Run[] {
   return runs.map((run, index) => {
     const path = `/api/jobs/${run.job_id}`;
-    const job = run.responses[path]?.text;
+    const job = run.responses[path]?.json as Run["job"];
     const listed = run.responses[`${path}/incidents`]?.json as Schema["IncidentList"] | undefined;
-    return { ...run, number: index + 1, job: job && JSON.parse(job), incidents: listed?.incidents ?? [] };
+    return { ...run, number: index + 1, job, incidents: listed?.incidents ?? [] };
   });
 }
 

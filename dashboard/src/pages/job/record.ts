@@ -5,6 +5,7 @@ export interface Record {
   recordedAt: string;
   /** A notice on how the run ended, if the job does not show it. */
   notice: ReactNode;
+  specification: string;
   terminal: ReactNode;
 }
 

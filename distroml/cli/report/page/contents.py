@@ -11,8 +11,11 @@ from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Final
 
+import msgspec
+
 from distroml.cli.report.page.requests import job_request
 from distroml.cli.report.record.format import Launcher, Record
+from distroml.spec import JobSpec
 
 MAX_RUNS_IN_FULL: Final = 8
 """The number of newest runs whose curves and output are included, so that the file can still be sent."""
@@ -31,6 +34,7 @@ def runs_of(records: Sequence[Record]) -> list[Json]:
             "hosts": [launcher.host for launcher in record.launchers],
             "from_step": record.state and record.state.from_step,
             "remark": record.remark,
+            "specification": _specification(record),
             "said": _messages(record.launchers),
             "responses": _responses(record, is_in_full=len(records) - index <= MAX_RUNS_IN_FULL),
         }
@@ -57,15 +61,31 @@ def _responses(record: Record, *, is_in_full: bool) -> dict[str, Json]:
     } | {name: [] for name in ("losses", "periods", "generations", "failures", "checkpoints")}
     bulk = bodies if is_in_full else {}
     parts = {
+        "": bodies[""],
         "/incidents": bodies.get("/incidents", {"incidents": []}),
         "/timeline": bodies.get("/timeline", no_timeline),
         "/checkpoints": bodies.get("/checkpoints", {"checkpoints": []}),
         "/metrics?max_points=10000&times=true": _curves(bulk),
         "/logs/lines?direction=forward": _log(bulk),
     }
-    # As text, because the browser would round the specification's large integers.
-    job = {path: {"status": 200, "text": json.dumps(bodies[""])}}
-    return job | {path + part: {"status": 200, "json": body} for part, body in parts.items()}
+    return {path + part: {"status": 200, "json": body} for part, body in parts.items()}
+
+
+def _specification(record: Record) -> str:
+    """Return a job's specification without defaults, as text: a browser would round its large integers."""
+    spec = job.get("spec", {}) if (job := record.job) else {}
+    defaults = json.loads(msgspec.json.encode(JobSpec(name="default")))
+    return json.dumps(_differences(spec, defaults), indent=2, ensure_ascii=False)
+
+
+def _differences(given: Mapping[str, Any], defaults: Mapping[str, Any]) -> Json:
+    return {
+        name: _differences(value, default)
+        if isinstance(value, dict) and isinstance(default, dict)
+        else value
+        for name, value in given.items()
+        if value != (default := defaults.get(name))
+    }
 
 
 def _curves(bodies: Mapping[str, Json]) -> Json:

@@ -6,6 +6,7 @@ import json
 import time
 from html.parser import HTMLParser
 
+import msgspec
 import pytest
 
 from distroml.cli.report.page import contents, requests
@@ -13,6 +14,7 @@ from distroml.cli.report.page.contents import runs_of
 from distroml.cli.report.page.html import page_of
 from distroml.cli.report.record.format import Answer, Launcher, Record
 from distroml.http.services import LogLine
+from distroml.spec import JobSpec
 from tests.builders import fail
 from tests.cli.report.page.records import HOSTILE, record_of
 from tests.http.node import MemoryNode, metric, served
@@ -64,6 +66,14 @@ def test_the_job_alone_suffices_for_an_answer_to_each_request() -> None:
     (run,) = runs_of([Record(job_id="j", recorded_at=AT, responses=responses)])
     assert set(requests.story_requests("j")) < set(run["responses"])
     assert {answer["status"] for answer in run["responses"].values()} == {200}
+
+
+def test_the_specification_is_shown_exactly_and_without_defaults() -> None:
+    written = {"name": "big", "resources": {"workers": 3}, "params": {"seed": 2**63 - 1}}
+    spec = msgspec.json.decode(msgspec.json.encode(msgspec.convert(written, JobSpec)))
+    responses = {"/api/jobs/j": Answer(200, {"spec": spec})}
+    (run,) = runs_of([Record(job_id="j", recorded_at=AT, responses=responses)])
+    assert json.loads(run["specification"]) == written
 
 
 async def test_a_big_job_keeps_its_loss_and_the_output_before_its_failure(

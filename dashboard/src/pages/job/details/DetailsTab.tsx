@@ -49,7 +49,11 @@ function Origin({ job }: TabProps) {
       {id}
     </ClusterLink>
   );
-  const times = Object.entries({ Submitted: job.created_at, Started: job.started_at, Ended: job.finished_at });
+  const times = Object.entries({
+    [isLaunched(job) ? "Launched" : "Submitted"]: job.created_at,
+    Started: job.started_at,
+    Ended: job.finished_at,
+  });
   const ids = Object.entries({ Job: job.job_id, Run: job.run_id, Code: code, Trace: job.trace_id });
   return (
     <Card title="Origin">

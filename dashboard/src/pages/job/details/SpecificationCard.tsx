@@ -1,4 +1,5 @@
-import { useRef, useState } from "react";
+import { use, useRef, useState } from "react";
+import { IS_REPORT } from "@/model/setting";
 import { asWritten } from "@/pages/submit/spec/draft";
 import { stringify } from "@/pages/submit/spec/json";
 import { useOrigin, useSpecFields } from "@/pages/submit/spec/queries";
@@ -8,6 +9,7 @@ import { saveFile } from "@/ui/saveFile";
 import { Choice } from "@/ui/Tabs";
 import { useAddress } from "@/ui/useAddress";
 import type { TabProps } from "../job";
+import { RecordContext } from "../record";
 import styles from "./details.module.css";
 
 const VIEWS = [
@@ -16,6 +18,16 @@ const VIEWS = [
 ] as const;
 
 export function SpecificationCard({ job }: TabProps) {
+  const record = use(RecordContext);
+  if (!IS_REPORT) return <ServedSpecification job={job} />;
+  return (
+    <Card title="Specification">
+      <Text name={`${job.name}.json`} text={record?.specification ?? ""} />
+    </Card>
+  );
+}
+
+function ServedSpecification({ job }: TabProps) {
   const [address, change] = useAddress();
   const origin = useOrigin(job.job_id); // `job.spec` has rounded numbers
   const fields = useSpecFields();

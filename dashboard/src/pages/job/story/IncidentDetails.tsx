@@ -9,7 +9,7 @@ import { useAddress } from "@/ui/useAddress";
 import type { TabProps } from "../job";
 import { StackList } from "../workers/StackList";
 import { ranksInWords } from "../workers/sentences";
-import { outputOf, withoutGeneration } from "./events";
+import { blamedRank, outputOf, withoutGeneration } from "./events";
 import { paragraphsOf } from "./evidence";
 import { around } from "./lanes/axis";
 import type { Failure, Incident } from "./past";
@@ -48,7 +48,9 @@ export function IncidentDetails({ job, incident, failure, continuation, isFatal 
       {cause.stacks && <StackList stacks={cause.stacks} />}
     </>
   );
-  const isQuoted = paragraphsOf(verdict?.evidence ?? []).some((paragraph) => paragraph.isQuoted);
+  // A quotation of the most telling lines suffices, except for an exception, whose traceback people look for.
+  const isQuoted =
+    verdict?.kind !== "exception" && paragraphsOf(verdict?.evidence ?? []).some((paragraph) => paragraph.isQuoted);
   const generation = isLaunched(job) ? "" : `generation ${incident.generation}, `;
   const when = `${generation}after step ${count(incident.highest_step)}`;
   return (
@@ -75,7 +77,7 @@ export function IncidentDetails({ job, incident, failure, continuation, isFatal 
         )}
         {joined(
           isFatal ? when : capital(when),
-          incident.collateral.length > 0 && `${ranksInWords(incident.collateral)} ended with it`,
+          !cause.stacks && incident.collateral.length > 0 && `${ranksInWords(incident.collateral)} ended with it`,
           incident.source && `state: ${incident.source}`,
         )}
       </p>
@@ -84,7 +86,7 @@ export function IncidentDetails({ job, incident, failure, continuation, isFatal 
         job={job}
         at={incident.observed_at}
         until={incident.first_step_at ?? incident.recovered_at ?? incident.decided_at}
-        rank={cause.rank}
+        rank={blamedRank(cause.rank ?? null, verdict)}
         step={incident.highest_step}
       >
         {failure?.node && hasCluster(job) && <Link to={to.node(failure.node)}>Node {failure.node}</Link>}

@@ -1,7 +1,7 @@
 import { Link } from "react-router";
 import type { Schema } from "@/api/client";
 import { to } from "@/model/addresses";
-import { capital, plural } from "@/model/format";
+import { capital, count, plural } from "@/model/format";
 import { Notice } from "@/ui/Notice";
 import type { TabProps } from "../job";
 import { ranksInWords } from "../workers/sentences";
@@ -11,13 +11,18 @@ import styles from "./story.module.css";
 
 const MOST_HEADLINES = 3;
 
+/** Sentences, and quotations that keep their lines. */
+export function Evidence({ lines = [] }: { lines?: readonly string[] }) {
+  return paragraphsOf(lines).map(({ line, text, isQuoted }) =>
+    isQuoted ? <Quotation key={line} text={text} /> : <p key={line}>{text}</p>,
+  );
+}
+
 /** A verdict's evidence, echoes and advice. Its summary is the heading of whatever holds this. */
-export function Verdict({ verdict: { evidence = [], echoes = [], advice } }: { verdict: Schema["Verdict"] }) {
+export function Verdict({ verdict: { evidence, echoes = [], advice } }: { verdict: Schema["Verdict"] }) {
   return (
     <>
-      {paragraphsOf(evidence).map(({ line, text, isQuoted }) =>
-        isQuoted ? <Quotation key={line} text={text} /> : <p key={line}>{text}</p>,
-      )}
+      <Evidence lines={evidence} />
       {echoes.length > 0 && <p className="soft">The errors of {ranksInWords(echoes)} are only echoes of this.</p>}
       {advice && (
         <Notice tone="go">
@@ -44,15 +49,24 @@ export function Headlines({ job, incidents }: TabProps & { incidents: readonly I
   if (!judged.length) return null;
   return (
     <section className="stack tight" aria-label="Verdicts">
-      {judged.slice(0, MOST_HEADLINES).map(({ number, verdict, ends_generation }) => (
-        <Notice key={number} tone={ends_generation === false ? "warn" : "bad"}>
-          <strong>{ends_generation === false ? "Warning" : "Failure"}:</strong> {capital(verdict?.summary ?? "")}.{" "}
-          <Link to={to.job(job.job_id, { incident: number })}>Evidence</Link>
-        </Notice>
+      {judged.slice(0, MOST_HEADLINES).map((incident) => (
+        <Headline key={incident.number} job={job} incident={incident} />
       ))}
       {judged.length > MOST_HEADLINES && (
         <p className="small soft">And {plural(judged.length - MOST_HEADLINES, "earlier one")}, listed below.</p>
       )}
     </section>
+  );
+}
+
+function Headline({ job, incident }: TabProps & { incident: Incident }) {
+  const { number, verdict, ends_generation, highest_step, recovered_at } = incident;
+  const isWarning = ends_generation === false;
+  const failure = `Failure${highest_step ? ` after step ${count(highest_step)}` : ""}${recovered_at ? ", recovered" : ""}`;
+  return (
+    <Notice tone={isWarning ? "warn" : recovered_at ? "idle" : "bad"}>
+      <strong>{isWarning ? "Warning" : failure}:</strong> {capital(verdict?.summary ?? "")}.{" "}
+      <Link to={to.job(job.job_id, { incident: number })}>Details</Link>
+    </Notice>
   );
 }

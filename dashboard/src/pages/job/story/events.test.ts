@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { fatalOf, outputOf } from "./events";
+import { blamedRank, fatalOf, outputOf } from "./events";
 import type { Incident } from "./past";
 
 test("an incident from which a job recovered is not why it failed", () => {
@@ -18,4 +18,9 @@ test("output is the traceback, else the last lines as a terminal left them", () 
   const cause = { kind: "exit", last_lines: ["1%\r\x1b[1;31m99%\x1b[0m\r", "a\tb\u202e"] } as Incident["cause"];
   expect(outputOf(cause)).toEqual(["99%", "a\tb\ufffd"]);
   expect(outputOf({ ...cause, traceback: "Traceback\nError\n" })).toEqual(["Traceback", "Error"]);
+});
+
+test("the lanes blame whom the verdict blames", () => {
+  const hang = (ranks: number[]) => ({ kind: "hang" as const, summary: "", ranks });
+  expect([hang([2, 0]), hang([3]), hang([]), null].map((verdict) => blamedRank(0, verdict))).toEqual([0, 3, null, 0]);
 });

@@ -33,9 +33,22 @@ export function withAnomalies(timeline: Timeline, incidents: readonly Incident[]
   return { ...timeline, failures: [...timeline.failures, ...more].sort((a, b) => a.number - b.number) };
 }
 
+/** Return the rank to point at. The one whose end was noticed may only have waited, so the verdict decides. */
+export function blamedRank(noticed: number | null, verdict: Incident["verdict"]): number | null {
+  if (!verdict || noticed === null || verdict.ranks?.includes(noticed)) return noticed;
+  return verdict.ranks?.[0] ?? null;
+}
+
 /** Return the timeline with each failure's verdict as its reason, and with hosts as the job's user knows them. */
 export function reworded(timeline: Timeline, incidents: readonly Incident[]): Timeline {
-  const summaries = new Map(incidents.map(({ number, verdict }) => [number, verdict?.summary]));
+  const verdicts = new Map(incidents.map(({ number, verdict }) => [number, verdict]));
+  function judged(failure: Failure): Failure {
+    const verdict = verdicts.get(failure.number);
+    const reason = verdict?.summary ?? inUsersWords(timeline, failure.reason);
+    const rank = blamedRank(failure.rank, verdict);
+    const node = rank === failure.rank && failure.node ? hostOf(timeline, failure.node) : null;
+    return { ...failure, reason, rank, node };
+  }
   return {
     ...timeline,
     periods: timeline.periods.map((period) => ({ ...period, reason: inUsersWords(timeline, period.reason) })),
@@ -43,11 +56,7 @@ export function reworded(timeline: Timeline, incidents: readonly Incident[]): Ti
       ...generation,
       placed: generation.placed.map((ranks) => ({ ...ranks, node: hostOf(timeline, ranks.node) })),
     })),
-    failures: timeline.failures.map((failure) => ({
-      ...failure,
-      reason: summaries.get(failure.number) ?? inUsersWords(timeline, failure.reason),
-      node: failure.node && hostOf(timeline, failure.node),
-    })),
+    failures: timeline.failures.map(judged),
   };
 }
 
@@ -61,7 +70,12 @@ export function eventsOf(job: Life, timeline: Timeline, incidents: readonly Inci
   if (job.started_at && !hasFirstStart) events.push({ at: job.started_at, tone: "go", title: "Started" });
   recorded.forEach((period, index) => {
     const change = changeOf(period, recorded[index - 1], timeline);
-    if (change) events.push({ at: period.began_at, reason: period.reason, ...change });
+    if (change)
+      events.push({
+        at: period.began_at,
+        reason: isLaunched(job) && period.part === "starting" ? "" : period.reason,
+        ...change,
+      });
   });
   for (const failure of timeline.failures) {
     if (failure.number !== fatal?.number)

@@ -6,6 +6,7 @@ import { Card, Empty } from "@/ui/Card";
 import { Problem } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
 import type { TabProps } from "../job";
+import { Evidence } from "../story/Verdict";
 import { StackList } from "./StackList";
 
 /** A card that dumps all ranks' stacks. Dumps run only on request, since they briefly interrupt every rank. */
@@ -26,6 +27,7 @@ export function StackDump({ job }: TabProps) {
               {!isLaunched(job) && `Generation ${dump.data.generation}, `}
               <Time at={dump.data.taken_at} />. Equal stacks are shown once, the rarest first.
             </p>
+            <Evidence lines={dump.data.if_stalled?.evidence} />
             <StackList stacks={dump.data} nodes={dump.data.nodes.map((node) => hostOf(job, node))} />
           </div>
         )}

@@ -1,4 +1,5 @@
 import { count, duration } from "@/model/format";
+import { hostOf, IS_REPORT } from "@/model/setting";
 import { Card, Empty } from "@/ui/Card";
 import { Notice } from "@/ui/Notice";
 import { type Column, Table } from "@/ui/Table";
@@ -18,12 +19,14 @@ const totalOf = ({ timing }: Timed) => PARTS.reduce((sum, [part]) => sum + timin
 
 export function StepTimes({ job }: TabProps) {
   const timed = timedOf(job.workers);
-  if (!timed.length) {
+  // A plain script reports its waits for other ranks as compute, which would hide any straggler.
+  const isDivided = !job.spec.script || timed.some(({ timing }) => timing.communication_s + timing.idle_s > 0);
+  if (!timed.length || !isDivided) {
     return (
       <Card title="Time per step">
         <Empty>
           {job.spec.script
-            ? "A script's steps are not measured. If a rank seems stuck, dump the stacks below."
+            ? `The parts of a script's steps are not measured.${IS_REPORT ? "" : " If a rank seems stuck, dump the stacks below."}`
             : "The times appear while the ranks train."}
         </Empty>
       </Card>
@@ -38,7 +41,7 @@ export function StepTimes({ job }: TabProps) {
       heading: "Rank",
       cell: ({ rank, node }) => (
         <span className={styles.rank} data-slow={stragglers?.ranks.includes(rank) || undefined}>
-          {rank} <span>on {node}</span>
+          {rank} <span>on {hostOf(job, node)}</span>
         </span>
       ),
     },
