@@ -41,9 +41,9 @@ def may_be_hang(job: Job, command: FailGeneration | FinishRun) -> bool:
     cause = command.cause
     if cause is None or cause.kind not in (FailureKind.ERROR, FailureKind.EXIT):
         return cause is not None and cause.kind is FailureKind.HANG
-    if _is_inferred_exit(cause):
+    if cause.error == LEFT_EARLY:
         return True
-    if job.spec.script is None or cause.exit_code == 0 or "host was silent" in command.reason:
+    if job.spec.script is None or "host was silent" in command.reason:
         return False
     # Gloo closes its connections at a timeout, and the peers that notice it may exit first.
     is_echo = cause.clues is not None and cause.clues.is_echo and bool(cause.traceback)
@@ -64,8 +64,16 @@ def amended(command: _Command, holdup: Holdup, nodes: Mapping[int, str]) -> _Com
             return command
         sentence = f"{_subject(holdup, nodes)}: {limit[1]}{limit[2]}"
         old = re.compile(re.escape(cause.error or ""))
-    elif _is_inferred_exit(cause):
-        if holdup.kind not in (HoldupKind.LATE, HoldupKind.NOBODY_WAITS):
+    elif cause.error == LEFT_EARLY and _goes_on_alone(holdup):
+        ranks = numbered("rank", holdup.ranks)
+        sentence, old = (
+            f"the script of {ranks} entered a collective after the others had finished",
+            _OF_AN_EXIT,
+        )
+        cause = replace(cause, exit_code=None)
+    elif cause.error == LEFT_EARLY:
+        has_hung = cause.clues is None and not cause.traceback  # no rank has failed
+        if not has_hung or holdup.kind not in (HoldupKind.LATE, HoldupKind.NOBODY_WAITS):
             return None
         sentence, old = f"{_subject(holdup, nodes)}: other ranks have finished", _OF_AN_EXIT
         cause = _as_hang(cause, holdup)
@@ -83,7 +91,8 @@ def amended(command: _Command, holdup: Holdup, nodes: Mapping[int, str]) -> _Com
         rank=holdup.ranks[0] if len(holdup.ranks) == 1 else None,
         node=hosts.pop() if len(hosts) == 1 else None,
         pid=None,
-        error=sentence,
+        # The coordinator recognizes a repeated early exit by its error.
+        error=sentence if cause.kind is FailureKind.HANG else cause.error,
     )
     command = replace(
         command,
@@ -97,9 +106,10 @@ def amended(command: _Command, holdup: Holdup, nodes: Mapping[int, str]) -> _Com
     return command
 
 
-def _is_inferred_exit(cause: Cause) -> bool:
-    """Return whether the ranks that have finished are blamed only because the remaining ones hang."""
-    return cause.error == LEFT_EARLY and cause.clues is None and not cause.traceback
+def _goes_on_alone(holdup: Holdup) -> bool:
+    """Return whether a few ranks have entered a collective although most have come to the end of the script."""
+    is_uneven = holdup.kind is HoldupKind.UNEVEN and bool(holdup.ranks)
+    return is_uneven and holdup.places[0].standing.activity is not Activity.ENDING
 
 
 def _timeout_in(cause: Cause) -> str:

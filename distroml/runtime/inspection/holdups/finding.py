@@ -164,6 +164,8 @@ class _Scene:
         pending = [(g, g.completed + 1) for g in standing.groups if g.completed < g.entered]
         if standing.activity is Activity.MESSAGE and not pending:
             return _Wait(frozenset(standing.peers) or None)
+        if standing.activity is Activity.MEETING:
+            return _Wait(collective=Collective(name=standing.call))
         is_recorded = (
             standing.activity is not Activity.MAY_WAIT and "monitored" not in standing.call
         )
@@ -270,7 +272,8 @@ class _Scene:
         if self._is_unknown(ranks[0]):
             return Place(standing=standing)
         if ranks[0] not in self.waits:
-            awaiting = (wait for wait in self.waits.values() if ranks[0] in (wait.awaited or ()))
+            is_new = not self.standings[ranks[0]].groups
+            awaiting = (wait for wait in self.waits.values() if _names(wait, ranks[0], is_new))
             wait = min(
                 awaiting, key=lambda wait: len(wait.group or self.standings), default=_Wait()
             )
@@ -288,6 +291,11 @@ class _Scene:
             group=_few(first.group) if all(wait.group == first.group for wait in waits) else (),
             awaited=_few(set[int]().union(*(wait.awaited or () for wait in waits))),
         )
+
+
+def _names(wait: _Wait, rank: int, is_new: bool) -> bool:
+    """Return whether a wait is known to be for a rank. ``init_process_group`` awaits all that have no group yet."""
+    return is_new and wait.collective is not None if wait.awaited is None else rank in wait.awaited
 
 
 def _by_number(by_rank: Mapping[int, GroupProgress]) -> Iterator[dict[int, Collective]]:

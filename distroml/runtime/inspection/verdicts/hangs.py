@@ -41,11 +41,13 @@ _SAME_BATCHES: Final = "give all ranks the same number of batches"
 
 
 def explain(incident: Incident, setting: Setting) -> Verdict | None:
-    """Return the verdict on a hang, or None for any other incident."""
+    """Return the verdict on a hang or on a collective that others have left for good, or None for any other incident."""
     cause = incident.cause
-    if cause.kind is not FailureKind.HANG:
-        return None
     error, stacks = cause.error or "", cause.stacks or Stacks()
+    if cause.kind is not FailureKind.HANG and not (
+        cause.kind is FailureKind.EXIT and stacks.holdup
+    ):
+        return None
     holdup = stacks.holdup or _of_stacks_alone(stacks, cause)
     verdict = verdict_from(holdup, setting)
     proof = next((meaning for words, meaning in _PROOFS.items() if words in error), "")

@@ -129,6 +129,8 @@ def test_a_rank_that_has_finished_is_blamed_only_if_another_waits_for_it():
     cause = Cause(kind=FailureKind.EXIT, rank=0, node="h0", exit_code=0, error=LEFT_EARLY)
     left = command(cause, f"the script of rank 0 {LEFT_EARLY}")
     assert outcome(left, FINISHED, waiting()) is None
+    failure, verdict = outcome(left, FINISHED, failed(CLOSED), FINISHED)
+    assert (failure.cause.rank, failure.cause.error, verdict.ranks) == (1, LEFT_EARLY, (1,))
     failure, verdict = outcome(left, FINISHED, reading())
     assert failure.reason == "generation 1: worker 1 on node h1 hangs: other ranks have finished"
     assert verdict.ranks == (1,)

@@ -149,6 +149,10 @@ def test_the_evidence_alone_speaks_of_no_hang_and_no_fault():
         assert not any(word in text for word in ("hang", "stuck", "fault", "blame"))
 
 
+def test_a_rank_without_a_group_has_missed_the_rendezvous():
+    assert "has not entered init_process_group" in verdict_of(MEETING, rank(READ)).evidence[0]
+
+
 def test_only_a_rank_that_waits_for_nobody_counts_as_computing():
     assert not holdup_of(waiting(states="RRRR"), reading()).is_computing
     assert holdup_of(waiting(), reading(states="RRRR")).is_computing
