@@ -271,7 +271,7 @@ def _doing(place: Place) -> str:
         if standing.failed_at_once and place.collective is not None:
             return f"failed as soon as it entered {_described(place.collective, place)}"
         if standing.activity is Activity.UNKNOWN and place.collective is None:
-            return "ended with an error"
+            return verb if TIMED_OUT.search(standing.error) else "ended with an error"
         if standing.activity is Activity.MAY_WAIT and place.collective is None:
             return verb if standing.state is ProcessState.FAILED else "probably waiting for others"
         call = _described(place.collective, place) if place.collective else _call(place)
