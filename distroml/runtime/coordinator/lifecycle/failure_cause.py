@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
-from distroml.model.jobs.evidence.ends import EndEvidence, Raised
+from distroml.model.jobs.evidence.ends import NO_SPACE, EndEvidence, Raised
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
@@ -606,6 +606,8 @@ def _has_lost_peer(sign: Evidence) -> bool:
 def _gist(sign: Evidence) -> tuple[int | None, str]:
     """Return what equal failures of different ranks have in common."""
     raised = sign.raised
+    if raised is not None and NO_SPACE.search(raised.error):  # each library has its own words
+        return None, NO_SPACE.pattern
     if raised is not None:  # the frames name the place, also for a call of sys.exit
         lines = raised.traceback.splitlines()
         return raised.exit_code, _NUMBER.sub("#", "\n".join(lines[-3:]))

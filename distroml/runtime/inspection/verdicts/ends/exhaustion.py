@@ -58,7 +58,8 @@ def full_disk(end: End) -> Verdict | None:
         what = f"{where} is full"
     elif "No space left" in end.text or (disk is not None and _is_small_shared_memory(disk)):
         what = f"{where or 'a file system'} had no space left"
-        evidence.insert(1, _NOT_FULL_NOW if disk else "The error does not say which one; 'df' may.")
+        remark = _NOT_FULL_NOW if disk else "The error does not say which one; 'df' may."
+        evidence.insert(1 if disk else 0, remark)
     else:
         return _failed_write(end, disk, evidence)
     if disk is not None and disk.mount == _SHARED_MEMORY:

@@ -23,6 +23,10 @@ _AMONG_RANKS: Final = re.compile(
 )
 """Signs that a connection was one between ranks, and not one to a server of the script's."""
 _OTHER_END: Final = re.compile(r"(?:peer|remote=|connect to) ?(\[[\w.:%]+\]:\d+|[\w.-]+[<:]\d+>?)")
+_PADDING: Final = re.compile(
+    r"\[\S+\.(?:cc|cpp|h):\d+\] | This is typically caused by.*", re.DOTALL
+)
+"""The places in torch's source and the general advice in its messages."""
 _TIMEOUT: Final = re.compile(r"time(d )?out", re.IGNORECASE)
 
 
@@ -49,6 +53,7 @@ def device(end: End) -> Verdict | None:
         found = setting.verdict(VerdictKind.DEVICE, (), summary, evidence, advice)
         return replace(found, hosts=(host,))
     what = brief(error or cause.error or "", MAX_HEADLINE_CHARACTERS)
+    evidence = [line for line in evidence if line != f"The error: {what}"]
     summary = f"{end.who} failed with an error of {gpu}: {what}"
     return end.verdict(VerdictKind.DEVICE, summary, evidence, advice)
 
@@ -75,8 +80,9 @@ def link(end: End) -> Verdict | None:
     )
     if is_doubted and not is_lost and end.cause.exit_code is not None and end.setting.spec.script:
         what = "failed while a host was silent"
+    message = _PADDING.sub("", text)
     reporter = end.who if end.cause.rank is not None else "a rank"
-    evidence = [f"The first error, of {reporter}: {brief(text, MAX_QUOTED_CHARACTERS // 2)}"]
+    evidence = [f"The first error, of {reporter}: {brief(message, MAX_QUOTED_CHARACTERS // 2)}"]
     evidence += quoted([frame for frame in first.frames if frame.is_own], 1) if first else []
     if other_end := _OTHER_END.search(text):
         evidence.append(f"The ends of that connection are {reporter} and {other_end[1]}.")
@@ -90,7 +96,7 @@ def link(end: End) -> Verdict | None:
         (),
         f"{who} {what}; the evidence does not decide which rank, host or link is at fault",
         evidence,
-        "Check the network between the hosts, and their kernel logs. NCCL_DEBUG=INFO makes NCCL name its links."
+        "Check the network between the hosts, and their kernel logs."
         if len({*end.setting.nodes.values()}) > 1
         else "Check that all ranks reach the same collectives in time, and that none leaves its process group early.",
     )  # fmt: skip

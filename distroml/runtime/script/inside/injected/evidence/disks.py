@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 SHARED_MEMORY = "/dev/shm"
 MAX_PATH_CHARACTERS = 200
+_SHARING_MODULES = ("multiprocessing.synchronize", "multiprocessing.shared_memory")
+"""The modules whose semaphores and buffers are files in ``SHARED_MEMORY``."""
 
 
 def facts_of(path: str) -> dict[str, Any] | None:
@@ -49,7 +51,7 @@ def written_by(chain: list[BaseException]) -> str:
     """Return the file for which one of these exceptions lacked space, or "" if there is none or it is not known."""
     for error in chain:
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            return path_of(error.filename2 or error.filename) or _only_output(error)
+            return path_of(error.filename2 or error.filename) or _output_of(error)
         if isinstance(error, RuntimeError) and is_of_shared_memory(str(error)):
             return SHARED_MEMORY
     return ""
@@ -59,12 +61,16 @@ def is_of_shared_memory(message: str) -> bool:
     return any(words in message for words in ("shared memory", "</torch_", SHARED_MEMORY))
 
 
-def _only_output(error: BaseException) -> str:
-    """Return the file that the frame of a failed ``write`` has opened for writing, if there is exactly one."""
+def _output_of(error: BaseException) -> str:
+    """Return the only file that the frame of a failed ``write`` has opened for writing, if there is one."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-    values = list(trace.tb_frame.f_locals.values()) if trace else []
+    if trace is None:
+        return ""
+    if trace.tb_frame.f_globals.get("__name__") in _SHARING_MODULES:
+        return SHARED_MEMORY
+    values = list(trace.tb_frame.f_locals.values())
     files = (value for value in values if issubclass(type(value), io.IOBase))
     paths = {path_of(file) for file in files if set(str(getattr(file, "mode", ""))) & set("wax+")}
     return paths.pop() if len(paths) == 1 else ""
