@@ -253,10 +253,12 @@ class Recorder:
 
     def _encoded(self) -> bytes:
         now, (fetched, before), job = time.time(), self._fetched, self._job
-        responses = {}
-        if job := fetched if job is before else job:
+        responses: dict[str, Answer] = {}
+        if job is before:  # the launcher has seen nothing newer
+            job = fetched
+        if job is not None:
             responses = {job_request(job["job_id"]): self._answer(without_arguments(job))}
-        ending = self._ending or (Ending(at=now) if self._is_closing else None)
+        ending = self._ending
         said, reason, script = self._secrets.within(
             [self._said(), ending.reason if ending else "", self._launcher.script]
         )
@@ -265,14 +267,14 @@ class Recorder:
             heard_at=now,
             due_at=now + 2 * self._story_rounds.pace.period_s + OVERDUE_S,
             script=script,
-            ending=ending and msgspec.structs.replace(ending, reason=reason[:MAX_REASON_CHARACTERS]),
+            ending=msgspec.structs.replace(ending, reason=reason[:MAX_REASON_CHARACTERS]) if ending else None,
             said=[(message["at"], message["lines"]) for message in said],
         )  # fmt: skip
         record = Record(
             job_id=job["job_id"] if job else "",
             recorded_at=format.timestamp(now),
             launchers=[launcher],
-            state=self._state and self._state.use(),
+            state=None if self._state is None else self._state.use(),
             responses=responses | self._story | self._bulk,
         )
         return msgspec.json.encode(record)

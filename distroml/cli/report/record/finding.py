@@ -46,7 +46,8 @@ def last_story(environ: Mapping[str, str], note: Note) -> list[Record]:
         DistroMLError: there is none, or it cannot be read.
     """
     folder = places.home(environ) / RECORDS
-    files, last = _in_folder(folder) if os.path.isdir(folder) else [], None
+    files = _in_folder(folder) if os.path.isdir(folder) else []
+    last: places.Last | None = None
     with contextlib.suppress(OSError, *UNDECODABLE):
         last = msgspec.json.decode((folder / places.LAST).read_bytes(), type=places.Last)
     if last is None:

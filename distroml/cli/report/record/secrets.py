@@ -127,7 +127,7 @@ def values_in(variables: Mapping[str, str], arguments: Sequence[str]) -> set[str
 
 def values_in_spec(spec: Mapping[str, Any]) -> set[str]:
     """Return the secret-looking values in a job's specification."""
-    variables = {}
+    variables: dict[str, str] = {}
     for section in ("env", "params", "model_options", "dataset_options"):
         items = (spec.get(section) or {}).items()
         variables |= {name: value for name, value in items if isinstance(value, str)}
