@@ -31,7 +31,7 @@ from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, at_w
 
 SLOWER: Final = 1.8
 """The factor by which a slow rank's own time exceeds that of the others."""
-LOST_SHARE, LOST_S = 0.3, 0.01
+LOST_SHARE, LOST_S = 0.2, 0.01
 """The least part of each step that a slow rank costs the others. A busy host's scheduler causes less."""
 LOCKSTEP: Final = 1.5
 """The factor by which the steps of ranks that wait for each other may differ, since each measures other ones."""

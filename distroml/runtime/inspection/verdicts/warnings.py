@@ -17,7 +17,7 @@ _NOT_FINITE: Final = re.compile(r"the loss is -?(nan|inf)\b|gradients are not fi
 _VALUES: Final = {"nan": "NaN", "inf": "infinite", "-inf": "minus infinity"}
 _RESUME: Final = "Go back to a save from before step {step}"
 _OF_ONE_RANK: Final = (
-    "Look at that rank's batch in step {step}; if it is the same host each time, test its hardware."
+    "Look at the batch of step {step} there; if it is the same host each time, test its hardware."
 )
 _OF_ALL_RANKS: Final = "Check the learning rate and the precision; torch.autograd.detect_anomaly() finds the operation."
 
