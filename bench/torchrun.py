@@ -167,6 +167,8 @@ async def launched(
     place: Path,
     environ: Mapping[str, str],
     launcher: str = "torch.distributed.run",
+    *,
+    polls_fast: bool = True,
 ) -> AsyncIterator[Torchrun]:
     """Run ``torchrun OPTIONS -m SCRIPT...``, and kill it and its ranks when the context exits.
 
@@ -174,12 +176,14 @@ async def launched(
         place: a directory for temporary files.
         environ: variables to add to the environment of this process.
         launcher: the module of torchrun or of a drop-in replacement.
+        polls_fast: whether the launcher polls its ranks more often than by default, to recover sooner.
     """
+    polling = ("--monitor-interval", str(MONITOR_INTERVAL_S)) if polls_fast else ()
     with tempfile.TemporaryFile(dir=place) as errors:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             *("-m", launcher, *options),
-            *("--max-restarts", str(MAX_RESTARTS), "--monitor-interval", str(MONITOR_INTERVAL_S)),
+            *("--max-restarts", str(MAX_RESTARTS), *polling),
             *("-m", *script),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,

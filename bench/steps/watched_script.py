@@ -11,7 +11,7 @@ import json
 import os
 import time
 
-BLOCKS, BLOCK_STEPS = 24, 200
+BLOCKS, BLOCK_STEPS = 16, 200
 STEP_S = 0.1
 
 

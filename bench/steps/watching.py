@@ -76,7 +76,8 @@ async def _cost(launcher: str, place: Path) -> Cost:
     script = ("bench.steps.watched_script",)
     with tempfile.TemporaryDirectory() as temporary:  # it is killed before it can clean up
         environ = {"TMPDIR": temporary, "XDG_STATE_HOME": temporary}
-        async with torchrun.launched(options, script, place, environ, launcher) as run:
+        launched = torchrun.launched(options, script, place, environ, launcher, polls_fast=False)
+        async with launched as run:
             async with within(START_TIMEOUT_S, "the script's fast steps"):
                 event = await run.event()
             await asyncio.sleep(SETTLE_S)
