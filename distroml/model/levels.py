@@ -65,7 +65,7 @@ INTRODUCED: Final[dict[int, str]] = {
     18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
     "the saves of a script without steps count as progress, a script's state is stored before a planned change, "
     "the time before a script's first step is not counted as training, "
-    "and incidents keep the evidence for their verdicts",
+    "incidents keep the evidence for their verdicts, and scripts get warnings",
 }
 
 

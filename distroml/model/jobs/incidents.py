@@ -37,7 +37,7 @@ class FailureKind(StrEnum):
     MISCALCULATION = "miscalculation"
     """An audit recomputed a shard and got a different result."""
     SPIKE = "spike"
-    """The loss has jumped, or is not finite wherever it is computed."""
+    """The loss has jumped, or is not finite wherever it is computed. For a script, its loss or weights are not finite."""
     SLOW_HOST = "slow_host"
     HEAVY_DATA = "heavy_data"
     """A rank is slow, and its shard takes as long on another node."""
