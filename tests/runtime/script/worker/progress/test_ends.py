@@ -1,9 +1,11 @@
 """The evidence that a worker gathers about the end of a script."""
 
 import signal
+import subprocess
 
 import pytest
 
+from distroml.common.host.memory.oom_kills import OomKills
 from distroml.model.jobs.evidence.ends import Proof
 from distroml.runtime.script.worker.progress.ends.curve import (
     MAX_EARLY,
@@ -12,7 +14,7 @@ from distroml.runtime.script.worker.progress.ends.curve import (
     Curve,
     Sample,
 )
-from distroml.runtime.script.worker.progress.ends.memory import Rise, proof_of
+from distroml.runtime.script.worker.progress.ends.memory import MemoryWatch, Rise, proof_of
 from distroml.runtime.script.worker.progress.ends.texts import crashed_thread, last_words
 from distroml.runtime.script.worker.progress.failure import NativeText
 
@@ -59,3 +61,39 @@ def test_the_last_words_of_an_abort_are_native_codes_and_not_the_scripts():
     )
     assert last_words(signal.SIGABRT, "step 7\n", NativeText("  what():  bad\n")) == ("bad",)
     assert last_words(signal.SIGSEGV, "step 7\n", None) == ()
+
+
+@pytest.fixture
+def watched(tmp_path):
+    """Yield a watch, a rank, its standby process, and a function that kills one and sets the kernel's count."""
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/mountinfo").write_text("1 0 0:1 / /cg rw - cgroup2 cgroup2 rw")
+    (tmp_path / "proc/self/cgroup").write_text("0::/")
+    (tmp_path / "cg").mkdir()
+    (tmp_path / "cg/memory.events").write_text("oom_kill 0")
+
+    def kill(process, count):
+        (tmp_path / "cg/memory.events").write_text(f"oom_kill {count}")
+        process.kill()
+        process.wait()
+
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as rank,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as standby,
+    ):
+        watch = MemoryWatch(OomKills(tmp_path), tmp_path)
+        watch.poll([rank.pid], [standby.pid], 0)
+        yield watch, rank, standby, kill
+
+
+@pytest.mark.parametrize("is_polled", [True, False])
+@pytest.mark.parametrize(("count", "expected"), [(1, Proof.INNOCENT), (2, Proof.COUNTER)])
+def test_the_kill_of_the_standby_process_accounts_for_exactly_one_count(
+    watched, is_polled, count, expected
+):
+    watch, rank, standby, kill = watched
+    kill(standby, 1)
+    if is_polled:
+        watch.poll([rank.pid], [standby.pid], 1)
+    kill(rank, count)
+    assert watch.kill_of(rank.pid, 0, is_rank=True).proof is expected

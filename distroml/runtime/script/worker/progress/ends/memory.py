@@ -82,7 +82,10 @@ class MemoryWatch:
         self._curve, self._sampled_s = Curve(), 0.0
         self._known: dict[int, _Process] = {}
         self._living: set[int] = set()
+        self._vanished: set[int] = set()
+        """The processes that a sample has missed since the last look at the counters."""
         self._standby: Collection[int] = ()
+        self._killed_standby: set[int] = set()
         self._rises: deque[Rise] = deque(maxlen=MAX_RISES)
         self._users: dict[int, MemoryUser] = {}
         self._shared_bytes, self._left_bytes = 0, self._capacity.memory_bytes
@@ -147,16 +150,18 @@ class MemoryWatch:
     def _count(self) -> None:
         before, since_s = self._counts, self._counted_s
         self._counts, self._counted_s = self._kills.counts(), time.monotonic()
+        vanished, self._vanished = self._vanished, set()
         if self._counts == before:
             return
         in_group, on_host = (
             (now or 0) - (then or 0) for now, then in zip(self._counts, before, strict=True)
         )
-        harmless = sum(map(_is_dying, self._standby))
+        dying = set(filter(_is_dying, self._standby))
+        harmless, self._killed_standby = len(dying - self._killed_standby), dying
         is_logged = self._kills.read_log() >= max(in_group, on_host, 1)
         if max(in_group, on_host) <= harmless:
             return
-        struck = frozenset(filter(_is_dying, self._living))
+        struck = frozenset(filter(_is_dying, self._living | vanished))
         self._living -= struck
         window_s = self._counted_s - since_s
         self._rises.append(Rise(self._counted_s, window_s, in_group - harmless, struck, is_logged))
@@ -166,7 +171,7 @@ class MemoryWatch:
             self._left_bytes = memory_in_use(self._capacity)
 
     def _sample(self, pids: Sequence[int], step: int, now_s: float) -> None:
-        rank_bytes, self._living = 0, set()
+        rank_bytes, self._vanished, self._living = 0, self._living, set()
         for pid in dict.fromkeys(pids):
             own_bytes, stat = own_memory_bytes(pid), stat_of(pid)
             if stat is None or stat.state == "Z":
@@ -178,6 +183,7 @@ class MemoryWatch:
             self._known[pid] = _Process(stat.name.decode(errors="replace"), inherited, own_bytes)
             self._living.add(pid)
             rank_bytes += own_bytes - inherited
+        self._vanished -= self._living
         self._known = dict(list(self._known.items())[-MAX_KNOWN:])
         if rank_bytes:
             self._curve.add(Sample(now_s, step, rank_bytes, memory_in_use(self._capacity)))
