@@ -27,7 +27,7 @@ WITH_TORCH = re.compile(r"runtime/(elastic|script|training|worker)/")
 """The folders that may import torch. Other files are scanned if they import it anyway, or look it up."""
 NAMES_TORCH = re.compile(r"""(import|from) torch\b|["']torch["'.]""")
 OF_PYTHON = re.compile(
-    r"(os\._exit|sys\._getframe|sys\._current_frames|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
+    r"(os\._exit|sys\._getframe|sys\._current_frames|_current_exceptions|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
     r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst"
     r"|_thread|_weakref|parser\._actions|_active|_execute_child|_initializing)"
 )
@@ -175,6 +175,7 @@ def test_no_private_name_of_torch_is_used_without_being_declared() -> None:
 def test_private_torch_names_used_inside_scripts_are_declared() -> None:
     inside = [names for file, names in found_in_package().items() if IN_SCRIPTS in file]
     declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
+    declared.append("_dump_nccl_trace")  # only builds with NCCL have it, so it cannot be probed
     private_parts = [
         {part for name in names for part in name.split(".") if part.startswith("_")}
         for names in (set().union(*inside), declared)

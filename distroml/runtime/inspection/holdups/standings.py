@@ -6,6 +6,7 @@ import math
 import re
 import sys
 from collections.abc import Container, Sequence
+from itertools import pairwise
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
@@ -46,6 +47,8 @@ _MAY_WAIT_IN: Final = ("torch/distributed/", "torch/nn/parallel/", "torch/autogr
 _OUR_WAITS: Final = re.compile(rf"{_OURS}(training/communication/|script/inside/(?!injected/))")
 """DistroML's code that may wait for other ranks, such as that of memory snapshots."""
 _WAITS_FOR_DEVICE: Final = re.compile(r"\.(item|cpu|tolist|synchronize)\(")
+_QUEUES: Final = ("queue.py", "multiprocessing/queues.py")
+_LOADER_LOOPS: Final = ("torch/utils/data/_utils/worker.py", "stateful_dataloader/worker.py")
 _ROOTS: Final = (" in <module>", " in _run_module_as_main", OMITTED)
 """The outermost frames of a script that has not yet returned."""
 
@@ -184,7 +187,7 @@ def _activity(inner: Sequence[str], call: str, account: _Account) -> Activity:
         return Activity.MESSAGE
     if _COLLECTIVE.fullmatch(call):
         return Activity.COLLECTIVE
-    if any(_function(frame) == "_try_get_data" for frame in inner):
+    if any(a.endswith("dataloader.py") and b in _QUEUES for a, b in pairwise(files)):
         return Activity.LOADER
     # The Flight Recorder shows the collectives behind other calls, but not Gloo's sends and receives.
     is_hidden = not account.groups and (
@@ -217,11 +220,8 @@ def _is_loss_of_peer(error: str) -> bool:
 
 def _is_loading(frames: Sequence[str]) -> bool:
     """Return whether a stack is that of a loader's process that does not just wait for its next task."""
-    functions = [*map(_function, frames)]
-    if "_worker_loop" not in functions:
-        return False
-    below = frames[functions.index("_worker_loop") + 1 :]
-    return bool(below) and _file(below[0]) != "multiprocessing/queues.py"
+    calls = pairwise(map(_file, frames))
+    return any(a.endswith(_LOADER_LOOPS) and b not in _QUEUES for a, b in calls)
 
 
 def _is_basic(frame: str) -> bool:

@@ -223,7 +223,7 @@ def _fill(
         background = {
             str(ident)
             for ident, thread in _threads().items()
-            if type(thread).__name__ not in ("_MainThread", "_DummyThread")
+            if not thread.name.startswith(("MainThread", "Dummy-"))  # such as those of autograd
         }
         summary = collectives.summary(collectives.recorded(), members, background)
         account.update(summary, peers=peers or summary["peers"])
