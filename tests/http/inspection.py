@@ -10,7 +10,7 @@ from distroml.runtime.inspection import wire
 class Inspection:
     """Rank 0 is in a function that has the job's name, and each command prints that job's id."""
 
-    async def stacks(self, job: Job) -> Stacks:
+    async def stacks(self, job: Job, *, force: bool) -> Stacks:
         frames = (f"train.py:1 in {job.name}",)
         return Stacks(stacks=(Stack(ranks=(0,), thread=MAIN_THREAD, frames=frames),))
 

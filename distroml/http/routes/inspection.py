@@ -33,6 +33,17 @@ TOKEN_CHARS = 32
 _EXEC_ID = re.compile(rf"([0-9a-f]{{{TOKEN_CHARS}}})-(.+)")
 
 
+class StacksQuery(Read, frozen=True, kw_only=True):
+    """Parameters of a capture of stacks."""
+
+    force: Annotated[
+        bool,
+        Meta(
+            description="also read a process in which a thread holds the GIL; in rare cases, that crashes it"
+        ),
+    ] = True
+
+
 class StacksView(Struct, frozen=True, kw_only=True):
     """The Python stacks of all ranks, with identical ones grouped. Main threads come first, the oddest at the top."""
 
@@ -119,7 +130,7 @@ class InputView(Struct, frozen=True, kw_only=True):
     closed: Annotated[bool, Meta(description="whether the command accepts no more input")]
 
 
-async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
+async def get_stacks(call: Call, query: StacksQuery) -> web.StreamResponse:
     """Capture the current Python stacks of all ranks of a running job.
 
     Identical stacks are grouped. Ranks that cannot respond are listed in ``unanswered`` with the reason.
@@ -128,7 +139,7 @@ async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
     if reason := without_ranks(job):
         raise Conflict(reason)
     assert job.training_generation is not None
-    capture = await call.services.inspection.stacks(job)
+    capture = await call.services.inspection.stacks(job, force=query.force)
     nodes = {member.rank: member.node for member in job.training_generation.members}
     setting = Setting(spec=job.spec, nodes=nodes, launcher_host=call.settings.launcher_host)
     holdup = capture.holdup
@@ -229,7 +240,7 @@ ROUTES = (
         tag="jobs",
         access=Access.READ,
         handler=get_stacks,
-        query=Read,
+        query=StacksQuery,
         responses=(ResponseSpec(200, "The stack traces, with identical ones grouped", StacksView),),
         errors=(Conflict,),
     ),

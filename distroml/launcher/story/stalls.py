@@ -24,6 +24,7 @@ SECOND_LOOK_S: Final = 3.0
 """The time between the two looks that show whether anything moves."""
 BUSY_FACTOR: Final = 4
 """The factor by which a stall must have grown before the places of ranks that move are told too."""
+_ADVICE: Final = "  To restart after such a pause, set --hang-limit."
 _ALIVE: Final = ("STARTING", "RUNNING", "CHECKPOINTING")
 
 Look = Callable[[], "StacksView | None"]
@@ -67,11 +68,12 @@ class Stalls:
         is_overlong = self._has_stepped and pause_s >= BUSY_FACTOR * self._limit_s()
         if taken is not None and (is_still or is_overlong):
             self._due_s = math.inf
-            return self._observation(taken, pause_s)
+            advice = [] if job["spec"].get("hang_limit_s") else wrapped(_ADVICE, self._columns)
+            return [*self._observation(taken, pause_s), *advice]
         if self._is_noted or not self._has_stepped:  # a script may have no steps at all
             return []
         self._is_noted = True
-        more = "; the ranks are still at work" if taken is not None else ""
+        more = "; the ranks are still at work" if taken and taken.get("is_computing") else ""
         return wrapped(self._pause(pause_s) + more, self._columns)
 
     def at_signal(self, now_s: float, look: Look) -> list[str]:
@@ -85,10 +87,9 @@ class Stalls:
         # Without steps, one look cannot tell a stall from an ordinary wait.
         is_still = is_idle and _places(taken) == self._seen
         if is_still or (is_idle and self._has_stepped):
-            lead = f"{self._pause(pause_s)}: "
+            lead = f"{self._pause(pause_s)}. Unless such a pause is normal, "
             self.closing = wrapped(f"before the signal, {lead}{verdict['summary']}", self._columns)
-            advice = f"{verdict.get('advice', '')} If such a pause is normal, nothing was wrong."
-            return verdict_lines({**verdict, "advice": advice.strip()}, lead, columns=self._columns)
+            return verdict_lines(verdict, lead, columns=self._columns)
         if self._has_stepped or (is_idle and verdict.get("ranks")):
             return self._observation(taken, pause_s)
         return []

@@ -51,12 +51,13 @@ class Teller:
             tell(message)
         for text in self._notices.about_wait(job, time.monotonic()):
             tell(wrapped(text, COLUMNS))
-        tell(self._stalls.about(job, time.monotonic(), lambda: self._stacks(client)))
+        # The run may be healthy, so nothing is risked for a look at it.
+        tell(self._stalls.about(job, time.monotonic(), lambda: self._stacks(client, force=False)))
         return job
 
     def note_signal(self, client: Client) -> None:
         """Print where the ranks stand if they have stalled, before a signal is passed on to them."""
-        tell(self._stalls.at_signal(time.monotonic(), lambda: self._stacks(client)))
+        tell(self._stalls.at_signal(time.monotonic(), lambda: self._stacks(client, force=True)))
 
     def note_suspended(self, pids: Sequence[int]) -> None:
         """Take the pids of the ranks that a signal from outside has suspended, and report those that remain so."""
@@ -87,7 +88,7 @@ class Teller:
             lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
         tell(lines)
 
-    def _stacks(self, client: Client) -> StacksView | None:
+    def _stacks(self, client: Client, *, force: bool) -> StacksView | None:
         with contextlib.suppress(Conflict, *_NO_ANSWER):
-            return client.stacks(self._job["job_id"]) if self._job else None
+            return client.stacks(self._job["job_id"], force=force) if self._job else None
         return None

@@ -76,14 +76,14 @@ class Inspection:
 
     # --- stacks ---
 
-    async def stacks(self, job: Job, timeout_s: float = STACKS_S) -> Stacks:
+    async def stacks(self, job: Job, timeout_s: float = STACKS_S, *, force: bool = True) -> Stacks:
         """Collect the stacks of all ranks in a job's running generation.
 
         A rank whose stack is unavailable is listed with the reason.
         """
         generation = job.training_generation
         assert generation is not None
-        request = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None)
+        request = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None, force)
         ranks: dict[str, list[int]] = {}
         for member in generation.members:
             ranks.setdefault(member.node, []).append(member.rank)

@@ -40,11 +40,12 @@ class LocalStacks:
     ) -> None:
         self._workers, self._run_dir = workers, run_dir
         self._threads = ThreadPoolExecutor(MAX_JOBS_AT_ONCE, thread_name_prefix="stacks")
-        self._taking: dict[TakeStacks, asyncio.Future[Stacks]] = {}
+        self._taking: dict[tuple[str, int], asyncio.Future[Stacks]] = {}
 
     async def take(self, asked: TakeStacks) -> Stacks:
-        """Return the stacks of a generation's local ranks. Identical concurrent requests share one dump."""
-        if asked not in self._taking:
+        """Return the stacks of a generation's local ranks. Concurrent requests for them share one dump."""
+        key = asked.job_id, asked.generation
+        if key not in self._taking:
             ranks = [
                 (local.fact, local.tail.mask)
                 for local in self._workers()
@@ -52,24 +53,22 @@ class LocalStacks:
                 and local.killable
             ]
             loop = asyncio.get_running_loop()
-            future = loop.run_in_executor(
-                self._threads, _take, ranks, asked.is_script, self._run_dir
-            )
-            self._taking[asked] = future
-            future.add_done_callback(lambda _: self._taking.pop(asked))
-        return await asyncio.shield(self._taking[asked])
+            future = loop.run_in_executor(self._threads, _take, ranks, asked, self._run_dir)
+            self._taking[key] = future
+            future.add_done_callback(lambda _: self._taking.pop(key))
+        return await asyncio.shield(self._taking[key])
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
 def _take(
-    ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool, run_dir: Callable[[str], Path]
+    ranks: Sequence[tuple[WorkerFact, Mask]], request: TakeStacks, run_dir: Callable[[str], Path]
 ) -> Stacks:
-    processes = [_processes(fact, is_script) for fact, _ in ranks]
+    processes = [_processes(fact, request.is_script) for fact, _ in ranks]
     asked = [pid for pids in processes for pid in pids[:MAX_PROCESSES]]
     states = states_of(asked)  # first, since a dump makes threads compete for the GIL
-    dumps = dumps_of(asked)
+    dumps = dumps_of(asked, force=request.force)
     parts: list[Stacks] = []
     for (fact, mask), pids in zip(ranks, processes, strict=True):
         seen = [Process(dumps[pid], states[pid]) for pid in pids if pid in dumps]

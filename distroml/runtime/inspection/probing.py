@@ -82,10 +82,13 @@ def last_dump_of(run_dir: Path, rank: int, worker: int, script: int) -> Dump | N
     return Dump(text, folder=folder, account=account) if str(script) in pids.split() else None
 
 
-def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
+def dumps_of(pids: Sequence[int], *, force: bool = True) -> dict[int, Dump]:
     """Request stack dumps from processes concurrently, and return them by pid.
 
     Processes without a listener thread are omitted. No other caller may query the same processes at the same time.
+
+    Args:
+        force: whether to read a process without its GIL, if a thread keeps that.
     """
     dumps: dict[int, Dump] = {}
     waiting: dict[int, _DumpRequest] = {}
@@ -98,7 +101,7 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
                 dumps[pid] = Dump(problem=f"cannot be asked: {error.strerror or error}")
         while waiting:
             for pid, request in list(waiting.items()):
-                if (dump := request.look()) is not None:
+                if (dump := request.look(force=force)) is not None:
                     dumps[pid] = dump
                     del waiting[pid]
             if waiting:
@@ -139,8 +142,8 @@ class _DumpRequest:
         self._forced = False
         self._send(ASK)
 
-    def look(self) -> Dump | None:
-        """Poll for the dump and return it, or None while it is pending. Force it if the GIL is stuck."""
+    def look(self, *, force: bool) -> Dump | None:
+        """Poll for the dump and return it, or None while it is pending. With ``force``, a stuck GIL is no obstacle."""
         status = self._status()  # read first: a finished handler implies a complete dump
         data = os.pread(self._answers, min(os.fstat(self._answers).st_size, MAX_DUMP_BYTES), 0)
         text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
@@ -165,7 +168,7 @@ class _DumpRequest:
             disk = ", and waits for a disk or a driver" if state_of(self._pid) == "D" else ""
             return Dump(problem=f"did not respond within {LIMIT_S:g} s{disk}")
         is_stuck = waited_s >= GIL_WAIT_S and _wakeups(status) - self._wakeups >= GIL_TRIES
-        if is_stuck and not self._forced and not text and _has(status, FORCE, "SigCgt"):
+        if force and is_stuck and not self._forced and not text and _has(status, FORCE, "SigCgt"):
             self._forced = True
             with contextlib.suppress(OSError):
                 self._send(FORCE)

@@ -28,6 +28,8 @@ class TakeStacks(Struct, frozen=True, tag=True):
     job_id: str
     generation: int
     is_script: bool
+    force: bool = True
+    """Whether a process is also read without its GIL."""
 
 
 class ExecName(Struct, frozen=True):

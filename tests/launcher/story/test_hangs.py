@@ -70,5 +70,5 @@ def test_a_signal_during_a_stall_is_passed_on_after_the_verdict(launch):
     time.sleep(SIGNAL_STALL_S + 5)
     run.process.send_signal(signal.SIGTERM)
     run.exits(1)
-    assert "ago: rank 1 on host" in story(run)
+    assert "is normal, rank 1 on host" in story(run)
     assert "hangs in read_shard" in story(run)

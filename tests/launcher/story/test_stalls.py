@@ -11,7 +11,7 @@ def told(stalls, steps, taken):
     """Return the text at each time that has any, given the job's step at these times."""
     said = {
         at_s: stalls.about(
-            {"status": "RUNNING", "generation": 1, "step": step}, at_s, lambda: taken
+            {"status": "RUNNING", "generation": 1, "step": step, "spec": {}}, at_s, lambda: taken
         )
         for at_s, step in steps.items()
     }
@@ -22,8 +22,8 @@ def test_ranks_that_stand_still_are_described_once_and_without_a_verdict():
     said = told(Stalls(86), {0: 0, 9: 7, 68: 7, 70: 7, 73: 7, 900: 7}, STILL)
     assert [*said] == [73]
     assert said[73].startswith("no step since step 7, 1 min 4 s ago. That may be harmless")
-    assert said[73].endswith("Rank 1: here")
-    assert "hang" not in said[73]
+    assert said[73].endswith("Rank 1: here To restart after such a pause, set --hang-limit.")
+    assert "hangs" not in said[73]
 
 
 def test_a_pause_like_an_earlier_one_is_not_told():
@@ -48,8 +48,11 @@ def test_a_signal_brings_the_verdict_only_after_a_long_pause_without_work():
     told(stalls, {0: 0, 10: 7}, None)
     assert stalls.at_signal(20, lambda: STILL) == []
     assert stalls.at_signal(40, lambda: None) == []
-    assert stalls.at_signal(40, lambda: STILL)[0] == "no step since step 7, 30 s ago: rank 1 hangs"
-    assert stalls.closing[0].endswith("rank 1 hangs")
+    assert (
+        stalls.at_signal(40, lambda: STILL)[0]
+        == "no step since step 7, 30 s ago. Unless such a pause is normal, rank 1 hangs"
+    )
+    assert " ".join(stalls.closing).endswith("hangs")
     assert "hang" not in " ".join(stalls.at_signal(40, lambda: BUSY))
 
 
@@ -59,4 +62,4 @@ def test_a_script_without_steps_gets_a_verdict_only_if_it_was_seen_there_before(
     assert stalls.at_signal(30, lambda: BUSY) == []
     assert "may be harmless" in " ".join(" ".join(stalls.at_signal(30, lambda: STILL)).split())
     told(stalls, {60: 0}, STILL)
-    assert stalls.at_signal(70, lambda: STILL)[0].endswith("rank 1 hangs")
+    assert "hangs" in " ".join(stalls.at_signal(70, lambda: STILL))

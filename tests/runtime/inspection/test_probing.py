@@ -73,6 +73,7 @@ def test_a_thread_that_keeps_the_gil_is_seen_each_time(start):
             libc.write(1, b"\\n", 1), libc.getchar()
         (keeping := threading.Thread(target=keep)).start(), keeping.join()
     """)
+    assert "did not respond" in dumps_of([process.pid], force=False)[process.pid].problem
     for _ in range(2):
         found = stacks_of(process.pid)
         assert found.keys() == {"MainThread", ""}
