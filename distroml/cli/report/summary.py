@@ -63,7 +63,7 @@ def final_failure(job: JobView, incidents: Sequence[IncidentView]) -> IncidentVi
 def why_final(job: JobView) -> str:
     """Return why a failed job was not restarted again, if its reason says so."""
     if used_up := _USED_UP.search(job["reason"]):
-        return f"--max-restarts {used_up[1]} allows no further restart"
+        return f"--max-restarts is {used_up[1]}"
     return match[0] if (match := _GAVE_UP.search(job["reason"])) else ""
 
 

@@ -52,9 +52,9 @@ def verdict_lines(
         omitted.lines, evidence[MAX_EVIDENCE_LINES:] = more, [omitted]
     closing = []
     if echoes := verdict.get("echoes"):
-        closing.append(
-            f"The errors of {numbered('rank', echoes)} are echoes of this failure, not its cause."
-        )
+        errors = "The errors" if verdict["kind"] == "hang" else "Connection errors"
+        whose = f"{errors} of {numbered('rank', echoes)}"
+        closing.append(f"{whose} are echoes of this failure, not its cause.")
     if advice := verdict.get("advice"):
         closing.append(f"What to do: {advice}")
     return [

@@ -59,7 +59,7 @@ def test_a_failure_is_told_with_its_cause_its_echoes_and_its_cost():
     assert story.about(job, [incident()], 1) == [
         [
             "recovering from a failure after step 35: rank 1 on host b was killed",
-            "  The errors of ranks 0, 2-3 are echoes of this failure, not its cause.",
+            "  Connection errors of ranks 0, 2-3 are echoes of this failure, not its cause.",
         ]
     ]
     assert story.needs_incidents(job)
@@ -129,7 +129,7 @@ def test_the_verdict_on_a_final_failure_comes_last_with_why_nothing_restarts():
     lines = begun().ending(job, [recovered(), incident(2, next_generation=None, reason=reason)], None)  # fmt: skip
     assert lines[0].startswith("train.py failed after step 35")
     assert lines[2] == "cause: rank 1 on host b was killed"
-    assert lines[-1] == "  No restart follows: --max-restarts 1 allows no further restart."
+    assert lines[-1] == "  No restart follows: --max-restarts is 1."
 
 
 def test_a_verdict_fits_a_screen_and_cannot_steer_the_terminal():

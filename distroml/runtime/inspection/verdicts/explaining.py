@@ -8,10 +8,14 @@ from distroml.model import Incident, Job
 from distroml.model.jobs.accounting.timelines import nodes_in
 from distroml.runtime.inspection.verdicts import hangs, hosts, warnings
 from distroml.runtime.inspection.verdicts.ends import choosing as ends
-from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict
+from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 _EXPLAINERS = (warnings.explain, hosts.explain, hangs.explain, ends.explain)
 """The functions that may have a verdict on an incident. The first that has one counts."""
+_BREAK_CONNECTIONS = (
+    *(VerdictKind.EXCEPTION, VerdictKind.EXIT, VerdictKind.KILLED, VerdictKind.OUT_OF_MEMORY),
+    *(VerdictKind.DISK_FULL, VerdictKind.CRASH, VerdictKind.DEVICE, VerdictKind.HOST_LOST),
+)
 
 
 def verdict_on(job: Job, incident: Incident, launcher_host: str = "") -> Verdict:
@@ -30,4 +34,6 @@ def explain(incident: Incident, setting: Setting) -> Verdict:
     clues = incident.cause.clues
     if clues is None or verdict.echoes or not (verdict.ranks or verdict.hosts):
         return verdict
-    return replace(verdict, echoes=tuple(sorted(set(clues.echoes) - set(verdict.ranks))))
+    # The failure is recorded without waiting for the others, whose errors may follow it.
+    others = setting.nodes.keys() - {*clues.others} if verdict.kind in _BREAK_CONNECTIONS else ()
+    return replace(verdict, echoes=tuple(sorted({*clues.echoes, *others} - {*verdict.ranks})))

@@ -53,7 +53,10 @@ class Verdict(Struct, frozen=True, kw_only=True):
     ] = ()
     advice: Annotated[str, Meta(description="what to do; may be empty")] = ""
     echoes: Annotated[
-        tuple[int, ...], Meta(description="ranks whose errors only followed from this failure")
+        tuple[int, ...],
+        Meta(
+            description="ranks whose connection errors and timeouts, if they have any, only follow from this failure"
+        ),
     ] = ()
 
 
