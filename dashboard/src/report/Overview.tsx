@@ -26,7 +26,7 @@ function RunCard({ run }: { run: Run }) {
   const ending = remark || (job && !hasVerdict && capital(inUsersWords(job, job.reason)));
   const controls = (
     <>
-      {job && <Standing job={job} />}
+      {job && <Standing job={job} hasEnded={run.has_ended} />}
       <Link to={addressOf(run)}>Open run {number}</Link>
     </>
   );

@@ -89,7 +89,13 @@ function RunPage({ runs }: { runs: readonly Run[] }) {
   );
   return (
     <RecordContext
-      value={{ notice: notice || remark, terminal, recordedAt: run.recorded_at, specification: run.specification }}
+      value={{
+        notice: notice || remark,
+        terminal,
+        recordedAt: run.recorded_at,
+        hasEnded: run.has_ended,
+        specification: run.specification,
+      }}
     >
       <JobPage />
     </RecordContext>

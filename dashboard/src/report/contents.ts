@@ -18,6 +18,8 @@ export interface RecordedRun {
   hosts: string[];
   /** The step of the state that the run continued, if any. */
   from_step: number | null;
+  /** Whether all launchers have recorded their end, which a job that they interrupt does not show. */
+  has_ended: boolean;
   /** Sentences on how a run ended whose job had not finished, or that it went on. */
   remark: string;
   /** The job's specification without defaults, as JSON. */

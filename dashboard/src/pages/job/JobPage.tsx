@@ -57,7 +57,7 @@ function JobView({ job, stream }: { job: Job; stream: StreamState }) {
   const nameOf = (name: string) => (name === "Workers" && isLaunched(job) ? "Ranks" : name);
   const badge = (
     <>
-      <Standing job={job} />
+      <Standing job={job} hasEnded={record?.hasEnded} />
       <span role="status" className={styles.connection} data-state={stream}>
         {record ? (
           <>

@@ -33,6 +33,7 @@ def runs_of(records: Sequence[Record]) -> list[Json]:
             "recorded_at": record.recorded_at,
             "hosts": [launcher.host for launcher in record.launchers],
             "from_step": record.state and record.state.from_step,
+            "has_ended": bool(record.launchers) and all(each.ending for each in record.launchers),
             "remark": record.remark,
             "specification": _specification(record),
             "said": _messages(record.launchers),
@@ -52,23 +53,42 @@ def _responses(record: Record, *, is_in_full: bool) -> dict[str, Json]:
     }
     if "" not in bodies:
         return {}
-    no_timeline: Json = {
-        "job_id": record.job_id,
-        "as_of": record.recorded_at,
-        "goodput": None,
-        "seconds": {},
-        "dropped_periods": 0,
-    } | {name: [] for name in ("losses", "periods", "generations", "failures", "checkpoints")}
     bulk = bodies if is_in_full else {}
     parts = {
         "": bodies[""],
         "/incidents": bodies.get("/incidents", {"incidents": []}),
-        "/timeline": bodies.get("/timeline", no_timeline),
+        "/timeline": bodies.get("/timeline") or _bare_timeline(record),
         "/checkpoints": bodies.get("/checkpoints", {"checkpoints": []}),
         "/metrics?max_points=10000&times=true": _curves(bulk),
         "/logs/lines?direction=forward": _log(bulk),
     }
     return {path + part: {"status": 200, "json": body} for part, body in parts.items()}
+
+
+def _bare_timeline(record: Record) -> Json:
+    """Return a timeline with only the failures, for a record that has none, as from an older node."""
+    failures = [
+        {
+            "number": incident["number"],
+            "kind": incident["cause"]["kind"],
+            "reason": incident["reason"],
+            "rank": incident["cause"].get("rank"),
+            "node": incident["cause"].get("node"),
+            "observed_at": incident["observed_at"],
+            "decided_at": incident["decided_at"],
+            "lost_s": None,
+        }
+        for incident in record.incidents
+        if incident.get("ends_generation", True)
+    ]
+    return {
+        "job_id": record.job_id,
+        "as_of": record.recorded_at,
+        "goodput": None,
+        "seconds": {},
+        "dropped_periods": 0,
+        "failures": failures,
+    } | {name: [] for name in ("losses", "periods", "generations", "checkpoints")}
 
 
 def _specification(record: Record) -> str:

@@ -100,4 +100,7 @@ async def test_a_big_job_keeps_its_loss_and_the_output_before_its_failure(
     assert [line["line"] for line in log["lines"]] == ["0", "1", "8", "9", "18", "19"]
     assert [line["line"] for line in log["lines"] if "follows_gap" in line] == ["8", "18"]
     assert (log["dropped_lines"], log["complete"]) == (14, False)
+    del record.responses[f"/api/jobs/{job_id}/timeline"]
+    bare = runs_of([record])[0]["responses"][f"/api/jobs/{job_id}/timeline"]["json"]
+    assert [failure["number"] for failure in bare["failures"]] == [1]
     assert (older[0]["json"]["series"], older[1]["json"]["lines"]) == ([], [])

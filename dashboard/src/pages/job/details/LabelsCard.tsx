@@ -27,7 +27,7 @@ export function LabelsCard({ job }: TabProps) {
     <Card title="Labels" controls={edit}>
       <Rows>
         <Row name="Tags">
-          {Object.keys(job.tags).length ? (
+          {Object.keys(job.tags ?? {}).length ? (
             <div className={styles.tags}>
               <Tags tags={job.tags} />
             </div>

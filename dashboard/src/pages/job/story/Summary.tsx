@@ -51,7 +51,7 @@ export function Summary({ job, timeline }: Props) {
             <>
               <p>
                 {joined(
-                  `project ${job.project}`,
+                  job.project && `project ${job.project}`,
                   job.group && `group ${job.group}`,
                   job.submitted_by && `by ${job.submitted_by}`,
                   job.layout && strategyOf(job.layout),
