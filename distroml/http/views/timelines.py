@@ -7,11 +7,12 @@ from itertools import groupby, pairwise
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from distroml.consensus.accounting.timelines import timeline_of
 from distroml.consensus.accounting.timesheets import elapsed, timesheet_of
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
-from distroml.model import CheckpointStatus, FailureKind, Job
+from distroml.model import CheckpointStatus, FailureKind, Job, JobStatus
 from distroml.model.jobs.accounting.timelines import (
     Period,
     RankRange,
@@ -21,6 +22,7 @@ from distroml.model.jobs.accounting.timelines import (
 )
 from distroml.model.jobs.accounting.timesheets import Loss, TimePart, Totals
 
+USUAL_START_S = 600.0
 _End = Annotated[Timestamp | None, Meta(description="end time; null while ongoing")]
 
 
@@ -139,6 +141,17 @@ def timeline_view(job: Job, now: float) -> TimelineView:
     totals = timesheet_of(job).totals + elapsed(job, now)
     lost_s = sum(totals.losses.values(), Loss()).seconds
     newest_at = timeline.periods[-1].since if timeline.periods else job.created_at
+    periods = timeline.periods
+    if _seems_to_start(job, totals):
+        seconds = dict(totals.seconds)
+        seconds[TimePart.STARTING] = seconds.get(TimePart.STARTING, 0.0) + seconds.pop(
+            TimePart.TRAINING
+        )
+        totals = replace(totals, seconds=seconds)
+        periods = tuple(
+            replace(period, part=TimePart.STARTING) if period.part is TimePart.TRAINING else period
+            for period in periods
+        )
     return TimelineView(
         job_id=job.job_id,
         as_of=timestamp(max(job.finished_at or now, newest_at)),
@@ -150,12 +163,22 @@ def timeline_view(job: Job, now: float) -> TimelineView:
             )
             for kind, loss in totals.losses.items()
         ],
-        periods=[*_inferred_periods(job, timeline), *_recorded_periods(timeline.periods)],
+        periods=[*_inferred_periods(job, timeline), *_recorded_periods(periods)],
         dropped_periods=timeline.dropped,
         generations=_generations(timeline) or _last_generation(job),
         failures=_failures(job, timeline.periods, lost_s),
         checkpoints=_commits(job, timeline),
     )
+
+
+def _seems_to_start(job: Job, totals: Totals) -> bool:
+    """Return whether a script that has shown no step is still starting, or was when it failed.
+
+    The timesheet counts it as training, since some scripts never show a step.
+    """
+    has_no_step = job.generation is not None and job.generation.awaits_step and not job.highest_step
+    is_young = 0 < totals.seconds.get(TimePart.TRAINING, 0.0) <= USUAL_START_S
+    return has_no_step and is_young and job.status is not JobStatus.COMPLETED
 
 
 def goodput(totals: Totals) -> float | None:

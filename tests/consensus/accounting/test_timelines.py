@@ -126,6 +126,13 @@ def test_what_came_of_a_scripts_restart_is_added() -> None:
     assert shown(log).periods[-2].reason.endswith("it resumed from step 5")
 
 
+def test_a_script_without_a_step_is_shown_as_starting_until_that_is_unlikely() -> None:
+    log = training(script="python train.py")
+    view = shown(log, 200.0)
+    assert (view.periods[-1].part, view.seconds["training"]) == ("starting", 0)
+    assert shown(log, 1000.0).periods[-1].part == "training"
+
+
 def test_a_clock_that_is_behind_turns_nothing_around() -> None:
     log = training()
     log.ok(fail("job-1", 1, observed_at=10.0), at=20.0)
