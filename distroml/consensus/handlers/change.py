@@ -11,15 +11,28 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.text.shortening import shortened
 from distroml.consensus.accounting.shares import over_fair_share
 from distroml.consensus.accounting.timelines import recorded
 from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
 from distroml.consensus.protected_checkpoints import init_source_jobs
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
-from distroml.model import ASSIGNED, TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus, levels
+from distroml.model import (
+    ASSIGNED,
+    TERMINAL,
+    TRANSITIONS,
+    Cause,
+    Event,
+    Incident,
+    Job,
+    JobStatus,
+    levels,
+)
 from distroml.model.jobs.health import JobHealth
 from distroml.model.levels import Feature
+
+_ENDED_ERROR_BYTES = 768
 
 
 class Refused(Exception):
@@ -204,7 +217,7 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
     return move_to_leftovers(state, context, removed, evicted=True)
 
 
-def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
+def _of_ended(incidents: tuple[Incident, ...], level: int) -> tuple[Incident, ...]:
     """Return the incidents that a finished job retains: the first and the most recent.
 
     Among those with process output, only the first and the last retain the output.
@@ -220,18 +233,26 @@ def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
     return tuple(
         incident
         if incident.number in ends
-        else replace(incident, cause=replace(incident.cause, traceback=None, last_lines=()))
+        else replace(incident, cause=_without_output(incident.cause, level))
         for incident in incidents
     )
 
 
-def _health_of_ended(health: JobHealth) -> JobHealth | None:
+def _without_output(cause: Cause, level: int) -> Cause:
+    """Return a cause without its process's output. A long error gives way to the clues, which its verdict needs."""
+    error = cause.error
+    if error and level >= Feature.CLUES:
+        error = shortened(error, _ENDED_ERROR_BYTES)
+    return replace(cause, error=error, traceback=None, last_lines=())
+
+
+def _health_of_ended(health: JobHealth, level: int) -> JobHealth | None:
     """Strip a finished job's health record of the data that only a running job needs."""
     if not health.counts:
         return None
     return JobHealth(
         run=replace(health.run, rollbacks=(), slowness=()),
-        incidents=_of_ended(health.incidents),
+        incidents=_of_ended(health.incidents, level),
         counts=health.counts,
         cutoffs=health.cutoffs,
     )
@@ -259,8 +280,8 @@ def with_status(
         changes["unstored"] = ()  # only the workers had that checkpoint
     if status in TERMINAL:
         changes.setdefault("finished_at", context.at)
-        changes["incidents"] = _of_ended(changes.get("incidents", job.incidents))
-        changes["checked"] = _health_of_ended(job.health)
+        changes["incidents"] = _of_ended(changes.get("incidents", job.incidents), state.level)
+        changes["checked"] = _health_of_ended(job.health, state.level)
         if state.level >= Feature.HEALTH_CHECKS:  # only needed to give up on an active run
             changes["first_strike"] = ""
         if state.level >= Feature.EXCLUSIONS and job.health.counts:
