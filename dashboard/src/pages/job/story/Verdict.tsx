@@ -19,11 +19,15 @@ export function Evidence({ lines = [] }: { lines?: readonly string[] }) {
 }
 
 /** A verdict's evidence, echoes and advice. Its summary is the heading of whatever holds this. */
-export function Verdict({ verdict: { evidence, echoes = [], advice } }: { verdict: Schema["Verdict"] }) {
+export function Verdict({ verdict: { kind, evidence, echoes = [], advice } }: { verdict: Schema["Verdict"] }) {
   return (
     <>
       <Evidence lines={evidence} />
-      {echoes.length > 0 && <p className="soft">The errors of {ranksInWords(echoes)} are only echoes of this.</p>}
+      {echoes.length > 0 && (
+        <p className="soft">
+          {kind === "hang" ? "The" : "Connection"} errors of {ranksInWords(echoes)} are only echoes of this.
+        </p>
+      )}
       {advice && (
         <Notice tone="go">
           <strong>What to do:</strong> {advice}
