@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -33,10 +33,10 @@ _OF_AN_ERROR: Final = re.compile(
 
 _OF_AN_EXIT: Final = re.compile(rf"the script of [^:]*? {re.escape(LEFT_EARLY)}")
 
-_Command = TypeVar("_Command", FailGeneration, FinishRun)
+_Command = FailGeneration | FinishRun
 
 
-def may_be_hang(job: Job, command: FailGeneration | FinishRun) -> bool:
+def may_be_hang(job: Job, command: _Command) -> bool:
     """Return whether a failure is a hang, or a script's error that may be the timeout of a rank that waited."""
     cause = command.cause
     if cause is None or cause.kind not in (FailureKind.ERROR, FailureKind.EXIT):

@@ -77,7 +77,8 @@ def verdict_from(holdup: Holdup, setting: Setting) -> Verdict:
 
 def _of_stacks_alone(stacks: Stacks, cause: Cause) -> Holdup:
     """Return the holdup of an incident that has none, as far as its stacks agree with its cause."""
-    ranks = {rank for entry in (*stacks.stacks, *stacks.unanswered) for rank in entry.ranks}
+    ranks = {rank for stack in stacks.stacks for rank in stack.ranks}
+    ranks |= {rank for silent in stacks.unanswered for rank in silent.ranks}
     if not ranks:
         return Holdup(kind=HoldupKind.UNCLEAR)
     holdup = holdup_in(stacks, ranks)

@@ -83,7 +83,8 @@ def leave_last_dump(directory: str) -> None:
     with contextlib.suppress(Exception):
         if not isinstance(error, RuntimeError) or not re.search(_WAITED_IN_VAIN, str(error)):
             return
-        places, link = [], error.__traceback__
+        places: list[tuple[FrameType, int]] = []
+        link = error.__traceback__
         while link is not None:
             places.insert(0, (link.tb_frame, link.tb_lineno))
             link = link.tb_next
@@ -184,9 +185,11 @@ def _thread_text(ident: int, name: str, places: Iterable[tuple[FrameType, int]])
 
 def _error_of(thread: int) -> BaseException | None:
     """Return the error that has ended the script, or else the one that a thread is handling."""
-    handled = getattr(sys, "_current_exceptions", dict)().get(thread)
+    by_thread: dict[int, Any] = getattr(sys, "_current_exceptions", dict)()
+    handled = by_thread.get(thread)
     handled = handled[1] if isinstance(handled, tuple) else handled  # before Python 3.12
-    return getattr(sys, "last_value", handled)
+    error: BaseException | None = getattr(sys, "last_value", handled)
+    return error
 
 
 def _bounded_account(place: tuple[FrameType, int] | None, error: BaseException | None) -> str:

@@ -29,7 +29,7 @@ class Reader:
 
     def read(self, scalars: list[Any], then: Callable[[list[float]], None]) -> None:
         """Call ``then`` with the values of ``scalars``, now or later. Those on a GPU must not change meanwhile."""
-        values = [scalar.item() if scalar.is_cpu else None for scalar in scalars]
+        values: list[Any] = [scalar.item() if scalar.is_cpu else None for scalar in scalars]
         if not self._queue and None not in values:
             then(values)
             return
