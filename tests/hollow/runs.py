@@ -10,7 +10,7 @@ import pytest
 
 from tests.hollow import Host, Network
 from tests.hollow.building import python
-from tests.launcher.launches import OURS, until
+from tests.launcher.launches import OURS, story_in, until
 
 ONE_HOST, TWO_HOSTS = "one-host", "two-hosts"
 """Two ranks run on one host, or on two hosts with a third as the spare."""
@@ -82,6 +82,10 @@ class Run:
     def err(self) -> str:
         return "".join(f"--- host {at}\n{run.err}" for at, run in enumerate(self.launchers))
 
+    @property
+    def story(self) -> str:
+        return story_in(self.err)
+
     def reaches_fault_step(self) -> None:
         """Wait until both ranks wait before `FAULT_STEP`, and the spare has joined."""
 
@@ -117,7 +121,7 @@ class Run:
         codes = {launcher.process.returncode for launcher in self.launchers}
         assert codes == {0 if self.can_continue else 1}, self.out + self.err
         if not self.can_continue:
-            assert "GPU 1" in self.err.rpartition("distroml-run:")[2], self.err
+            assert "GPU 1" in self.story.rpartition("cause:")[2], self.err
         gpus = defaultdict(set)
         for call in self.network.calls("context"):
             gpus[call.pid].add(call.gpu)

@@ -1,6 +1,7 @@
 """Scripts of Trainer, Lightning and Accelerate recover in place on hollow GPUs, and lose no step to any fault."""
 
 import os
+import re
 import signal
 from textwrap import dedent
 
@@ -11,6 +12,7 @@ from tests.launcher.launches import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+RECOVERS = r"recovering from a failure after step \d+: "
 LINE = "--in-place script.py"
 STEPS = 6
 ALL_STEPS = list(range(STEPS))
@@ -96,18 +98,18 @@ def recovers(start, script, hosts, fault):
     if not run.can_continue:
         return
     assert run.steps(0) == [ALL_STEPS], run.err
-    assert run.err.count("recovering from generation 2") == 0, run.err
+    assert max(host.err.count("recovering from") for host in run.launchers) <= 1, run.err
     if fault == UNDISTURBED:
         assert run.steps(1) == [ALL_STEPS]
         assert "recovering from" not in run.err
     elif fault in ("dead-link", "endless-collective"):
         assert run.steps(1) == [ALL_STEPS], run.err
-        assert "recovering from generation 1: no process has ended" in run.err
+        assert re.search(f"{RECOVERS}all ranks .* does not decide", run.story), run.err
     else:
         lost, new = run.steps(1)
         assert lost == ALL_STEPS[: FAULT_STEP + 1]
         assert new in (ALL_STEPS[FAULT_STEP - 1 :], ALL_STEPS[FAULT_STEP:])
-        assert "recovering from generation 1: worker 1 " in run.err
+        assert re.search(f"{RECOVERS}(rank 1 |host .*, with rank 1,)", run.story), run.err
 
 
 @matrix
@@ -171,7 +173,7 @@ def test_a_link_that_stays_dead_ends_the_run(start):
     (run.shared / "go").touch()
     run.launchers[0].exits(1)
     assert run.steps(0) == run.steps(1) == [ALL_STEPS[: FAULT_STEP + 1]]
-    assert "no process has ended" in run.err.rpartition("distroml-run:")[2]
+    assert run.story.rpartition("cause: ")[2].startswith("all ranks "), run.err
 
 
 def test_a_death_after_a_failed_link_is_its_cause(start):
@@ -180,5 +182,5 @@ def test_a_death_after_a_failed_link_is_its_cause(start):
     aborted = until(lambda: [call for call in run.network.calls("abort") if call.rank == 1])
     os.kill(aborted[0].pid, signal.SIGKILL)  # its recovery thread has left the generation
     run.ends()
-    assert "recovering from generation 1: worker 1 on node local killed by SIGKILL" in run.err
+    assert re.search(rf"{RECOVERS}rank 1 on host \S+ was killed by SIGKILL", run.story), run.err
     assert run.steps(0) == [ALL_STEPS]

@@ -35,6 +35,12 @@ def until(find, timeout_s=TIMEOUT_S):
     return found
 
 
+def story_in(output):
+    """Return the launchers' own messages as one line, since they are wrapped anywhere."""
+    lines = (line.partition("distroml-run:")[2] for line in output.splitlines())
+    return " ".join(" ".join(lines).split())
+
+
 class Launch:
     """One launcher's process. Its folder has the script as ``script.py``."""
 
@@ -71,6 +77,10 @@ class Launch:
     @property
     def err(self) -> str:
         return os.fsdecode((self._place / "err").read_bytes())
+
+    @property
+    def story(self) -> str:
+        return story_in(self.err)
 
     def prints(self, text: str, times: int = 1) -> None:
         until(lambda: self.out.count(text) >= times or self.process.poll() is not None)

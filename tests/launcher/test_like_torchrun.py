@@ -131,7 +131,7 @@ def test_an_error_ends_the_run_once_the_other_ranks_have_saved(launch, by, tmp_p
     run.exits(1)
     assert run.out.split() == ["started", "started", "saved"]
     if by == OURS:
-        assert re.search("worker 1 .* ValueError: a typo", run.err.splitlines()[-1])
+        assert re.search("cause: rank 1 on host .* ValueError: a typo", run.story)
         assert json.loads(errors.read_text())["message"]["message"] == "ValueError: a typo"
 
 

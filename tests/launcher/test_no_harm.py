@@ -34,7 +34,7 @@ def test_a_torch_that_is_too_new_for_the_store_gets_its_own(launch):
     run = launch("script.py", script)
     run.exits(0)
     assert run.out == "done in attempt 1\n"
-    assert "torch is too new" in run.err
+    assert "torch is too new" in run.story
 
 
 def test_a_script_on_two_hosts_may_name_the_master_port_itself(launch, port, tmp_path):

@@ -51,7 +51,7 @@ def test_a_standby_process_takes_over_with_the_launchers_streams(launch):
         run.exits(0)
     assert run.out == f"top\nstep 1: loss 0.5\ntop\n\udcff\rTrue typed {pid} --resume die"
     assert run.err.count("a warning\n") == 2
-    assert run.err.count("killed by SIGKILL") == 1
+    assert run.story.count("killed by SIGKILL") == 2, "once as it happens, and once in the summary"
 
 
 def test_a_killed_launcher_leaves_nothing(launch):

@@ -98,4 +98,4 @@ def test_a_script_that_is_told_to_resume_before_its_first_save_starts_again_with
     """
     run = launch("--on-restart=--resume script.py", script)
     run.exits(0)
-    assert "has no save yet" in run.err
+    assert "has no save yet" in run.story

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.launcher.launches import story_in
+
 WAIT_LIMIT_S = 150
 SCRIPT = """
 import os, pathlib, sys, time
@@ -76,7 +78,11 @@ class Copies:
             time.sleep(0.05)
 
     def says(self, name, text, times=1):
-        self.until(f"{text!r} from {name}", lambda: self.output(name).count(text) >= times)
+        self.until(f"{text!r} from {name}", lambda: self._count(name, text) >= times)
+
+    def _count(self, name, text):
+        output = self.output(name)
+        return max(output.count(text), story_in(output).count(text))
 
     def exit_codes(self, *names):
         processes = [self.processes[name] for name in names]

@@ -35,33 +35,28 @@ SCRIPT = """
 """
 
 
-def story(run):
-    lines = (line.partition("distroml-run:")[2] for line in run.err.splitlines())
-    return " ".join(" ".join(lines).split())
-
-
 @pytest.mark.integration
 def test_a_timeout_in_a_subgroup_is_traced_to_the_rank_that_never_came(launch):
     run = launch(f"{LINE} --nproc-per-node 3 script.py read 5", SCRIPT)
     run.exits(1)
-    assert "cause: rank 1 on host" in story(run)
-    assert "hangs in read_shard (script.py:" in story(run)
-    assert "gave up waiting for rank 1 in all_reduce #1 of float[3] (group of ranks 0-1)" in story(
-        run
+    assert "cause: rank 1 on host" in run.story
+    assert "hangs in read_shard (script.py:" in run.story
+    assert (
+        "gave up waiting for rank 1 in all_reduce #1 of float[3] (group of ranks 0-1)" in run.story
     )
 
 
 def test_ranks_that_time_out_in_different_collectives_are_both_named(launch):
     run = launch(f"{LINE} --nproc-per-node 2 script.py barrier 5", SCRIPT)
     run.exits(1)
-    assert "the ranks are in different collectives" in story(run)
+    assert "the ranks are in different collectives" in run.story
 
 
 def test_the_limit_shows_the_loader_worker_that_is_stuck(launch):
     run = launch(f"{LINE} --nproc-per-node 2 --hang-limit 20s script.py loader 600", SCRIPT)
     run.exits(1)
-    assert "cause: rank 1 on host" in story(run)
-    assert "hangs on a DataLoader worker that is stuck in read_shard" in story(run)
+    assert "cause: rank 1 on host" in run.story
+    assert "hangs on a DataLoader worker that is stuck in read_shard" in run.story
 
 
 def test_a_signal_during_a_stall_is_passed_on_after_the_verdict(launch):
@@ -70,5 +65,5 @@ def test_a_signal_during_a_stall_is_passed_on_after_the_verdict(launch):
     time.sleep(SIGNAL_STALL_S + 5)
     run.process.send_signal(signal.SIGTERM)
     run.exits(1)
-    assert "is normal, rank 1 on host" in story(run)
-    assert "hangs in read_shard" in story(run)
+    assert "is normal, rank 1 on host" in run.story
+    assert "hangs in read_shard" in run.story
