@@ -16,6 +16,8 @@ from tests.launcher.launches import until
 
 ONCE = "--no-standby --max-restarts 0"
 CRASH = "import ctypes; ctypes.CDLL(None).prctl(4, 0); ctypes.string_at(0)"  # without a core file
+IGNORES = "import ctypes, os; libc = ctypes.CDLL(None); libc.prctl(4, 0); libc.signal(11, 1)"
+"""A script in which native code takes over SIGSEGV, as the runtimes of Java and Julia do."""
 
 
 def told(run):
@@ -117,6 +119,8 @@ def test_a_kill_is_for_memory_only_if_the_kernel_chose_the_rank(launch, script, 
         f"import faulthandler as f; f.is_enabled() or f.enable(); {CRASH}",
         "import faulthandler as f; print(f.disable(), f.is_enabled())",
         "import os, signal; signal.signal(6, lambda *_: print('own')); os.kill(os.getpid(), 6)",
+        f"{IGNORES}; import faulthandler as f; f.enable(); f.disable(); libc.kill(os.getpid(), 11)",
+        f"{IGNORES}; libc.on_exit(libc['raise'], None); os.sys.exit(11)",
         "import pickle, sys; pickle.loads(pickle.dumps(sys.exit))('a message')",
         "import sys; sys.exit((3,))",
         "class E(Exception): __str__ = None\nraise E",

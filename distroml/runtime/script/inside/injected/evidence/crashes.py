@@ -5,9 +5,11 @@ The process then dies of the same signal as without it. A script that enables ``
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import faulthandler
 import os
+import signal
 import sys
 
 from ..imports import wrap
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..imports import Imports
+
+_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT)
+"""The signals that ``faulthandler`` takes."""
 
 
 def install(directory: str, imports: Imports) -> None:
@@ -42,13 +47,14 @@ class _Handler:
         self._enable, self._disable = faulthandler.enable, faulthandler.disable
         self._begin()
         wrap(faulthandler, "enable", self._hand_over)
-        wrap(faulthandler, "is_enabled", self._unless_ours)
-        wrap(faulthandler, "disable", self._unless_ours)
+        wrap(faulthandler, "is_enabled", lambda is_enabled: not self._is_ours and is_enabled())
+        wrap(faulthandler, "disable", lambda _: not self._is_ours and self._withdraw())
+        atexit.register(self._before_finalization)
 
     def in_loader_worker(self, set_handlers: Callable[[], None]) -> None:
         """Let torch set its handlers, which replace all others, and put ours in front of them."""
         if self._is_ours:
-            self._disable()
+            self._withdraw()
         set_handlers()
         if self._is_ours:
             with contextlib.suppress(OSError, RuntimeError):
@@ -64,5 +70,43 @@ class _Handler:
         enable(*arguments, **named)
         self._is_ours = False
 
-    def _unless_ours(self, function: Callable[[], bool]) -> bool:
-        return not self._is_ours and function()
+    def _before_finalization(self) -> None:
+        if _actions_if_mixed():  # or Python would disable faulthandler in the plain way
+            self._withdraw()
+
+    def _withdraw(self) -> bool:
+        """Disable ``faulthandler``, but keep the handlers that others have set since, and return whether it was enabled.
+
+        By itself, it puts back those from the start of the process. The runtimes of Java and Julia need theirs until
+        the very end, since they get such signals when nothing is wrong.
+        """
+        actions = _actions_if_mixed()
+        was_enabled = self._disable()
+        if was_enabled and actions:
+            self._begin()  # to learn the address of its handler
+            ours = _action_of(signal.SIGSEGV)[0]
+            self._disable()
+            for number, action in actions.items():
+                if action[0] != ours:
+                    _sigaction(number, action, None)
+        return was_enabled
+
+
+def _actions_if_mixed() -> dict[int, Any]:
+    """Return the actions of the signals, or none if all have the same handler or ``ctypes``, which torch loads, is absent."""
+    with contextlib.suppress(AttributeError, KeyError, OSError):
+        actions: dict[int, Any] = {number: _action_of(number) for number in _SIGNALS}
+        if len({action[0] for action in actions.values()}) > 1:
+            return actions
+    return {}
+
+
+def _action_of(number: int) -> Any:
+    """Return a signal's ``struct sigaction``, whose first word is the handler."""
+    action = (sys.modules["ctypes"].c_void_p * 32)()
+    _sigaction(number, None, action)
+    return action
+
+
+def _sigaction(number: int, new: Any, old: Any) -> None:
+    sys.modules["ctypes"].pythonapi["sigaction"](int(number), new, old)
