@@ -22,6 +22,8 @@ SIZE = "2000"
 MAX_GROUPS = 16
 BEFORE, AFTER = 2, 4
 """How many collectives are reported before the first pending one, and from that one on."""
+_put_variable = os.putenv
+"""The original function. ``Imports`` counts calls of its wrapper as the script's, and then preloads fewer libraries."""
 _C10D = "torch.distributed.distributed_c10d"
 _PEER = r"(?:->|<-)(\d+)$"
 """The end of the name of one of NCCL's sends or receives, with the peer's rank in the group."""
@@ -30,7 +32,8 @@ _PEER = r"(?:->|<-)(\d+)$"
 def switch_on() -> None:
     """Make older versions of torch record their collectives too, unless the user has chosen a size."""
     if not any(name in os.environ for name in SIZE_VARIABLES):
-        os.putenv(SIZE_VARIABLES[0], SIZE)  # torch reads it natively, and the script sees no change
+        # Torch reads it natively, and the script sees no change.
+        _put_variable(SIZE_VARIABLES[0], SIZE)
 
 
 def members_by_group() -> dict[str, list[int]]:

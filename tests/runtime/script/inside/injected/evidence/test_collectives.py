@@ -1,10 +1,13 @@
 """The Flight Recorder's entries are condensed to the progress of the script's own process groups."""
 
 import os
+import subprocess
+import sys
 
 import pytest
 
 from distroml.runtime.script.inside.injected.evidence import collectives
+from tests.warm.client import ROOT
 
 MEMBERS = {"0": [0, 1, 2, 3], "1": [1, 3]}
 
@@ -54,7 +57,24 @@ def test_a_pending_message_names_its_peer_by_its_global_rank():
 def test_the_recorder_is_switched_on_unless_the_user_has_chosen(monkeypatch, chosen):
     put = {}
     monkeypatch.setattr(os, "environ", {chosen: "0"} if chosen else {})
-    monkeypatch.setattr(os, "putenv", put.__setitem__)
+    monkeypatch.setattr(collectives, "_put_variable", put.__setitem__)
     collectives.switch_on()
     monkeypatch.undo()
     assert put == ({} if chosen else {"TORCH_FR_BUFFER_SIZE": "2000"})
+
+
+@pytest.mark.integration
+def test_switching_it_on_keeps_no_later_import_from_being_preloaded(tmp_path):
+    script = """if True:
+        import sys
+        from distroml.runtime.script.inside.injected import callers, imports
+        from distroml.runtime.script.inside.injected.evidence import collectives
+        callers.is_user = lambda: True
+        sys.meta_path.insert(0, imports.Imports(sys.argv[1]))
+        import colorsys
+        collectives.switch_on()
+        import graphlib
+    """
+    subprocess.check_call([sys.executable, "-c", script, tmp_path / "notes"], cwd=ROOT, timeout=30)
+    stages = dict(line.split(" ", 1) for line in (tmp_path / "notes").read_text().splitlines())
+    assert stages["graphlib"] == stages["colorsys"]
