@@ -73,6 +73,10 @@ class Numerics:
             self.finite_step = finite_step
 
     @property
+    def has_lost_weights(self) -> bool:
+        return self._weights_step is not None
+
+    @property
     def wants_look(self) -> bool:
         """Whether a bad loss has come since the weights were last seen to be finite."""
         if self._weights_step is not None:

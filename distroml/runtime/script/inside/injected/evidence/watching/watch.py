@@ -19,7 +19,7 @@ from .weights import Weights, plain
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import FrameType
+    from types import FrameType, TracebackType
     from typing import Any
 
     from ...imports import Imports
@@ -82,7 +82,14 @@ class Watch:
     ) -> None:
         self._torch, self._tell, self._own_step = torch, tell, own_step
         self._is_compiling = torch.compiler.is_compiling
-        self._modes = torch._C._len_torch_dispatch_stack
+        self._tracers = (
+            self._is_compiling,
+            torch.jit.is_tracing,
+            torch._C._len_torch_dispatch_stack,
+            torch._ops._len_torch_dispatch_stack_pre_dispatch,
+        )
+        """The functions that tell whether something records or replaces the operations on tensors."""
+        self._without_overrides = torch._C.DisableTorchFunction
         self._pace, self._numerics, self._reader = Pace(), Numerics(), Reader(torch)
         self._weights = Weights(torch, self._reader)
         self._is_on = self._reads = True
@@ -105,10 +112,13 @@ class Watch:
         def trains(_: object) -> bool:
             return _thread.get_ident() == self._trainer and not pace.backward.is_running()
 
+        def trains_on_cpu(instance: object) -> bool:
+            return self._gpu is None and trains(instance)  # a wait for a GPU returns at once
+
         def timed(owner: Any, name: str, stopwatch: Stopwatch, *, is_native: bool = False) -> None:
             def is_exact(instance: object) -> bool:
                 # Native code would take the timed call for a subclass's override, and call it in a circle.
-                return type(instance) is owner and trains(instance)
+                return type(instance) is owner and trains_on_cpu(instance)
 
             if name in getattr(owner, "__dict__", ()):
                 counts = is_exact if is_native else trains
@@ -153,7 +163,7 @@ class Watch:
         self._safely(self._look_before_save)
 
     def ends(self) -> None:
-        if os.getpid() == self._pid:
+        if self._pid:
             self._safely(self._finish)
 
     def _safely(self, action: Callable[..., None], *arguments: Any) -> None:
@@ -161,14 +171,15 @@ class Watch:
             return
         self._is_busy = True
         try:
-            if not (self._modes() or self._is_compiling() or self._is_capturing()):
-                action(*arguments)
+            # A fork has its parent's weights, but neither the GPU nor the threads with which torch would read them.
+            if self._pid not in (0, os.getpid()):
+                self._is_on, self._trainer = False, 0
+            elif not (any(is_active() for is_active in self._tracers) or self._is_capturing()):
+                with self._without_overrides():
+                    action(*arguments)
         except Exception as error:
-            trace: Any = error.__traceback__
-            while trace.tb_next is not None:
-                trace = trace.tb_next
-            if not callers.is_library(trace.tb_frame.f_code.co_filename):
-                raise  # a signal handler of the script has raised it
+            if _is_from_signal_handler(error.__traceback__):
+                raise
             self._is_on, self._trainer = False, 0
         finally:
             self._is_busy = False
@@ -225,9 +236,9 @@ class Watch:
         applies = has_gradients and not _is_under_scaler()
         self._reader.read([], lambda _: self._numerics.stepped(step, applies=applies))
         if self._weights.is_due():
-            self._look()
+            self._look(optimizer)
         self._reader.poll()
-        self._look_if_prompted()
+        self._look_if_prompted(optimizer)
         self._report()
 
     def _note_pace(self) -> None:
@@ -240,27 +251,30 @@ class Watch:
         if is_on_gpu and self._pace.loading_share >= STARVING_SHARE:
             self._step_done = self._torch.accelerator.current_stream(self._gpu).record_event()
 
-    def _look_if_prompted(self) -> None:
+    def _look_if_prompted(self, stepping: object = None) -> None:
         is_new = self._looked_step < self._step
         if is_new and self._numerics.wants_look and self._weights.grants_look():
-            self._look()
+            self._look(stepping)
 
     def _look_before_save(self) -> None:
         if self._reads and self._looked_step < self._step and self._weights.grants_look():
             self._look()
             self._report()
 
-    def _look(self) -> None:
+    def _look(self, stepping: object = None) -> None:
+        if self._numerics.has_lost_weights:
+            return
         step = self._looked_step = self._step
         finite_step = step - (len(self._weights.optimizers) > 1)  # another may not have stepped yet
-        self._weights.look(lambda bad: self._numerics.weights(step, finite_step, bad))
+        self._weights.look(lambda bad: self._numerics.weights(step, finite_step, bad), stepping)
 
     def _finish(self) -> None:
         # After an exception, the GPU may be stuck, and a late exit could put the blame on another rank.
         if hasattr(sys, "last_value"):
             self._reader.poll()
         elif self._reads:
-            if self._step:
+            # The script may have taken its GPU's memory away, and an illegal access would change the exit code.
+            if self._step and self._gpu is None:
                 self._look()
             self._reader.finish()
         self._told_s = 0.0
@@ -276,6 +290,16 @@ class Watch:
             self._reads = False
         count = None if self._loop_counts else self._step
         self._tell("Checked", count, self._numerics.clear_step, finding, is_settled)
+
+
+def _is_from_signal_handler(trace: TracebackType | None) -> bool:
+    """Return whether a traceback ends in the script's own code, or has a call that was given the frame it interrupts."""
+    while trace is not None and trace.tb_next is not None:
+        interrupted, trace = trace.tb_frame, trace.tb_next
+        for value in list(trace.tb_frame.f_locals.values()):
+            if any(item is interrupted for item in (value if type(value) is tuple else [value])):
+                return True
+    return trace is not None and not callers.is_library(trace.tb_frame.f_code.co_filename)
 
 
 def _is_under_scaler() -> bool:

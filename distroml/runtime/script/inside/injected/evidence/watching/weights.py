@@ -8,6 +8,7 @@ import math
 import sys
 import time
 import weakref
+from itertools import chain, compress, repeat, starmap
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,12 +45,17 @@ def plain(torch: Any, tensor: Any) -> Any:
 
 
 class Weights:
-    """The parameters that optimizers have updated. They are held weakly, so that the script can free them."""
+    """The parameters that optimizers have updated.
+
+    Only their ids are kept. Even a weak reference makes ``swap_tensors`` fail, with which ``Module.to`` converts some.
+    """
 
     def __init__(self, torch: Any, reader: Reader) -> None:
         self._torch, self._reader = torch, reader
         self.optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._trained: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._trained: set[int] = set()
+        self._finite: set[int] = set()
+        """The trained parameters that have been finite at some time."""
         self._due_s = self._spent_until_s = self._pause_s = 0.0
 
     def is_due(self) -> bool:
@@ -63,42 +69,80 @@ class Weights:
         self._spent_until_s = max(self._spent_until_s, now_s) + self._pause_s
         return True
 
-    def look(self, then: Callable[[str], None]) -> None:
-        """Call ``then``, now or later, with a description of the parameters that are not finite, or with ""."""
+    def look(self, then: Callable[[str], None], stepping: object) -> None:
+        """Call ``then``, now or later, with a description of the parameters that are not finite, or with "".
+
+        Args:
+            stepping: the optimizer that has just used its parameters, or None.
+        """
         began_s = time.thread_time()
-        for optimizer in list(self.optimizers.values()):
-            for group in optimizer.param_groups:
-                # A parameter that gets no gradient may be a mask, or was never initialized.
-                self._trained.update((id(p), p) for p in group["params"] if p.grad is not None)
-        parameters, maxima, gpu_bytes = [], [], 0
-        for parameter in list(self._trained.values()):
-            tensor = plain(self._torch, parameter)
-            # Sharding and offloading free the storage of a tensor that keeps its shape.
-            if tensor is not None and tensor.untyped_storage().nbytes() >= tensor.nbytes:
-                parameters.append(weakref.ref(parameter))
-                maxima.append(tensor.amax())  # NaN if any is; it cannot overflow, and ignores -inf
-                gpu_bytes += 0 if tensor.is_cpu else tensor.nbytes
+        tensors = self._readable(stepping)
+        # The maximum is NaN if any value is. It cannot overflow, and ignores -inf.
+        ids, maxima = list(tensors), [tensor.amax() for tensor in tensors.values()]
+        gpu_bytes = sum(tensor.nbytes for tensor in tensors.values() if not tensor.is_cpu)
         self._pause_s = (time.thread_time() - began_s + gpu_bytes / GPU_BYTES_PER_S) / SHARE
         self._due_s = time.monotonic() + self._pause_s
         if maxima:
-            self._reader.read(maxima, lambda values: then(self._described(parameters, values)))
+            self._reader.read(maxima, lambda values: then(self._described(dict(zip(ids, values)))))
 
-    def _described(self, parameters: list[Any], maxima: list[float]) -> str:
-        bad = [place for place, value in enumerate(maxima) if not value < math.inf]
+    def _readable(self, stepping: object) -> dict[int, Any]:
+        """Return the trained weights by the ids of their parameters, or none if the memory of any may be gone."""
+        # A parameter that gets no gradient may be a mask, or was never initialized.
+        trained = [
+            (optimizer, parameter)
+            for optimizer in list(self.optimizers.values())
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if id(parameter) in self._trained or parameter.grad is not None
+        ]
+        self._trained, tensors = {id(parameter) for _, parameter in trained}, {}
+        for optimizer, parameter in trained:
+            if (tensor := plain(self._torch, parameter)) is None:
+                continue
+            storage = tensor.untyped_storage()
+            if optimizer is not stepping and tensor.is_cpu and not storage.resizable():
+                return {}  # torch does not own it, so the script may have unmapped it
+            # Sharding and offloading free the storage of a tensor that keeps its shape.
+            if storage.nbytes() >= tensor.nbytes:
+                tensors[id(parameter)] = tensor
+        return tensors
+
+    def _described(self, maxima: dict[int, float]) -> str:
+        # A parameter that has been infinite from the start is a bound.
+        self._finite = {
+            key for key, value in maxima.items() if value < math.inf or key in self._finite
+        }
+        bad = [
+            key
+            for key, value in maxima.items()
+            if math.isnan(value) or (value == math.inf and key in self._finite)
+        ]
         if not bad:
             return ""
         if len(bad) == len(maxima) > 1:
             return f"all {len(bad)} trained parameters"
-        name = self._name_of(parameters[bad[0]]())[-MAX_NAME_CHARACTERS:]
+        name = self._name_of(bad[0])[-MAX_NAME_CHARACTERS:]
         first = f", {'first' if len(bad) > 1 else 'namely'} {name}" if name else ""
         return f"{len(bad)} of {len(maxima)} trained parameters{first}"
 
-    def _name_of(self, parameter: Any) -> str:
-        """Return a parameter's name in the outermost module that has it, or "". This walks the whole heap."""
+    def _name_of(self, key: int) -> str:
+        """Return the name of the parameter with this id in the outermost module that has it, or ""."""
         module_type, names = self._torch.nn.Module, [""]
-        for module in gc.get_objects():
-            if issubclass(type(module), module_type):
-                with contextlib.suppress(AttributeError):  # it is under construction
-                    named = module_type.named_parameters(module)
-                    names += [name for name, other in named if other is parameter]
+        for module in _instances_of(module_type):
+            # It may be under construction, and have a ``__getattr__`` that is not ready for that.
+            with contextlib.suppress(AttributeError, KeyError, RecursionError):
+                named = module_type.named_parameters(module)
+                names += [name for name, parameter in named if id(parameter) == key]
         return max(names, key=len)
+
+
+def _instances_of(kind: type) -> list[Any]:
+    """Return all instances of a class, from a walk over the whole heap.
+
+    The walk is one native call, during which no other thread runs. A thread that builds a tuple would fail with
+    ``SystemError`` if the list of all objects still referred to it.
+    """
+    heap: list[Any] = []
+    filling, clearing = map(heap.extend, starmap(gc.get_objects, [()])), starmap(heap.clear, [()])
+    finding = compress(heap, map(type.__subclasscheck__, repeat(kind), map(type, heap)))
+    return list(chain(filling, finding, clearing))[1:-1]

@@ -1,17 +1,22 @@
 """Trainings under the watch, each in a fork of one process. Prints what each has returned and reported, as JSON."""
 
+import inspect
 import json
 import math
+import mmap
 import os
 import signal
 import sys
+import threading
 import traceback
 import warnings
+from unittest import mock
 
 import torch
 import torch._dynamo
 import torch.distributed as dist
 from torch import nn
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.runtime.script.inside.injected.evidence.watching import watch, weights
@@ -89,6 +94,125 @@ def overflow_of_a_half_loss():
     train(lambda step, loss, model: (loss + 1000).half() * 100)
 
 
+def infinite_bound():
+    bound = nn.Parameter(torch.tensor([1.0, math.inf]))
+    optimizer = torch.optim.SGD([bound], lr=0.1)
+    for _ in range(3):
+        torch.ones(2).minimum(bound).sum().backward()
+        optimizer.step()
+
+
+def lost_to_infinity():
+    def overflow(step, loss, model):
+        if step == BAD:
+            model[1].bias.data.fill_(math.inf)
+        return loss
+
+    train(overflow, steps=BAD)
+
+
+def lost_beside_a_thread():
+    """Return the length of a tuple that another thread completes while a bad parameter's name is looked for."""
+    began, goes_on, lengths = threading.Event(), threading.Event(), []
+
+    def items():
+        began.set()
+        goes_on.wait()
+        yield from range(50)
+
+    class Waking(nn.Module):
+        def named_modules(self, *arguments, **named):
+            goes_on.set()
+            thread.join()
+            raise KeyError
+
+    thread = threading.Thread(target=lambda: lengths.append(len(tuple(items()))))
+    thread.start()
+    began.wait()
+    _waking = Waking()
+    train(bad_gradient, steps=BAD)
+    return lengths
+
+
+def train_one(parameter):
+    optimizer = torch.optim.SGD([parameter], lr=0.1)
+    parameter.sum().backward()
+    optimizer.step()
+    return optimizer
+
+
+def swapped():
+    """Convert a trained model as torch does it with those of FSDP2 and torchao."""
+    torch.__future__.set_swap_module_params_on_conversion(True)
+    train(steps=2)
+    return [model.double()[0].weight.tolist()]
+
+
+def overridden():
+    """Return the calls that a mode and a subclass of tensors see."""
+    calls = []
+
+    class Mode(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, arguments=(), named=None):
+            calls.append(function.__name__)
+            return function(*arguments, **named or {})
+
+    class Subclass(nn.Parameter):
+        @classmethod
+        def __torch_function__(cls, function, types, arguments=(), named=None):
+            calls.append(function.__name__)
+            with torch._C.DisableTorchFunctionSubclass():
+                return function(*arguments, **named or {})
+
+    with Mode():
+        train(steps=2)
+    train_one(Subclass(torch.ones(2)))
+    return calls
+
+
+def traced():
+    """Return the graph and the warnings of tracers that run a backward pass."""
+
+    def step(batch):
+        batch.clone().requires_grad_().sum().backward()
+        return batch * 2
+
+    with warnings.catch_warnings(record=True) as caught:
+        torch.jit.trace(step, torch.ones(2), check_trace=False)
+    return make_fx(step, pre_dispatch=True)(torch.ones(2)).code, {"warnings": len(caught)}
+
+
+def forked():
+    """Return how a fork ends that trains a little. It would hang in the pool of threads that it has inherited."""
+    torch.set_num_threads(2)
+    _large = train_one(nn.Parameter(torch.ones(2**18)))
+    if (child := os.fork()) == 0:
+        signal.alarm(30)
+        train_one(nn.Parameter(torch.ones(2)))
+        os._exit(0)
+    return [{"status": os.waitpid(child, 0)[1]}]
+
+
+def unmapped():
+    """Give back the memory of trained weights, then train others, and exit."""
+    global kept
+    with mmap.mmap(-1, 2**20) as memory:
+        kept = train_one(nn.Parameter(torch.frombuffer(memory, dtype=torch.float32)))
+    train(steps=2)
+    return [model[0].weight.tolist()]
+
+
+def patched():
+    """Return what profilers and mocks find in the methods that are timed."""
+    train(steps=2)
+    batches = iter(torch.utils.data.DataLoader([1, 2]))
+    kind, method = type(batches), batches._next_data
+    found = [method.__name__, method.__self__ is batches, str(inspect.signature(method))]
+    found += [vars(kind)["_next_data"].__name__, vars(kind)["_next_data"](batches).item()]
+    with mock.patch.object(kind, "_next_data", autospec=True, return_value=5):
+        return [*found, next(batches)]
+
+
 def frames():
     """Return the files in the tracebacks and warnings of the calls that are watched."""
 
@@ -120,19 +244,20 @@ def frames():
 
 
 def interrupts():
-    """Return how many of 300 exceptions of a signal handler have reached a loop of watched calls."""
+    """Return how many of 300 exceptions of a script's and a library's signal handler have reached a loop of watched calls."""
 
     def interrupt(*_):
         raise TimeoutError
 
+    of_library = type(interrupt)(interrupt.__code__.replace(co_filename=torch.__file__), {})
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     train(steps=2)
-    signal.signal(signal.SIGALRM, interrupt)
     work, arrived = dist.all_reduce(torch.ones(1), async_op=True), 0
     for number in range(300):
+        signal.signal(signal.SIGALRM, of_library if number % 2 else interrupt)
         try:
             signal.setitimer(signal.ITIMER_REAL, 0.0005 + number * 1e-6)
-            for _ in range(10_000):
+            for _ in range(2000):
                 model(torch.ones(4)).sum().backward()
                 work.wait()
         except TimeoutError:

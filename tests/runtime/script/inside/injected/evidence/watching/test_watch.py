@@ -16,14 +16,18 @@ FINDINGS = {
     "lost_weights": ["lost", 10, "nan", 9, 10, "all 5 trained parameters"],
     "lost_in_the_last_step": ["lost", None, "", 9, 10, "1 of 5 trained parameters, namely 1.bias"],
     "lost_between_looks": ["lost", 11, "nan", 1, 11, "4 of 5 trained parameters, first 0.weight"],
+    "lost_to_infinity": ["lost", None, "", 9, 10, "1 of 5 trained parameters, namely 1.bias"],
     "passing_loss": ["passing", 10, "nan", 10, None, ""],
     "skipped_for_ever": ["lasting", 10, "nan", 9, None, ""],
 }
 HEALTHY = (
     *("healthy", "skipped_by_the_script", "skipped_by_a_scaler"),
-    *("skipped_by_a_fused_optimizer", "overflow_of_a_half_loss"),
+    *("skipped_by_a_fused_optimizer", "overflow_of_a_half_loss", "infinite_bound"),
 )
-UNNOTICED = ("frames", "compiled")
+UNNOTICED = (
+    *("frames", "compiled", "traced", "overridden"),
+    *("swapped", "patched", "forked", "unmapped"),
+)
 
 
 def play(*names, **variables):
@@ -35,7 +39,7 @@ def play(*names, **variables):
 @pytest.fixture(scope="module")
 def runs():
     unwatched = (f"{name}:unwatched" for name in UNNOTICED)
-    return play(*FINDINGS, *HEALTHY, *UNNOTICED, *unwatched, "interrupts")
+    return play(*FINDINGS, *HEALTHY, *UNNOTICED, *unwatched, "interrupts", "lost_beside_a_thread")
 
 
 def test_the_first_bad_step_is_found(runs):
@@ -57,10 +61,15 @@ def test_a_healthy_training_has_no_finding(runs, name):
 
 
 @pytest.mark.parametrize("name", UNNOTICED)
-def test_tracebacks_warnings_and_compiled_graphs_are_as_without_the_watch(runs, name):
+def test_a_script_sees_and_does_the_same_as_without_the_watch(runs, name):
     assert runs[name]["result"] == runs[f"{name}:unwatched"]["result"]
     assert all(runs[name]["result"])
 
 
 def test_no_exception_of_a_signal_handler_is_swallowed(runs):
     assert runs["interrupts"]["result"] == 300
+
+
+def test_naming_a_bad_parameter_disturbs_no_other_thread(runs):
+    assert runs["lost_beside_a_thread"]["result"] == [50]
+    assert runs["lost_beside_a_thread"]["checks"][-1][1] == FINDINGS["lost_in_the_last_step"]
