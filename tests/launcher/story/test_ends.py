@@ -23,8 +23,7 @@ IGNORES = "import ctypes, os; libc = ctypes.CDLL(None); libc.prctl(4, 0); libc.s
 def told(run):
     """Return what the launcher has said about a failed run, on one line."""
     run.exits(1)
-    own = (text for text in run.err.splitlines() if text.startswith("distroml-run:"))
-    return " ".join(word for text in own for word in text.split()[1:])
+    return run.story
 
 
 @pytest.mark.integration
