@@ -178,7 +178,8 @@ def _seems_to_start(job: Job, totals: Totals) -> bool:
     """
     has_no_step = job.generation is not None and job.generation.awaits_step and not job.highest_step
     is_young = 0 < totals.seconds.get(TimePart.TRAINING, 0.0) <= USUAL_START_S
-    return has_no_step and is_young and job.status is not JobStatus.COMPLETED
+    has_succeeded = job.status is JobStatus.COMPLETED or job.waits_for_store
+    return has_no_step and is_young and not has_succeeded
 
 
 def goodput(totals: Totals) -> float | None:
