@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import groupby
 from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, print_json
@@ -11,6 +10,7 @@ from distroml.cli.lookup import find_job
 from distroml.cli.report.verdicts import evidence_lines
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient
+from distroml.common.text.quantities import numbered
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -71,8 +71,6 @@ def _thread(stack: types.Stack) -> str:
 
 def _ranks(ranks: Sequence[int], nodes: Sequence[str]) -> str:
     """Format ranks as ranges with their nodes, such as ``Ranks 0-2, 5 on a, b``."""
-    runs = [[r for _, r in run] for _, run in groupby(enumerate(ranks), lambda at: at[1] - at[0])]
-    listed = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
     names = list(dict.fromkeys(nodes[rank] for rank in ranks if rank < len(nodes)))
     where = f"{len(names)} nodes" if len(names) > MAX_NAMED_NODES else ", ".join(names)
-    return f"Rank{'s'[: len(ranks) > 1]} {listed}" + (f" on {where}" if where else "")
+    return numbered("Rank", ranks, most=len(ranks)) + (f" on {where}" if where else "")

@@ -42,7 +42,7 @@ class Story:
         """What the job showed when its incidents were last passed in."""
         self._is_recovering = False
         self._step_s = 0.0
-        self._last_summary = ""
+        self._last_advice = ""
 
     def needs_incidents(self, job: JobView) -> bool:
         """Return whether the job's incidents may have changed since they were last passed to ``about``."""
@@ -121,9 +121,9 @@ class Story:
             lead = "warning: "
         elif verdict["kind"] == "planned" and not verdict.get("hosts"):
             lead = ""
-        if verdict["summary"] == self._last_summary:
-            verdict = {**verdict, "advice": ""}
-        self._last_summary = verdict["summary"]
+        advice, last = verdict.get("advice", ""), self._last_advice
+        self._last_advice = advice
+        verdict = {**verdict, "advice": "" if advice == last else advice}
         return verdict_lines(verdict, lead, columns=self.columns)
 
 

@@ -45,7 +45,8 @@ def summary_lines(
         if incident is not omits
     ]
     if (hidden := len(entries) - MAX_ENTRIES) > 1:
-        entries[1 : 1 + hidden] = [f"({hidden} more)"]
+        dropped = max(0, job["incidents"] - len(incidents))  # a job retains only some
+        entries[1 : 1 + hidden] = [f"({hidden + dropped:,} more)"]
     head = f"{subject} {outcome or _outcome(job)}{_totals(job, incidents, timeline)}"
     listed = (line for entry in entries for line in wrapped(f"- {entry}", columns - len(INDENT)))
     return [*wrapped(head, columns), *(INDENT + line for line in listed)]

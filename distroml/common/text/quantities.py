@@ -7,7 +7,6 @@ from collections.abc import Collection, Sequence
 from decimal import Decimal
 from itertools import groupby
 
-_MAX_RUNS = 8
 _PREFIXES = "kmgtp"
 _SIZE = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]{{1,20}})?)\s*(?:([{_PREFIXES}])(i?))?b?")
 
@@ -47,9 +46,9 @@ def first_of(names: Sequence[str], most: int) -> str:
     return ", ".join(names[:most]) + (f" and {more:,} more" if more > 0 else "")
 
 
-def numbered(noun: str, numbers: Collection[int]) -> str:
-    """Name things by their numbers, with runs as ranges, as in ``rank 1`` or ``ranks 0-2, 5``."""
+def numbered(noun: str, numbers: Collection[int], most: int = 8) -> str:
+    """Name things by their numbers, with up to ``most`` ranges, as in ``rank 1`` or ``ranks 0-2, 5``."""
     ordered = enumerate(sorted(set(numbers)))
     runs = [[number for _, number in run] for _, run in groupby(ordered, lambda at: at[1] - at[0])]
     listed = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
-    return f"{noun}{'s'[: len(set(numbers)) != 1]} {first_of(listed, _MAX_RUNS)}"
+    return f"{noun}{'s'[: len(set(numbers)) != 1]} {first_of(listed, most)}"

@@ -115,12 +115,12 @@ def test_a_calm_run_gets_no_summary_and_a_troubled_one_a_bounded_one():
         "losses": [{"steps": 300.0, "seconds": 100.0}],
         "failures": [{"number": 1, "lost_s": 5.0}],
     }
-    lines = begun().ending(job, [recovered(n) for n in range(1, 21)], timeline)
+    lines = begun().ending(job | {"incidents": 30}, [recovered(n) for n in range(1, 21)], timeline)
     assert lines[:2] == [
         "train.py completed after step 60 and 3 min 20 s; 20 restarts cost 300 steps and 1 min 40 s",
         "  - after step 35: rank 1 on host b was killed (15 steps repeated, 5.0 s lost)",
     ]
-    assert (len(lines), lines[2]) == (8, "  - (14 more)")
+    assert (len(lines), lines[2]) == (8, "  - (24 more)")
 
 
 def test_the_verdict_on_a_final_failure_comes_last_with_why_nothing_restarts():

@@ -30,6 +30,15 @@ def usage(run) -> Counter:
     return found
 
 
+def holds_files_of_ended_scripts(run) -> bool:
+    """Return whether the launcher still holds deleted files, as it does for a second in case a cleaner is at work."""
+    links = []
+    for descriptor in Path(f"/proc/{run.process.pid}/fd").iterdir():
+        with contextlib.suppress(OSError):
+            links.append(os.readlink(descriptor))
+    return any("/programs/" in link and link.endswith("(deleted)") for link in links)
+
+
 def test_fifty_restarts_leave_nothing_behind(launch):
     script = """
         say(f"attempt {attempt()} of rank {rank}")
@@ -42,7 +51,9 @@ def test_fifty_restarts_leave_nothing_behind(launch):
     used = {}
     for attempt in range(10, 51, 10):
         run.prints(f"attempt {attempt} of", 2 if attempt in (10, 50) else 1)
-        used[attempt] = usage(run)
+        if attempt in (10, 50):
+            until(lambda: not holds_files_of_ended_scripts(run))
+            used[attempt] = usage(run)
         (run.folder / f"go-{attempt}").touch()
     run.exits(0)
     grown = used[50] - used[10]
