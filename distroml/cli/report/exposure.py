@@ -23,6 +23,7 @@ class Exposure:
     def __init__(self, columns: int) -> None:
         self._columns = columns
         self._kind, self._since_s, self._told = "", 0.0, ""
+        self._step = 0
         self._times: Counter[str] = Counter()
         self._heard: deque[str] = deque(maxlen=MAX_KINDS)
 
@@ -32,7 +33,8 @@ class Exposure:
 
     def about(self, job: JobView | None, now_s: float) -> list[list[str]]:
         """Return the message that is due, if any. ``job`` is None while it starts or recovers."""
-        protection = job.get("protection") if job else None
+        protection, before = job.get("protection") if job else None, self._step
+        self._step = job["step"] if job else 0
         is_known = protection is not None and not protection.get("is_provisional")
         kind = kind_of(f"{protection['loses']} {protection['reason']}") if protection else ""
         if not is_known or kind != self._kind:
@@ -40,7 +42,8 @@ class Exposure:
         if not (job and protection and self._kind) or now_s - self._since_s < SETTLED_S:
             return []
         is_spent = self._times[kind] >= MAX_TIMES or self._times.total() >= MAX_TIMES * MAX_KINDS
-        if kind == self._told or is_spent:
+        # Ranks that make no step may have failed already.
+        if kind == self._told or is_spent or 0 < self._step == before:
             return []
         self._told = kind
         self._times[kind] += 1

@@ -47,7 +47,7 @@ class Follower:
         with contextlib.suppress(DistroMLError):
             incidents = (await self._client.incidents(self._job_id))["incidents"]
             timeline = await self._client.timeline(self._job_id)
-        for message in self._story.about(job, incidents, time.monotonic()):
+        for message in self._story.about(job, incidents, time.monotonic(), timeline):
             _tell(message)
         hint = f"'distroml report {self._job_id}' shows more, and writes a page that you can share"
         _tell([*self._story.ending(job, incidents, timeline), *wrapped(hint, self._story.columns)])
@@ -56,7 +56,11 @@ class Follower:
         incidents = None
         if self._story.needs_incidents(job):
             incidents = (await self._client.incidents(self._job_id))["incidents"]
-        for message in self._story.about(job, incidents, time.monotonic()):
+        timeline = None
+        if self._story.needs_timeline(incidents):
+            with contextlib.suppress(DistroMLError):  # an older node has none
+                timeline = await self._client.timeline(self._job_id)
+        for message in self._story.about(job, incidents, time.monotonic(), timeline):
             _tell(message)
 
 

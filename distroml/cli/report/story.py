@@ -10,12 +10,11 @@ from distroml.cli.report.summary import (
     after_step,
     final_failure,
     is_failure,
-    repeated,
+    price,
     summary_lines,
     why_final,
 )
 from distroml.cli.report.verdicts import INDENT, verdict_lines, verdict_of, wrapped
-from distroml.common.text.quantities import duration
 from distroml.model.nodes.names import in_users_words
 
 if TYPE_CHECKING:
@@ -41,7 +40,6 @@ class Story:
         self._seen: tuple[object, ...] | None = None
         """What the job showed when its incidents were last passed in."""
         self._is_recovering = False
-        self._step_s = 0.0
         self._last_advice = ""
 
     def needs_incidents(self, job: JobView) -> bool:
@@ -50,8 +48,17 @@ class Story:
             return False
         return self._seen != _outline(job) or (self._is_recovering and job["step"] > 0)
 
+    def needs_timeline(self, incidents: Sequence[IncidentView] | None) -> bool:
+        """Return whether a recovery has just ended, whose cost only the job's timeline has."""
+        ended = (incident for incident in incidents or () if incident["first_step_at"])
+        return any(("ended", incident["number"]) not in self._told for incident in ended)
+
     def about(
-        self, job: JobView, incidents: Sequence[IncidentView] | None, now_s: float
+        self,
+        job: JobView,
+        incidents: Sequence[IncidentView] | None,
+        now_s: float,
+        timeline: TimelineView | None = None,
     ) -> list[Message]:
         """Return the new messages about a job. ``incidents`` is None if they were not fetched."""
         if self._seen is None and incidents:  # a host that joins late skips what is over
@@ -60,12 +67,11 @@ class Story:
         messages = []
         if incidents is not None or self._seen is None:
             self._seen = _outline(job)
-            messages += [line for incident in incidents or () for line in self._of(incident, job)]
+            messages += [
+                line for incident in incidents or () for line in self._of(incident, job, timeline)
+            ]
             last = next(filter(is_failure, reversed(incidents or ())), None)
             self._is_recovering = last is not None and last["first_step_at"] is None
-        if not self._is_recovering:
-            timings = filter(None, (worker.get("timing") for worker in job.get("workers", ())))
-            self._step_s = min((timing["step_s"] for timing in timings), default=self._step_s)
         is_settled = job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
         return messages + self.exposure.about(job if is_settled else None, now_s)
 
@@ -102,12 +108,14 @@ class Story:
             lines += wrapped(f"cause: {reason}", self.columns)
         return lines
 
-    def _of(self, incident: IncidentView, job: JobView) -> Iterator[Message]:
+    def _of(
+        self, incident: IncidentView, job: JobView, timeline: TimelineView | None
+    ) -> Iterator[Message]:
         is_recovery = incident["next_generation"] is not None or job["status"] == "RECOVERING"
         if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
             yield self._beginning(incident)
         if incident["first_step_at"] is not None and self._is_new("ended", incident):
-            yield wrapped(_resumption(incident, self._step_s), self.columns)
+            yield wrapped(_resumption(incident, timeline), self.columns)
 
     def _is_new(self, what: str, incident: IncidentView) -> bool:
         is_new = (what, incident["number"]) not in self._told
@@ -140,14 +148,9 @@ def _is_over(incident: IncidentView, job: JobView) -> bool:
     return is_followed or incident["first_step_at"] is not None
 
 
-def _resumption(incident: IncidentView, step_s: float) -> str:
-    """Describe where a job has resumed, and what that cost. ``step_s`` is 0 if the time of a step is unknown."""
-    step, steps = incident["resume_step"], incident["steps_lost"]
-    where = "" if step is None else f" from step {step}" if step else " from the beginning"
-    paused_s = incident["phases_ms"].get("total", 0.0) / 1000
-    if steps is None:
-        return f"training again after {duration(paused_s)}; it is not known from which step"
-    if steps and not step_s:
-        return f"training again{where} after {duration(paused_s)}: {repeated(steps)}"
-    lost = duration(paused_s + steps * step_s)
-    return f"training again{where}: {repeated(steps)}, {'about ' if steps else ''}{lost} lost"
+def _resumption(incident: IncidentView, timeline: TimelineView | None) -> str:
+    """Describe where a job has resumed, and what that cost."""
+    step = incident["resume_step"]
+    where = f"from step {step}" if step else "from the beginning"
+    text = f"training again {'from an unknown step' if step is None else where}"
+    return ": ".join(filter(None, (text, price(incident, timeline))))

@@ -37,13 +37,7 @@ def summary_lines(
         outcome: what ended a job that has not finished, such as ``was ended by SIGINT``.
         omits: an incident that gets no entry, since its whole verdict follows.
     """
-    failures = timeline["failures"] if timeline else []
-    costs = {failure["number"]: failure["lost_s"] for failure in failures}
-    entries = [
-        _entry(incident, costs.get(incident["number"]))
-        for incident in incidents
-        if incident is not omits
-    ]
+    entries = [_entry(incident, timeline) for incident in incidents if incident is not omits]
     if (hidden := len(entries) - MAX_ENTRIES) > 1:
         dropped = max(0, job["incidents"] - len(incidents))  # a job retains only some
         entries[1 : 1 + hidden] = [f"({hidden + dropped:,} more)"]
@@ -83,6 +77,17 @@ def repeated(steps: int) -> str:
     return f"{counted(steps, 'step') if steps else 'no step'} repeated"
 
 
+def price(incident: IncidentView, timeline: TimelineView | None) -> str:
+    """Return what is known of a failure's cost, as in ``15 steps repeated, 4.2 s lost``."""
+    costs = []
+    if incident["steps_lost"] is not None and incident["highest_step"]:
+        costs.append(repeated(incident["steps_lost"]))
+    for failure in timeline["failures"] if timeline else ():
+        if failure["number"] == incident["number"] and failure["lost_s"]:
+            costs.append(f"{duration(failure['lost_s'])} lost")
+    return ", ".join(costs)
+
+
 def _outcome(job: JobView) -> str:
     status = job["status"].lower()
     return status if job["finished_at"] else f"was last seen {status}"
@@ -112,15 +117,10 @@ def _restarts(job: JobView, incidents: Sequence[IncidentView]) -> int:
     return max(recoveries, job["restarts"] - (job["status"] == "FAILED"))
 
 
-def _entry(incident: IncidentView, lost_s: float | None) -> str:
+def _entry(incident: IncidentView, timeline: TimelineView | None) -> str:
     summary = verdict_of(incident)["summary"]
     if not is_failure(incident):
         return f"warning: {summary}"
-    costs = []
-    if incident["next_generation"] is not None:
-        if incident["steps_lost"] is not None and incident["highest_step"]:
-            costs.append(repeated(incident["steps_lost"]))
-        if lost_s:
-            costs.append(f"{duration(lost_s)} lost")
+    cost = price(incident, timeline) if incident["next_generation"] is not None else ""
     when = after_step(incident["highest_step"]).lstrip()
-    return (f"{when}: " if when else "") + summary + (f" ({', '.join(costs)})" if costs else "")
+    return (f"{when}: " if when else "") + summary + (f" ({cost})" if cost else "")

@@ -53,8 +53,10 @@ class Stalls:
         position = (job["generation"], job["step"]) if job["status"] in _ALIVE else None
         pause_s = now_s - self._moved_s
         if position is None or position != self._position:
+            is_step = position and self._position and position[0] == self._position[0]
+            has_ended = bool(is_step) and self._is_noted
             self._advance(position, now_s)
-            return []
+            return [f"the pause has ended after {duration(pause_s)}"] if has_ended else []
         if pause_s < self._due_s:
             return []
         taken, before = look(), self._seen
@@ -67,7 +69,7 @@ class Stalls:
         self._due_s = 2 * pause_s
         is_overlong = self._has_stepped and pause_s >= BUSY_FACTOR * self._limit_s()
         if taken is not None and (is_still or is_overlong):
-            self._due_s = math.inf
+            self._due_s, self._is_noted = math.inf, True
             advice = [] if job["spec"].get("hang_limit_s") else wrapped(_ADVICE, self._columns)
             return [*self._observation(taken, pause_s), *advice]
         if self._is_noted or not self._has_stepped:  # a script may have no steps at all

@@ -33,7 +33,7 @@ class Teller:
     def __init__(self, script: str) -> None:
         host = socket.gethostname().partition(".")[0]
         self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
-        self._stalls = Stalls(COLUMNS)
+        self._script, self._stalls = script, Stalls(COLUMNS)
         self._job: JobView | None = None
         self.incidents: Sequence[IncidentView] = ()
         """The job's incidents, as of the last poll."""
@@ -44,10 +44,11 @@ class Teller:
             job = client.job(job_id)
             is_due = self._story.needs_incidents(job)
             incidents = client.incidents(job_id)["incidents"] if is_due else None
+            timeline = client.timeline(job_id) if self._story.needs_timeline(incidents) else None
         except _NO_ANSWER:
             return None
         self._job, self.incidents = job, self.incidents if incidents is None else incidents
-        for message in self._story.about(job, incidents, time.monotonic()):
+        for message in self._story.about(job, incidents, time.monotonic(), timeline):
             tell(message)
         for text in self._notices.about_wait(job, time.monotonic()):
             tell(wrapped(text, COLUMNS))
@@ -83,7 +84,10 @@ class Teller:
         if self.incidents:
             with contextlib.suppress(*_NO_ANSWER):
                 timeline = client.timeline(job["job_id"])
-        lines = self._story.ending(job, self.incidents, timeline, outcome) + self._stalls.closing
+        lines = self._story.ending(job, self.incidents, timeline, outcome)
+        if self._stalls.closing:
+            why = f"{self._script} {outcome}, which has caused the tracebacks above, if any"
+            lines = (lines or wrapped(why, COLUMNS)) + self._stalls.closing
         if lines and hint:
             lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
         tell(lines)

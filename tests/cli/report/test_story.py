@@ -39,7 +39,7 @@ def incident(number=1, **changes):
 
 def recovered(number=1):
     resumed = {"first_step_at": "now", "resume_step": 20, "steps_lost": 15}
-    return incident(number, **resumed, phases_ms={"total": 4000})
+    return incident(number, **resumed)
 
 
 def text(messages):
@@ -53,7 +53,7 @@ def begun(job=JOB):
 
 
 def test_a_failure_is_told_with_its_cause_its_echoes_and_its_cost():
-    story = begun(JOB | {"workers": [{"timing": {"step_s": 0.2}}]})
+    story = begun()
     job = JOB | {"generation": 2, "incidents": 1, "step": 20}
     assert story.needs_incidents(job)
     assert story.about(job, [incident()], 1) == [
@@ -63,8 +63,9 @@ def test_a_failure_is_told_with_its_cause_its_echoes_and_its_cost():
         ]
     ]
     assert story.needs_incidents(job)
-    assert story.about(job, [recovered()], 2) == [
-        ["training again from step 20: 15 steps repeated, about 7.0 s lost"]
+    assert story.needs_timeline([recovered()])
+    assert story.about(job, [recovered()], 2, {"failures": [{"number": 1, "lost_s": 7.0}]}) == [
+        ["training again from step 20: 15 steps repeated, 7.0 s lost"]
     ]
     assert not story.needs_incidents(job)
 
@@ -105,7 +106,8 @@ def test_the_cost_is_not_told_during_a_recovery_and_repeats_no_warning():
     story.about(job, [incident()], 0)
     assert not any(story.about(job, [incident()], at_s) for at_s in (10, 20))
     story.about(job, [recovered()], 21)
-    assert text(story.about(job, None, 30)) == "a failure now would cost everything despite --in-place"  # fmt: skip
+    assert not story.about(job, None, 29), "the ranks make no step, and may have failed"
+    assert text(story.about(job | {"step": 6}, None, 30)) == "a failure now would cost everything despite --in-place"  # fmt: skip
 
 
 def test_a_calm_run_gets_no_summary_and_a_troubled_one_a_bounded_one():

@@ -95,7 +95,7 @@ def memory_group(limit_bytes):
         ("b'x' * 2**30", "out of memory (cgroup limit 600 MiB)"),
         (
             "subprocess.run([sys.executable, '-c', 'b\"x\" * 2**30']); time.sleep(2); os.kill(os.getpid(), 9)",
-            "from outside, not for memory",
+            "from outside, not for lack of memory",
         ),
     ],
     ids=["its own kill", "another's kill"],

@@ -26,6 +26,11 @@ def test_ranks_that_stand_still_are_described_once_and_without_a_verdict():
     assert "hangs" not in said[73]
 
 
+def test_the_end_of_a_pause_that_was_told_is_told_too():
+    said = told(Stalls(86), {0: 0, 9: 7, 70: 7, 73: 7, 89: 8, 90: 9}, STILL)
+    assert ([*said], said[89]) == ([73, 89], "the pause has ended after 1 min 20 s")
+
+
 def test_a_pause_like_an_earlier_one_is_not_told():
     steps = {0: 0, 1: 7, 90: 8, 200: 8, 203: 8, 400: 8, 403: 8}
     assert [*told(Stalls(86), steps, STILL)] == [403]

@@ -155,7 +155,8 @@ def _of_late(holdup: Holdup, setting: Setting) -> tuple[str, str]:
     standing, who = holdup.places[0].standing, setting.who(holdup.ranks)
     is_one = len(holdup.ranks) == 1
     are, hang = ("is", "hangs") if is_one else ("are", "hang")
-    advice = "Find out what that line waits for."
+    spot = standing.loader or standing.spot
+    advice = f"Find out why {_position(spot) if spot.site else 'that code'} does not return."
     if standing.state is ProcessState.STOPPED and standing.loader is None:
         what, advice = f"{are} suspended, by a signal or a debugger", "Find out what suspended it."
     elif standing.ranks != holdup.ranks:

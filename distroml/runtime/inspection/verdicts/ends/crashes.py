@@ -75,11 +75,10 @@ def crash(end: End) -> Verdict | None:
         evidence.append(
             "No Python line is known: the thread ran no Python, or the script handles this signal itself."
         )
-    if disk := end.ending.disk:
+    if (disk := end.ending.disk) and disk.size_bytes <= SMALL_SHARED_BYTES:
         free = f"{size(disk.free_bytes)} of {size(disk.size_bytes)}"
         evidence.append(f"After the crash, {disk.mount} had {free} free.")
-        if disk.size_bytes <= SMALL_SHARED_BYTES:
-            advice = f"{disk.mount} is small, and may have run full: enlarge it (docker run --shm-size). {advice}"
+        advice = f"{disk.mount} is small, and may have run full: enlarge it (docker run --shm-size). {advice}"
     summary = (
         f"{end.victim} crashed in native code with {number.name} ({meaning}){own_place(frames)}"
     )

@@ -16,6 +16,7 @@ _CONTROL_FLOW: Final = ("StopIteration", "Empty", "GeneratorExit")
 """Exceptions that programs handle as a matter of course, and that therefore explain no later one."""
 _LAUNCHER_ADVICE: Final = {
     r"ModuleNotFoundError": "Install the package for the Python that runs the script on {host}, or add the module's folder to PYTHONPATH.",
+    r"FileNotFoundError.*: '/": "Check that the file exists on {host}.",
     r"FileNotFoundError": "Check that the file exists on {host}. A relative path starts where distroml-run was started.",
     r".*(EADDRINUSE|[Aa]ddress already in use)": "Another process on {host} uses that port. End it, or choose another port.",
 }
@@ -53,7 +54,7 @@ def exception(end: End) -> Verdict | None:
     if end.exit_frames:
         code = end.ending.raised.exit_code if end.ending.raised else None
         evidence.append(
-            f"The error was caught, and sys.exit({code}) was called{own_place(end.exit_frames)}."
+            f"Because of that error, sys.exit({code}) was called{own_place(end.exit_frames)}."
         )
     if (end.cause.error or "").startswith(AGAIN):
         evidence.append("The same error came before the last restart.")

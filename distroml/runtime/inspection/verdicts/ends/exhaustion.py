@@ -64,8 +64,8 @@ def full_disk(end: End) -> Verdict | None:
         return _failed_write(end, disk, evidence)
     if disk is not None and disk.mount == _SHARED_MEMORY:
         advice = _SHARED_ADVICE
-    summary = f"{end.who} could not write, because {what}"
-    return end.verdict(VerdictKind.DISK_FULL, summary, evidence, advice)
+    summary = f"{end.all_who} could not write, because {what}"
+    return end.verdict(VerdictKind.DISK_FULL, summary, evidence, advice, is_shared=True)
 
 
 def _failed_write(end: End, disk: Disk | None, evidence: list[str]) -> Verdict:

@@ -82,7 +82,7 @@ def _not_by_the_kernel(end: End, facts: Kill, summary: str) -> Verdict:
         )
     if used_mib:
         evidence[0] += f" {mebibytes(used_mib)} of {mebibytes(facts.limit_mib)} were in use."
-    summary += " from outside, not for memory"
+    summary += " from outside, not for lack of memory"
     return end.verdict(VerdictKind.KILLED, summary, evidence, _OUTSIDE_ADVICE)
 
 

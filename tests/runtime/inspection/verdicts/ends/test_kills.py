@@ -68,7 +68,7 @@ def test_the_victim_may_be_a_child_process():
 @pytest.mark.parametrize(
     ("proof", "own", "words"),
     [
-        (Proof.INNOCENT, FLAT, "killed by SIGKILL from outside, not for memory"),
+        (Proof.INNOCENT, FLAT, "killed by SIGKILL from outside, not for lack of memory"),
         (Proof.INNOCENT, RISING, "from outside, while memory was nearly full"),
         (Proof.UNSURE, RISING, "the evidence does not decide"),
         (Proof.UNKNOWN, RISING, "the evidence does not decide"),
