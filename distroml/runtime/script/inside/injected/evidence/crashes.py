@@ -44,7 +44,8 @@ class _Handler:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor, self._is_ours = descriptor, True
-        self._enable, self._disable = faulthandler.enable, faulthandler.disable
+        self._enable = faulthandler.enable
+        self._disable: Callable[[], Any] = faulthandler.disable  # it returns whether it was enabled
         self._begin()
         wrap(faulthandler, "enable", self._hand_over)
         wrap(faulthandler, "is_enabled", lambda is_enabled: not self._is_ours and is_enabled())
@@ -89,7 +90,7 @@ class _Handler:
             for number, action in actions.items():
                 if action[0] != ours:
                     _sigaction(number, action, None)
-        return was_enabled
+        return bool(was_enabled)
 
 
 def _actions_if_mixed() -> dict[int, Any]:
