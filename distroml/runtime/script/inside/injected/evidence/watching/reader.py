@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import deque
 
@@ -65,7 +66,9 @@ class Reader:
     def _send(self) -> None:
         unsent, self._unsent, self._sent_s = self._unsent, {}, time.monotonic()
         for stream, entries in unsent.items():
-            with stream:
+            # Entering a stream touches the current device, on which the script may have no context.
+            is_current = stream == self._torch.accelerator.current_stream(stream.device)
+            with contextlib.nullcontext() if is_current else stream:
                 copy = self._torch.stack([entry[2] for entry in entries]).to(
                     "cpu", non_blocking=True
                 )

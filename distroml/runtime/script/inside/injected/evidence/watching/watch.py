@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import atexit
+import contextlib
 import functools
 import os
 import sys
@@ -19,6 +20,7 @@ from .weights import Weights, plain
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
     from types import FrameType, TracebackType
     from typing import Any
 
@@ -175,7 +177,7 @@ class Watch:
             if self._pid not in (0, os.getpid()):
                 self._is_on, self._trainer = False, 0
             elif not (any(is_active() for is_active in self._tracers) or self._is_capturing()):
-                with self._without_overrides():
+                with self._without_overrides(), self._on_own_gpu():
                     action(*arguments)
         except Exception as error:
             if _is_from_signal_handler(error.__traceback__):
@@ -183,6 +185,12 @@ class Watch:
             self._is_on, self._trainer = False, 0
         finally:
             self._is_busy = False
+
+    def _on_own_gpu(self) -> AbstractContextManager[object]:
+        """Make the script's GPU the current device. Freeing an event would open a context on any other current one."""
+        accelerator, gpu = self._torch.accelerator, self._gpu
+        is_current = gpu is None or accelerator.current_device_index() == gpu.index
+        return contextlib.nullcontext() if is_current else accelerator.device_index(gpu.index)
 
     def _next_step(self) -> int:
         """Return the number of the step under way. Until an optimizer steps, each backward pass counts as one."""
@@ -192,7 +200,10 @@ class Watch:
     def _uses(self, device: Any) -> None:
         if self._gpu is None and device.type != "cpu":
             self._gpu, module = device, getattr(self._torch, device.type, None)
-            self._is_capturing = getattr(module, "is_current_stream_capturing", bool)
+            is_capturing = getattr(module, "is_current_stream_capturing", bool)
+            current = self._torch.accelerator.current_device_index
+            # Asking about another device, as of a script that never chooses its own, would open a context there.
+            self._is_capturing = lambda: current() == device.index and is_capturing()
 
     def _note_loss(self, roots: Any) -> None:
         loss = plain(self._torch, roots[0]) if len(roots) == 1 else None
