@@ -32,7 +32,7 @@ Hosts:
   --local-addr HOST       address at which the others reach this host
 
 Output:
-  --log-dir DIR           folder for log files
+  --log-dir DIR           folder for log files and the run's record
   -r, --redirects WHICH   write to files: 1 stdout, 2 stderr, 3 both; by rank as 0:1,1:2
   -t, --tee WHICH         like --redirects, but also print the output
   --local-ranks-filter RANKS
@@ -65,6 +65,8 @@ Beyond torchrun:
   -h, --help              print this text
 
 Refused: --print-completion, and plugins for --logs-specs. Ignored: --event-log-handler.
+
+Afterwards, 'distroml report' explains the run's failures, and writes its page.
 
 Exit codes: 0 all ranks succeeded, 1 a failure or signal, 2 invalid usage.
 """
