@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -20,6 +21,11 @@ COLUMNS = _TERMINAL_COLUMNS - len(PREFIX)
 MAX_REMEMBERED = 200
 
 _said: deque[tuple[float, tuple[str, ...]]] = deque(maxlen=MAX_REMEMBERED)
+
+
+def host_name() -> str:
+    """Return this host's name as messages and records give it, without its domain."""
+    return socket.gethostname().partition(".")[0]
 
 
 def say(text: str) -> None:

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -141,9 +142,8 @@ class Run:
             if "monitor_interval" in line.given
             else POLL_S
         )
-        while (job := self._teller.poll(self._client, job_id)) is None or job[
-            "finished_at"
-        ] is None:
+        poll = partial(self._teller.poll, self._client, job_id)
+        while (job := poll()) is None or job["finished_at"] is None:
             self._recorder.note(job)
             self._node.check()
             self._cluster.check(self._client, job)

@@ -6,8 +6,8 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Final
 
-from distroml.cli.report.story import Story
-from distroml.cli.report.verdicts import COLUMNS, wrapped
+from distroml.cli.report.story import Story, pointer_to
+from distroml.cli.report.verdicts import COLUMNS
 from distroml.cli.terminal import note
 from distroml.errors import DistroMLError
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from distroml.client import AsyncClient, types
 
 PREFIX: Final = "distroml: "
+_COLUMNS: Final = COLUMNS - len(PREFIX)
 POLL_S: Final = 2.0
 """The least time between two looks at a job whose status has not changed."""
 
@@ -24,7 +25,7 @@ class Follower:
 
     def __init__(self, client: AsyncClient, job: types.JobView) -> None:
         self._client, self._job_id = client, job["job_id"]
-        self._story = Story(job["name"], COLUMNS - len(PREFIX))
+        self._story = Story(job["name"], _COLUMNS)
         # A story skips the recoveries that are over when it first sees incidents.
         if not job.get("incidents"):
             self._story.about(job, None, time.monotonic())
@@ -49,8 +50,8 @@ class Follower:
             timeline = await self._client.timeline(self._job_id)
         for message in self._story.about(job, incidents, time.monotonic(), timeline):
             _tell(message)
-        hint = f"'distroml report {self._job_id}' shows more, and writes a page that you can share"
-        _tell([*self._story.ending(job, incidents, timeline), *wrapped(hint, self._story.columns)])
+        pointer = pointer_to(f"distroml report {self._job_id}", _COLUMNS)
+        _tell([*self._story.ending(job, incidents, timeline), *pointer])
 
     async def _catch_up(self, job: types.JobView) -> None:
         incidents = None

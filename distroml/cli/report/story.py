@@ -34,7 +34,7 @@ class Story:
     """
 
     def __init__(self, subject: str, columns: int, launcher_host: str = "") -> None:
-        self._subject, self.columns, self._launcher_host = subject, columns, launcher_host
+        self._subject, self._columns, self._launcher_host = subject, columns, launcher_host
         self.exposure = Exposure(columns)
         self._told: set[tuple[str, int]] = set()
         self._seen: tuple[object, ...] | None = None
@@ -94,18 +94,18 @@ class Story:
             job,
             incidents,
             timeline,
-            columns=self.columns,
+            columns=self._columns,
             subject=self._subject,
             outcome=outcome,
             omits=final,
         )
         if final is not None:
-            lines += verdict_lines(verdict_of(final), "cause: ", columns=self.columns)
+            lines += verdict_lines(verdict_of(final), "cause: ", columns=self._columns)
             if why := why_final(job):
-                lines += wrapped(f"{INDENT}No restart follows: {why}.", self.columns)
+                lines += wrapped(f"{INDENT}No restart follows: {why}.", self._columns)
         elif has_failed:
             reason = in_users_words(job["reason"], self._launcher_host)
-            lines += wrapped(f"cause: {reason}", self.columns)
+            lines += wrapped(f"cause: {reason}", self._columns)
         return lines
 
     def _of(
@@ -115,7 +115,7 @@ class Story:
         if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
             yield self._beginning(incident)
         if incident["first_step_at"] is not None and self._is_new("ended", incident):
-            yield wrapped(_resumption(incident, timeline), self.columns)
+            yield wrapped(_resumption(incident, timeline), self._columns)
 
     def _is_new(self, what: str, incident: IncidentView) -> bool:
         is_new = (what, incident["number"]) not in self._told
@@ -132,7 +132,12 @@ class Story:
         advice, last = verdict.get("advice", ""), self._last_advice
         self._last_advice = advice
         verdict = {**verdict, "advice": "" if advice == last else advice}
-        return verdict_lines(verdict, lead, columns=self.columns)
+        return verdict_lines(verdict, lead, columns=self._columns)
+
+
+def pointer_to(command: str, columns: int) -> Message:
+    """Return the closing line that leads to a run's report."""
+    return wrapped(f"'{command}' shows more, and writes a page that you can share", columns)
 
 
 def _outline(job: JobView) -> tuple[object, ...]:

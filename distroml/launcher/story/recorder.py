@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import os
 import secrets
-import socket
 import threading
 import time
 from collections import deque
@@ -110,7 +109,7 @@ class Recorder:
         self._node, self._state = cluster.settings.get("name"), state
         self._secrets = _secrets_of(line, host, cluster)
         self._launcher = Launcher(
-            host=socket.gethostname().partition(".")[0],
+            host=console.host_name(),
             started_at=time.time(),
             heard_at=0.0,
             process=liveness.identity(os.getpid()),

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from distroml.cli.report.story import Story
+from distroml.cli.report.story import Story, pointer_to
 from distroml.cli.report.verdicts import wrapped
 from distroml.errors import Conflict, NotFound, TooManyRequests, Unauthorized, Unavailable
-from distroml.launcher.console import COLUMNS, say, tell
+from distroml.launcher.console import COLUMNS, host_name, say, tell
 from distroml.launcher.story.notices import Notices
 from distroml.launcher.story.stalls import Stalls
 
@@ -31,7 +30,7 @@ class Teller:
     """
 
     def __init__(self, script: str) -> None:
-        host = socket.gethostname().partition(".")[0]
+        host = host_name()
         self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
         self._script, self._stalls = script, Stalls(COLUMNS)
         self._job: JobView | None = None
@@ -89,7 +88,7 @@ class Teller:
             why = f"{self._script} {outcome}, which has caused the tracebacks above, if any"
             lines = (lines or wrapped(why, COLUMNS)) + self._stalls.closing
         if lines and hint:
-            lines += wrapped(f"'{hint}' shows more, and writes a page that you can share", COLUMNS)
+            lines += pointer_to(hint, COLUMNS)
         tell(lines)
 
     def _stacks(self, client: Client, *, force: bool) -> StacksView | None:
