@@ -42,7 +42,7 @@ def log(
     """
     metrics = as_metrics(values, "distroml.log") | as_metrics(more, "distroml.log")
     number = None if step is None else _checked(step)
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.log(metrics, number)
 
 
@@ -51,7 +51,7 @@ def saved() -> None:
 
     Call it after each save, on any rank, once all ranks have written their files. Outside of a script's job it does nothing.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.saved()
 
 
@@ -60,7 +60,7 @@ def count_steps(completed: Callable[[], int] | None) -> None:
 
     Metrics are then attributed to the step that ``completed()`` returns.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.own_count = completed
 
 
@@ -70,7 +70,7 @@ def fall_back(reason: str) -> None:
     Args:
         reason: a clause for the job's log, optionally followed by a semicolon and advice.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.falls_back(reason)
     else:
         print(f"distroml: {NOT_IN_PLACE}: {reason}", file=sys.stderr)
@@ -86,7 +86,7 @@ def at_risk(source: str, reason: str, advice: str = "") -> None:
         reason: a clause that says why; an empty one withdraws the report.
         advice: a clause that says what to change.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.at_risk(source, reason, advice)
 
 
@@ -95,18 +95,18 @@ def caught_up() -> None:
 
     In a newcomer, this undoes the changes that its setup made to existing files.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.caught_up()
 
 
 def has_saved() -> bool:
     """Return whether this rank has written a checkpoint that ``keep_saves`` would wait for."""
-    return (rank := _rank()) is not None and rank.has_saved()
+    return (rank := this_rank()) is not None and rank.has_saved()
 
 
 def is_saving_in_background() -> bool:
     """Return whether a save of this rank is still being written beside its training."""
-    return (rank := _rank()) is not None and rank.is_saving_in_background()
+    return (rank := this_rank()) is not None and rank.is_saving_in_background()
 
 
 def keep_saves() -> None:
@@ -114,82 +114,82 @@ def keep_saves() -> None:
 
     Call it between two steps.
     """
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.keep_saves()
 
 
 def step_committed() -> None:
     """Report that no ``distroml.elastic`` rank will repeat this step, so its saves are complete."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.step_committed()
 
 
 def loop_ended() -> None:
     """Report that the loop has finished, and that no more ``step_committed`` calls follow."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.loop_ended()
 
 
 def is_rank() -> bool:
     """Return whether this process is a rank of a job."""
-    return _rank() is not None
+    return this_rank() is not None
 
 
 def steps_of(optimizers: Iterable[object]) -> int:
     """Return the steps that optimizers have counted, including those of a checkpoint, or 0 if they count none."""
-    rank = _rank()
+    rank = this_rank()
     return 0 if rank is None else max((rank.steps_of(item) or 0 for item in optimizers), default=0)
 
 
 def begins_loop() -> bool:
     """Announce a loop that restarts from memory, and return whether this process is a rank of a job."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.begins_loop()
     return rank is not None
 
 
 def undo_log(generation: int) -> Recorder | None:
     """Return the recorder of this rank's changes to files, or None outside of a job."""
-    return None if (rank := _rank()) is None else rank.undo_log(generation)
+    return None if (rank := this_rank()) is None else rank.undo_log(generation)
 
 
 def has_undo_log() -> bool:
     """Return whether this rank's files go back with its memory snapshots."""
-    return (rank := _rank()) is not None and rank.has_undo_log
+    return (rank := this_rank()) is not None and rank.has_undo_log
 
 
 def loop_resumes(step: int) -> None:
     """Report the step at which a loop that restarts from memory starts or resumes."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.loop_resumes(step)
 
 
 def loop_stepped(step: int) -> None:
     """Report that a loop that restarts from memory has completed ``step`` steps."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.loop_stepped(step)
 
 
 def await_saves() -> None:
     """Wait until a restart would find what this rank has saved in its completed steps."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.await_saves()
 
 
 def snapshot_taken(every: int, rereading_s: float) -> None:
     """Report a memory snapshot, the steps until the next, and how long a restart would read data to reach it."""
-    if (rank := _rank()) is not None:
+    if (rank := this_rank()) is not None:
         rank.snapshot_taken(every, rereading_s)
 
 
 def is_at_risk(*but_for: str) -> bool:
     """Return whether an ``at_risk`` report of any other source is still active."""
-    return (rank := _rank()) is not None and rank.is_at_risk(*but_for)
+    return (rank := this_rank()) is not None and rank.is_at_risk(*but_for)
 
 
 def sources() -> Sources | None:
     """Return the user's files as this process has read them, or None if nobody can edit them."""
-    return None if (rank := _rank()) is None else rank.sources
+    return None if (rank := this_rank()) is None else rank.sources
 
 
 def file_of(frame: FrameType) -> str:
@@ -214,6 +214,7 @@ def _checked(step: SupportsIndex) -> int:
     )
 
 
-def _rank() -> Rank | None:
+def this_rank() -> Rank | None:
+    """Return the hooks of this process, or None if no worker has started it."""
     rank: Rank | None = getattr(sys.modules.get("_distroml_inside.rank"), "current", None)
     return rank

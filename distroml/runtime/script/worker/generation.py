@@ -59,7 +59,7 @@ from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.on_restart import lacked_save
 from distroml.runtime.script.worker.processes.orders import Orders
 from distroml.runtime.script.worker.processes.program import Program
-from distroml.runtime.script.worker.processes.standby import Activity
+from distroml.runtime.script.worker.processes.standby.slot import Activity
 from distroml.runtime.script.worker.progress.ends.witness import Witness
 from distroml.runtime.script.worker.progress.failure import end_of
 from distroml.runtime.script.worker.progress.native_output import NativeOutput
@@ -644,6 +644,7 @@ class Membership:
         self._poll(observer, final=True)
         self.status.report_finishing()
         manager.standby.dismiss("the script had ended")
+        manager.standby.rehearsal.forget()
         self._kill()
         asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
         chose_the_moment = exit_code is not None and exit_code >= 0

@@ -9,6 +9,10 @@ from __future__ import annotations
 import json
 import os
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 DIRECTORY = "DISTROML_PROGRAM"
 """The variable with the program directory, to which the paths below are relative.
 
@@ -16,6 +20,8 @@ It also marks all processes that descend from one start of a script.
 """
 GATE = "DISTROML_GATE"
 """The variable with the descriptor on which a standby process is released."""
+REHEARSES = "DISTROML_REHEARSES"
+"""The variable that is set if a rank should record its collectives, so that a standby process can rehearse."""
 IN_PLACE = "DISTROML_IN_PLACE"
 """The variable that is 1 if the job requests recovery in place."""
 JOINS = "DISTROML_JOINS"
@@ -41,6 +47,8 @@ RUN_ID = "DISTROML_RUN_ID"
 STREAMS, HELD_ERRORS = "streams.json", "errors"
 """The files with the standard streams' targets and a standby process's stderr, under ``distroml-run``."""
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
+RECORDING = "recording"
+"""The file with a rank's recorded collectives. A standby process that has one from its start rehearses."""
 CRASHES = "crashes"
 """The file to which ``faulthandler`` appends the frames of a thread that crashes."""
 CAUGHT_UP = "caught-up"
@@ -77,6 +85,13 @@ LOCK = "../../keeping/lock"
 """The lock file that a worker holds while it scans the working directory."""
 FILE_CLOCK = 5
 """CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
+_OF_STEPS = frozenset(
+    (
+        *("Stepped", "Trains", "Counted", "Logged", "Checked", "Paced", "Raises", "WriteFailed"),
+        *("SaveBegins", "SaveEnds", "Saved", "Declared", "Loaded"),
+    )
+)
+"""The messages that would be false in a step that is discarded."""
 
 
 def is_under_torchrun() -> bool:
@@ -90,6 +105,8 @@ class Line:
 
     def __init__(self, directory: str) -> None:
         self._pipe: int | None = None
+        self.is_dry: Callable[[], bool] = bool
+        """Returns whether the script's steps are being discarded."""
         try:
             self._pipe = os.open(os.path.join(directory, PIPE), os.O_WRONLY | os.O_NONBLOCK)
         except OSError:
@@ -98,7 +115,7 @@ class Line:
 
     def tell(self, kind: str, *fields: object) -> None:
         """Send one of the messages of ``progress.pipe``."""
-        if self._pipe is not None:
+        if self._pipe is not None and not (kind in _OF_STEPS and self.is_dry()):
             try:
                 os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
             except OSError:

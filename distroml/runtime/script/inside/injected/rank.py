@@ -12,7 +12,7 @@ import os
 import sys
 import time
 
-from . import launchers
+from . import callers, launchers
 from .evidence import collectives, crashes, exceptions, stacks
 from .imports import Imports, wrap
 from .in_place import loading
@@ -31,6 +31,7 @@ from .line import (
     JOINS,
     LAUNCHER,
     ORIGINALS,
+    RECORDING,
     RESTART,
     Line,
     is_under_torchrun,
@@ -43,12 +44,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
-    from typing import Any
+    from typing import Any, NoReturn
 
     from .evidence.watching.watch import Watch
-    from .gate import Gate
     from .in_place.originals import Guard
     from .sources import Sources
+    from .standby.gate import Gate
+    from .standby.rehearsal import Rehearsal
+    from .standby.sandbox import Sandbox
     from .workdir.checkpoint_calls import CheckpointCalls
     from .workdir.undo.recorder import Recorder
     from .workdir.unread_saves import UnreadSaves
@@ -86,8 +89,8 @@ def install() -> None:
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
     sources = _sources(line) if boundaries.external else None  # nobody edits submitted code
     crashes.install(directory, imports)
-    gate = _gate(directory, line, imports) if GATE in os.environ else None
-    current = Rank(line, gate, boundaries, sources)
+    current = Rank(directory, line, imports, boundaries, sources)
+    gate = current.stand_by() if GATE in os.environ else None
     current.watch(imports, directory)
     atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
     if gate is None:
@@ -127,31 +130,25 @@ def _sources(line: Line) -> Sources | None:
         return None
 
 
-def _gate(directory: str, line: Line, imports: Imports) -> Gate:
-    try:
-        from .fence import Fence
-        from .gate import Gate
-
-        for name in _NEEDED_AT_RELEASE:
-            with contextlib.suppress(ImportError):
-                __import__(name)
-        gate = Gate(directory, int(os.environ.pop(GATE)), line, imports)
-        Fence(gate, imports).install()
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
-        os._exit(1)  # or Python would run the script unfenced, next to the active rank
-    return gate
-
-
 class Rank:
     """The hooks in one script process, and its reports to the worker. ``script.log`` documents the calls."""
 
     def __init__(
-        self, line: Line, gate: Gate | None, boundaries: Boundaries, sources: Sources | None = None
+        self,
+        directory: str,
+        line: Line,
+        imports: Imports,
+        boundaries: Boundaries,
+        sources: Sources | None = None,
     ) -> None:
-        self._line, self._gate, self._boundaries = line, gate, boundaries
+        self._directory, self._line, self._imports = directory, line, imports
+        self._boundaries = boundaries
+        self._gate: Gate | None = None
+        self._rehearsal: Rehearsal | None = None
+        self._sandbox: Sandbox | None = None
+        line.is_dry = lambda: self.is_dry
         self.sources = sources
-        self._exceptions = exceptions.Reporter(line, lambda: gate is not None and gate.holds)
+        self._exceptions = exceptions.Reporter(line, self._is_held)
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None
@@ -159,7 +156,6 @@ class Rank:
         self._guard: Guard | None = None
         self._unread: UnreadSaves | None = None
         self._recorder: Recorder | None = None
-        self._imports: Imports | None = None
         self._watch: Watch | None = None
         self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
@@ -174,8 +170,65 @@ class Rank:
         self.own_count: Callable[[], int] | None = None
         """A callback that returns the number of completed steps, if the script's loop counts them itself."""
 
+    @property
+    def is_dry(self) -> bool:
+        """Whether the script's steps are being discarded, in a rehearsal or after a failure."""
+        return self._sandbox is not None and self._sandbox.is_active
+
+    @property
+    def sandbox(self) -> Sandbox:
+        if self._sandbox is None:
+            from .standby.sandbox import Sandbox
+
+            self._sandbox = Sandbox(self._directory, self._imports, self.refuse)
+        return self._sandbox
+
+    @property
+    def rehearsal(self) -> Rehearsal | None:
+        """The gate of a standby process that rehearses, until it is released."""
+        return self._rehearsal if self._is_held() else None
+
+    def stand_by(self) -> Gate:
+        """Keep this process from having any effect until its worker releases it, and return its gate."""
+        try:
+            from .standby.fence import Fence
+            from .standby.gate import Gate
+            from .standby.rehearsal import Rehearsal
+
+            for name in _NEEDED_AT_RELEASE:
+                with contextlib.suppress(ImportError):
+                    __import__(name)
+            place = self._directory, int(os.environ.pop(GATE)), self._line, self._imports
+            if os.path.exists(os.path.join(self._directory, RECORDING)):
+                self._gate = self._rehearsal = Rehearsal(*place, self.sandbox)
+            else:
+                self._gate = Gate(*place)
+                Fence(self._gate, self._imports).install()
+        except BaseException:
+            sys.excepthook(*sys.exc_info())
+            os._exit(1)  # or Python would run the script unfenced, next to the active rank
+        return self._gate
+
+    def offer_recording(self, recording: bytes) -> None:
+        try:
+            with callers.Unseen(), open(os.path.join(self._directory, RECORDING), "wb") as file:
+                file.write(recording)
+        except OSError as error:
+            self.decline_rehearsal(f"its recording cannot be written ({error.strerror})")
+        else:
+            self._line.tell("Recorded")
+
+    def decline_rehearsal(self, reason: str) -> None:
+        self._line.tell("Recorded", _shortened(reason))
+
+    def refuse(self, reason: str) -> NoReturn:
+        self._line.tell("Refuses", _shortened(reason))
+        os._exit(1)  # the script could catch an error, and its exit handlers could have effects
+
+    def _is_held(self) -> bool:
+        return self._gate is not None and self._gate.holds
+
     def watch(self, imports: Imports, directory: str) -> None:
-        self._imports = imports
         imports.after("torch", functools.partial(self._watch_training, imports))
         self._exceptions.install(imports)
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
@@ -250,7 +303,6 @@ class Rank:
     def _record_changes(self, generation: int) -> Recorder:
         from .workdir.undo.recorder import Recorder
 
-        assert self._imports is not None
         folder, is_external = self._boundaries.working_directory(), bool(self._boundaries.external)
         self._recorder = Recorder(
             os.environ[DIRECTORY], folder, generation, is_external=is_external
@@ -392,6 +444,8 @@ class Rank:
 
     def saved(self) -> None:
         self._wait("declares a save")
+        if self.is_dry:
+            return
         self._is_saving = False
         self._line.tell("Declared", time.time_ns(), self._own_step())
         self._boundaries.declare()
@@ -456,6 +510,8 @@ class Rank:
     def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
         self._wait(f"calls {save.__name__}")  # the guards begin with the release
+        if self.is_dry:
+            return save(*arguments, **named)
         if self._recorder is not None:
             self._recorder.writes(path)
         if self._unread is not None:
@@ -482,7 +538,7 @@ class Rank:
     def _watch_training(self, imports: Imports, torch: Any) -> None:
         from .evidence.watching import watch
 
-        self._watch = watch.install(torch, imports, self._line.tell, self._own_step)
+        self._watch = watch.install(torch, imports, self._line, self._own_step)
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
@@ -493,7 +549,7 @@ class Rank:
 
         Several optimizers may share one training step. A new one starts when any of them steps again.
         """
-        if _is_compiling() or self._is_in_checkpoint_call():
+        if _is_compiling() or self.is_dry or self._is_in_checkpoint_call():
             return
         is_first = not self._stepped
         if is_first or id(optimizer) in self._stepped:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import signal
@@ -28,7 +29,8 @@ from distroml.runtime.script.worker.processes.launcher_link import LauncherLink
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
 from distroml.runtime.script.worker.processes.program import Launch, Program
 from distroml.runtime.script.worker.processes.same_path import SamePath, View
-from distroml.runtime.script.worker.processes.standby import Activity, StandbySlot
+from distroml.runtime.script.worker.processes.standby.rehearsal import delay_s
+from distroml.runtime.script.worker.processes.standby.slot import Activity, StandbySlot
 from distroml.runtime.script.worker.progress.kept_saves import KeptSaves
 from distroml.runtime.script.worker.progress.pipe import Imported
 from distroml.runtime.workspace.external.between_saves import Votes
@@ -160,9 +162,8 @@ class ProcessManager:
             self.view.path if self.view else None,
         )
         self.was_told_to_resume = bool(added)
-        prepared, why_cold = self.standby.take(launch)
+        prepared, how = self._prepared(launch, may_be_warm=joins)
         if restarts:
-            how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
             say(f"distroml: {how}")
         if may_resume and spec.on_restart:
             description = shlex.join(added) or "nothing, since the job's folder has no save for it"
@@ -186,6 +187,18 @@ class ProcessManager:
         if self.launcher is not None:
             self.launcher.started(self.program.pid)
         return self.program
+
+    def _prepared(self, launch: Launch, *, may_be_warm: bool) -> tuple[Program | None, str]:
+        """Take the standby process that suits a start, if any, and describe that start."""
+        rehearsal = self.standby.rehearsal
+        if may_be_warm and rehearsal.is_warm(launch):
+            return rehearsal.take(), "the standby process that has rehearsed takes over"
+        if may_be_warm:
+            rehearsal.dismiss()  # the start needs its cores and its memory
+        else:
+            rehearsal.forget()
+        program, why_cold = self.standby.take(launch)
+        return program, f"cold start: {why_cold}" if why_cold else "the standby process takes over"
 
     def discard_undo_log(self, rank: int) -> None:
         """Free the old versions of files that a rank has kept for a resume from memory."""
@@ -282,8 +295,18 @@ class ProcessManager:
         )
 
     def _launch(self, join: Join) -> Launch:
-        if self.launcher is not None:
-            return self._launch_of(self.launcher, join)
+        launch = self._launch_of(self.launcher, join) if self.launcher else self._own_launch(join)
+        environment = launch.environment
+        # A drill would take the steps of a rehearsal for the script's.
+        if (
+            self._plan.spec.standby
+            and delay_s(environment) < math.inf
+            and line.DRILL not in environment
+        ):
+            environment[line.REHEARSES] = "1"
+        return launch
+
+    def _own_launch(self, join: Join) -> Launch:
         spec = self._plan.spec
         words = command_of(spec.script or "")
         words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]

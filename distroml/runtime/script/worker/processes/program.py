@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.common.host import open_files
+from distroml.common.host.process_tree import descendants_of
 from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
@@ -43,13 +44,18 @@ from distroml.runtime.script.worker.progress.pipe import (
     Met,
     News,
     ProgressPipe,
+    Recorded,
+    Refuses,
     Started,
     Trains,
     Waits,
+    Warm,
 )
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
 _ERROR_FILE: Final = "TORCHELASTIC_ERROR_FILE"
+_RESTART_COUNT: Final = "TORCHELASTIC_RESTART_COUNT"
+_REHEARSED: Final = ("MASTER_ADDR", "MASTER_PORT", _RESTART_COUNT)
 _PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
 
 
@@ -74,17 +80,30 @@ class Launch(Struct, frozen=True):
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
-    """The settings of a standby process, read by ``injected.gate`` and ``injected.fence``."""
+    """The settings of a standby process, read by ``injected.standby``."""
 
     command: list[str]
-    code: list[str]
+    code: list[str] = []
     """Files in the folder that were submitted."""
-    has_late_words: bool
+    has_late_words: bool = False
     late: tuple[str, ...] = LATE
-    log: int
+    log: int = -1
     """The descriptor to which the process's output goes once it is released."""
-    imports: int
+    imports: int = -1
     """The descriptor of the file that lists the running script's imports."""
+    variables: dict[str, str] = {}
+    """The values that the variables of ``late`` have in a rehearsal."""
+    has_device: bool = False
+    """Whether a rehearsal may use an accelerator."""
+
+
+class Recording(Struct, frozen=True):
+    """What a standby process needs to rehearse as a rank."""
+
+    collectives: bytes
+    """The results of the rank's first collectives, in a format that only its recovery mode knows."""
+    variables: dict[str, str]
+    """The environment variables of the generation in which the rank started."""
 
 
 class Program:
@@ -111,6 +130,12 @@ class Program:
         """Whether the command runs Python directly and has loaded ``inside``, as a standby process requires."""
         self.waits_before = ""
         """A description of the action before which the standby process is blocked, or "" if it is not ready."""
+        self.is_warm = False
+        """Whether the process waits at a step boundary for a generation, after a rehearsal or a discarded step."""
+        self.refusal = ""
+        """Why the process has ended its rehearsal, or its discarded step."""
+        self._recorded: Recorded | None = None
+        self._late: dict[str, str] = {}
         self.has_met = self.has_caught_up = self.is_elastic = False
         self.first_top: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
@@ -154,6 +179,7 @@ class Program:
             OSError: there are no resources for another process.
         """
         self.generation_lock.begin(generation)
+        self._late = {name: value for name, value in late.items() if name in _REHEARSED}
         gate, self._gate = self._gate, None
         if gate is None:
             with contextlib.ExitStack() as opened:
@@ -164,10 +190,10 @@ class Program:
                 self._spawn(late, words, streams=streams or (subprocess.DEVNULL, None, None))
             return
         set_expendable(self.pid, False)
-        self.is_cold = not self.waits_before
+        self.is_cold, self.is_warm = not (self.waits_before or self.is_warm), False
         if self.is_cold:
             send([self.pid], signal.SIGURG)  # interrupt it to read the release message
-        send([self.pid], signal.SIGCONT)
+        send(self.tree(), signal.SIGCONT)
         with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
             pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
 
@@ -179,26 +205,42 @@ class Program:
         Raises:
             InvalidSpec, OSError: as for ``start``.
         """
-        waiting, self._gate = os.pipe()
-        with (
-            open(waiting, "rb"),
-            open(os.dup(1), "ab") as log,
-            running.file(line.IMPORTS).open("rb") as imports,
-            self.file(line.HELD_OUTPUT).open("ab") as held,
-            self.held_errors.open("ab") as held_errors,
-        ):
+        with running.file(line.IMPORTS).open("rb") as imports:
             orders = StandbyOrders(
                 command=self.launch.command,
                 code=list(code),
                 has_late_words=self.launch.has_late_words,
-                log=log.fileno(),
                 imports=imports.fileno(),
             )
+            self._spawn_held(orders, imports.fileno())
+
+    def rehearse(self, recording: Recording, *, has_device: bool) -> None:
+        """Spawn the script as a standby process that rehearses. It blocks when it needs the other ranks' state.
+
+        Raises:
+            InvalidSpec, OSError: as for ``start``.
+        """
+        self.file(line.RECORDING).write_bytes(recording.collectives)
+        # A script may read this count once, and behave differently in its first start.
+        count = int(recording.variables.get(_RESTART_COUNT, 0)) + 1
+        variables = recording.variables | {_RESTART_COUNT: str(count)}
+        self._spawn_held(
+            StandbyOrders(command=self.launch.command, variables=variables, has_device=has_device)
+        )
+
+    def _spawn_held(self, orders: StandbyOrders, *descriptors: int) -> None:
+        waiting, self._gate = os.pipe()
+        with (
+            open(waiting, "rb"),
+            open(os.dup(1), "ab") as log,
+            self.file(line.HELD_OUTPUT).open("ab") as held,
+            self.held_errors.open("ab") as held_errors,
+        ):
+            orders = msgspec.structs.replace(orders, log=log.fileno())
             self.file(line.ORDERS).write_text(json.dumps(msgspec.to_builtins(orders)))
-            passed = (waiting, orders.log, orders.imports, *self.launch.streams)
             self._spawn(
                 {line.GATE: str(waiting)},
-                pass_fds=passed,
+                pass_fds=(waiting, orders.log, *descriptors, *self.launch.streams),
                 streams=(subprocess.DEVNULL, held, held_errors),
             )
         set_expendable(self.pid, True)
@@ -240,6 +282,34 @@ class Program:
                 self.is_elastic = True
             elif isinstance(message, Waits):
                 self.waits_before = message.before
+            elif isinstance(message, Warm):
+                self.is_warm = True
+            elif isinstance(message, Refuses):
+                self.refusal = self.refusal or message.reason
+            elif isinstance(message, Recorded):
+                self._recorded = message
+
+    def take_recording(self) -> Recording | str | None:
+        """Return the script's new recording, or why it has none, or None if it has said nothing since the last call."""
+        recorded, self._recorded = self._recorded, None
+        if recorded is None or recorded.obstacle:
+            return recorded and recorded.obstacle
+        try:
+            return Recording(self.file(line.RECORDING).read_bytes(), self._late)
+        except OSError as error:
+            return f"its recording cannot be read ({error.strerror})"
+
+    def tree(self) -> list[int]:
+        """Return the pids of the process and its descendants."""
+        return [self.pid, *descendants_of(self.pid, set())]
+
+    def discard(self) -> None:
+        """Kill a standby process with its descendants, and remove its directory."""
+        if self.pid and self.exit_code() is None:
+            send(self.tree(), signal.SIGKILL)
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(self.pid, 0)
+        self.close()
 
     def exit_code(self) -> int | None:
         """Return the exit code (negative for a signal), or None while the process is running."""

@@ -15,7 +15,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import FROM_MEMORY, IN_PLACE, JOINS
+from distroml.runtime.script.inside.injected.line import FROM_MEMORY, IN_PLACE, JOINS, REHEARSES
 from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
@@ -57,6 +57,7 @@ def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
         FROM_MEMORY,
         IN_PLACE,
         JOINS,
+        REHEARSES,
         *LATE,
         *environ.get(FILLED_IN, "").split(","),
     }

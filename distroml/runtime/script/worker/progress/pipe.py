@@ -54,6 +54,22 @@ class Waits(_News, frozen=True):
     before: str
 
 
+class Recorded(_News, frozen=True):
+    """The script has written the recording against which a standby process can rehearse, unless there is an obstacle."""
+
+    obstacle: str = ""
+
+
+class Warm(_News, frozen=True):
+    """A process has come to a step boundary without the other ranks, and waits there for a generation."""
+
+
+class Refuses(_News, frozen=True):
+    """A process that rehearses or discards a step has ended, because it could not go on without harm."""
+
+    reason: str
+
+
 class Meets(_News, frozen=True):
     """The script is waiting for the other ranks in ``init_process_group``."""
 
@@ -230,6 +246,9 @@ News = (
     | WriteFailed
     | Imported
     | Waits
+    | Recorded
+    | Warm
+    | Refuses
     | Meets
     | Met
     | Stepped

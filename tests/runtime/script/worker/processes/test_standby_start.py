@@ -10,7 +10,7 @@ import pytest
 
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.worker.processes.program import Launch, Program
-from distroml.runtime.script.worker.processes.standby import Activity, is_due
+from distroml.runtime.script.worker.processes.standby.slot import Activity, is_due
 
 NOW_S = 1000.0
 
@@ -46,7 +46,7 @@ def test_standby_start_depends_on_the_running_scripts_activity(
     stepped_s = None if since_step_s is None else NOW_S - since_step_s
     # Only this module's clock stops: a finalizer that waits with a timeout may run at any moment.
     clock = SimpleNamespace(time=lambda: NOW_S, monotonic=lambda: NOW_S)
-    monkeypatch.setattr("distroml.runtime.script.worker.processes.standby.time", clock)
+    monkeypatch.setattr("distroml.runtime.script.worker.processes.standby.slot.time", clock)
     found = is_due(running, Activity(stepped_s, busy_s=NOW_S - idle_s))
     running.close()
     assert found is due

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ..gate import Gate
     from ..imports import Imports
+    from ..standby.gate import Gate
 
 SAMPLED_ELEMENTS = 1024
 """The number of elements per tensor that identify a step. Only the last step reads all weights."""

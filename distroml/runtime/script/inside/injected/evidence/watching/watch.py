@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ...imports import Imports
+    from ...line import Line
     from .stopwatch import Stopwatch
 
 TELL_S = 1.0
@@ -36,13 +37,14 @@ STARVING_SHARE = 0.2
 
 
 def install(
-    torch: Any, imports: Imports, tell: Callable[..., None], own_step: Callable[[], int | None]
+    torch: Any, imports: Imports, line: Line, own_step: Callable[[], int | None]
 ) -> Watch | None:
     """Begin to watch, unless this torch lacks something that is needed to do so unnoticed."""
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
-        watch = Watch(torch, tell, own_step)
+        watch = Watch(torch, line.tell, own_step)
+        watch.is_dry = line.is_dry
         make_grads = _noting_losses(torch.autograd._make_grads, watch)
         # Within a compiled function, Dynamo would compile these and all that they call.
         for entry in (make_grads, Watch.stepped, Watch.saves, TimedMethod.__get__):
@@ -83,6 +85,8 @@ class Watch:
         self, torch: Any, tell: Callable[..., None], own_step: Callable[[], int | None]
     ) -> None:
         self._torch, self._tell, self._own_step = torch, tell, own_step
+        self.is_dry: Callable[[], bool] = bool
+        """Returns whether the script's steps are being discarded, so that their numbers mean nothing."""
         self._is_compiling = torch.compiler.is_compiling
         self._tracers = (
             self._is_compiling,
@@ -169,7 +173,7 @@ class Watch:
             self._safely(self._finish)
 
     def _safely(self, action: Callable[..., None], *arguments: Any) -> None:
-        if not self._is_on or self._is_busy:
+        if not self._is_on or self._is_busy or self.is_dry():
             return
         self._is_busy = True
         try:

@@ -12,16 +12,16 @@ import stat
 import sys
 import threading
 
-from . import callers, streams
-from .line import GATE, HELD_ERRORS, HELD_OUTPUT, IMPORTS, LAUNCHER, ORDERS
+from .. import callers, streams
+from ..line import GATE, HELD_ERRORS, HELD_OUTPUT, IMPORTS, LAUNCHER, ORDERS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
-    from .imports import Imports
-    from .line import Line
+    from ..imports import Imports
+    from ..line import Line
 
 POLL_S = 1.0
 MAX_REFUSED = 3

@@ -1,10 +1,8 @@
-"""The process that a worker keeps ready: the next start of its script, held back before its first effect (``injected.fence``)."""
+"""The process that a worker keeps ready: the next start of its script, held back before its first effect (``injected.standby``)."""
 
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -12,10 +10,11 @@ from typing import NamedTuple
 
 from distroml.errors import InvalidSpec
 from distroml.model.reports import Standby
-from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.worker.processes.descendants import own_memory_bytes, send
+from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
 from distroml.runtime.script.worker.processes.program import Launch, Program
+from distroml.runtime.script.worker.processes.standby.log_lines import log_line
+from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
 from distroml.runtime.script.worker.progress.failure import end_of_file, last_traceback
 
 AFTER_STEP_S = 0.5
@@ -53,15 +52,18 @@ class StandbySlot:
         self._starts = 0
         self._why_none = "this rank's worker is new on this node" if wanted else "standby is off"
         self.fact: Standby | None = None
+        self.rehearsal = RehearsalSlot(root)
 
     @property
     def pids(self) -> tuple[int, ...]:
-        return () if self._program is None else (self._program.pid,)
+        return (() if self._program is None else (self._program.pid,)) + self.rehearsal.pids
 
     def maintain(
         self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
         """Start the standby process when it is due, or poll the existing one."""
+        if self._wanted and running.can_be_fenced:
+            self.rehearsal.maintain(running, launch)
         if self._program is not None and self._program.launch != launch:
             self.dismiss(_NOT_READY)  # a survivor has another rank now
             self._starts = 0
@@ -98,11 +100,7 @@ class StandbySlot:
         if program is None:
             return
         self._why_none = why
-        if program.pid and program.exit_code() is None:
-            send([program.pid], signal.SIGKILL)
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(program.pid, 0)
-        program.close()
+        program.discard()
 
     def _start(self, running: Program, launch: Launch, code: Collection[str]) -> None:
         self._starts += 1
@@ -129,7 +127,7 @@ class StandbySlot:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
             if ready and not was_ready:
-                _log_line(
+                log_line(
                     f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
                     f"{program.waits_before}"
                 )
@@ -137,7 +135,7 @@ class StandbySlot:
     def _give_up(self, reason: str) -> None:
         self.dismiss(reason)
         self._starts, self._why_none = MAX_STARTS, reason
-        _log_line(f"this rank would start cold after a failure: {reason}")
+        log_line(f"this rank would start cold after a failure: {reason}")
 
 
 def _held_bytes(program: Program) -> int:
@@ -146,12 +144,6 @@ def _held_bytes(program: Program) -> int:
             path.stat().st_size for path in {program.file(line.HELD_OUTPUT), program.held_errors}
         )
     return 0
-
-
-def _log_line(text: str) -> None:
-    """Log ``text`` on a new line, even if the script's progress bar occupies the current one."""
-    last = end_of_file(Path("/proc/self/fd/1"))[-1:]
-    say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")
 
 
 def is_due(running: Program, activity: Activity) -> bool:

@@ -13,16 +13,16 @@ import signal
 import stat
 import sys
 
-from . import callers
-from .imports import wrap
+from .. import callers
+from ..imports import wrap
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
+    from ..imports import Imports
     from .gate import Gate
-    from .imports import Imports
 
 BUDGET_S = 30
 """The CPU time that a standby process may use outside of imports."""

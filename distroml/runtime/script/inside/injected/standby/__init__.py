@@ -1,0 +1,1 @@
+"""What keeps a process that runs ahead of its time, or behind it, from having any effect."""

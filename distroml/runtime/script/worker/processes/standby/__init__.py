@@ -1,0 +1,1 @@
+"""The processes that a worker keeps ready to take over from its script."""
