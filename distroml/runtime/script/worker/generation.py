@@ -234,7 +234,7 @@ class Membership:
         keeps_store = join.rank == 0 and self._store_suits
         run = RunDirectory(Path(self._context.plan.run_dir))
         keeps_files = join.local_rank == 0 and not self._context.plan.script_dir
-        served = run if keeps_files and join.node_count > 1 else None
+        served = run if join.local_rank == 0 else None
         self._endpoints = RankEndpoints(
             join.host, keeps_store=keeps_store, store_at=store_at, serves=served
         )

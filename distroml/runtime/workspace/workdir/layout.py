@@ -61,6 +61,8 @@ class RunDirectory:
         """The directory with the files of a kept state, while they are stored or loaded."""
         self.transfers = self.keeping / "transfers"
         """The directory for files that are being received from another node."""
+        self.handover = self.keeping / "handover"
+        """The directory of files that this node serves to those that may take over ranks."""
         self.external = self.keeping / "external"
         """The settings file that exists only if scripts run in the node's ``script_dir``."""
         self.journals = self.keeping / "journals"

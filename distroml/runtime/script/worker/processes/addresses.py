@@ -77,7 +77,7 @@ class RankEndpoints:
     Args:
         host: the address at which other nodes reach this one.
         store_at: the host and port that the user chose for the store. If they are unavailable, others are used.
-        serves: the run whose working directory is served to other nodes.
+        serves: the run whose files are served to other nodes.
     """
 
     def __init__(

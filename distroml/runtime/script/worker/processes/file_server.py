@@ -1,5 +1,6 @@
 """Serves a node's working directory to the job's scripts on other nodes, for the checkpoints that they write together.
 
+It also serves the files that the node hands over to others (``RunDirectory.handover``).
 ``injected.workdir.other_nodes`` is the client. Only those who know the key, which the ranks exchange through their agents, are served.
 """
 
@@ -21,7 +22,11 @@ import msgspec
 from msgspec import Struct
 
 from distroml.common.files import replacing
-from distroml.runtime.script.inside.injected.workdir.other_nodes import CHUNK_BYTES, SILENCE_S
+from distroml.runtime.script.inside.injected.workdir.other_nodes import (
+    CHUNK_BYTES,
+    HANDOVER,
+    SILENCE_S,
+)
 from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
 
 MAX_CONNECTIONS: Final = 512
@@ -55,8 +60,9 @@ class FileServer:
         self._clients: set[socket.socket] = set()
         self._uploaded: deque[tuple[int, int]] = deque(maxlen=MAX_REMEMBERED)
         """The inode and the time of modification of each upload, which a rename does not change."""
-        remove(run.transfers)
-        run.transfers.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(OSError):  # most scripts run without any transfer
+            remove(run.transfers)
+            run.transfers.mkdir(parents=True, exist_ok=True)
         threading.Thread(target=self._accept, name="file-server", daemon=True).start()
 
     def close(self) -> None:
@@ -123,12 +129,13 @@ class FileServer:
         if request.type == "upload":
             self._receive(request, contents)
             return {}
-        path, top = self._resolved(request.path), self._run.files.resolve()
+        path, top = self._resolved(request.path), self._top(request.path)
+        prefix = f"{HANDOVER}/" if request.path.startswith(HANDOVER) else ""
         if request.type == "list":
             files = [
                 entry for entry in path.rglob("*") if entry.is_file() and not entry.is_symlink()
             ]
-            return {"files": [str(entry.relative_to(top)) for entry in files[:MAX_LISTED]]}
+            return {"files": [f"{prefix}{entry.relative_to(top)}" for entry in files[:MAX_LISTED]]}
         if request.type == "find":
             missing = [ancestor for ancestor in (path, *path.parents) if not ancestor.exists()]
             return {"missing": str(missing[-1].relative_to(top)) if missing else ""}
@@ -165,9 +172,12 @@ class FileServer:
             )
         return {"size": status.st_size, "modified_ns": status.st_mtime_ns, "is_joint": is_joint}
 
+    def _top(self, path: str) -> Path:
+        return (self._run.handover if path.startswith(HANDOVER) else self._run.files).resolve()
+
     def _resolved(self, path: str) -> Path:
-        top = self._run.files.resolve()
-        resolved = (top / path).resolve()
+        top = self._top(path)
+        resolved = (top / path.removeprefix(f"{HANDOVER}/")).resolve()
         if not resolved.is_relative_to(top):
             raise FileNotFoundError(errno.ENOENT, "it is outside of the working directory")
         return resolved

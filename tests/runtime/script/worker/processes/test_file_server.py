@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from distroml.runtime.script.inside.injected.workdir.joint_checkpoints import JointCheckpoints
-from distroml.runtime.script.inside.injected.workdir.other_nodes import connected
+from distroml.runtime.script.inside.injected.workdir.other_nodes import HANDOVER, connected
 from distroml.runtime.script.worker.processes.file_server import FileServer, list_nodes
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 
@@ -99,4 +99,17 @@ def test_no_upload_arrives_after_its_generation(nodes):
         first.server.close()
         with contextlib.suppress(OSError):
             connection.upload(second.write("late", b"data"), "late")
+    assert not os.listdir(first.run.files)
+
+
+def test_files_are_handed_over_beside_the_working_directory(nodes):
+    first, second = nodes
+    path, copy = f"{HANDOVER}/recordings/3", second.run.files / "copy"
+    with connected(first.address) as connection:
+        connection.upload(second.write("recording", b"data"), path)
+        assert connection.files_in(f"{HANDOVER}/recordings") == [path]
+        connection.download(path, str(copy), str(second.run.transfers))
+        with pytest.raises(FileNotFoundError, match="outside"):
+            connection.open(f"{HANDOVER}/../nodes.json")
+    assert (first.run.handover / "recordings/3").read_bytes() == copy.read_bytes() == b"data"
     assert not os.listdir(first.run.files)

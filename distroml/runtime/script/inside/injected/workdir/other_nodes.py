@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 SILENCE_S = 600.0
 """The socket timeout, which allows for a busy disk. Losing the peer's node ends this process much sooner."""
+HANDOVER = "/handover"
+"""The path of a node's folder for files that it hands over to others, which no path in the working directory equals."""
 CHUNK_BYTES = 1024 * 1024
 BUFFER_BYTES = 64 * 1024
 MAX_LINE_BYTES = 16 * 1024 * 1024
@@ -46,13 +48,13 @@ class Nodes:
 class Connection:
     """A client of one node's file server.
 
-    Paths are relative to the working directory, and all methods may raise ``OSError``.
+    Paths are relative to the working directory or begin with ``HANDOVER``, and all methods may raise ``OSError``.
     """
 
-    def __init__(self, server: str) -> None:
+    def __init__(self, server: str, timeout_s: float = SILENCE_S) -> None:
         self._key, _, self._address = server.partition("@")
         host, _, port = self._address.rpartition(":")
-        self._socket = socket.create_connection((host.strip("[]"), int(port)), SILENCE_S)
+        self._socket = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._responses = self._socket.makefile("rb")
 
@@ -150,6 +152,6 @@ class RemoteFile(io.RawIOBase):
 
 
 @contextlib.contextmanager
-def connected(server: str) -> Iterator[Connection]:
-    with contextlib.closing(Connection(server)) as connection:
+def connected(server: str, timeout_s: float = SILENCE_S) -> Iterator[Connection]:
+    with contextlib.closing(Connection(server, timeout_s)) as connection:
         yield connection
