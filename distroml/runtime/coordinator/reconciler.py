@@ -88,14 +88,14 @@ from distroml.runtime.coordinator.lifecycle.forming import (
     start_planned_change,
     undo,
 )
-from distroml.runtime.coordinator.lifecycle.migration import (
+from distroml.runtime.coordinator.lifecycle.pausing import release_at_once, release_when_saved
+from distroml.runtime.coordinator.lifecycle.planned.migration import (
     ask_to_vacate,
     end_when_vacated,
     has_no_successor,
 )
-from distroml.runtime.coordinator.lifecycle.pausing import release_at_once, release_when_saved
+from distroml.runtime.coordinator.lifecycle.planned.resizing import changes
 from distroml.runtime.coordinator.lifecycle.preemption import claim, preempt
-from distroml.runtime.coordinator.lifecycle.resizing import changes
 from distroml.runtime.coordinator.lifecycle.scripts import record_restart
 from distroml.runtime.coordinator.lifecycle.storing import (
     end_unstored,

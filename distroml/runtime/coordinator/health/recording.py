@@ -12,7 +12,7 @@ from distroml.model import Culprit, Job, Member
 from distroml.model.commands.health import RecordAnomaly
 from distroml.model.jobs.health import Anomaly, AnomalyKey, Remedy
 from distroml.runtime.coordinator.decisions import Decision, Turn, WriteManifest, at_work, running
-from distroml.runtime.coordinator.lifecycle.resizing import can_do_without, room_elsewhere
+from distroml.runtime.coordinator.lifecycle.planned.resizing import can_do_without, room_elsewhere
 from distroml.runtime.coordinator.monitoring.facts import Facts
 
 MAX_PER_TURN: Final = 64

@@ -37,7 +37,7 @@ from distroml.runtime.coordinator.health.hosts import (
 )
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES
-from distroml.runtime.coordinator.lifecycle.resizing import is_settled, unusable_gpus
+from distroml.runtime.coordinator.lifecycle.planned.resizing import is_settled, unusable_gpus
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.facts import (

@@ -11,7 +11,7 @@ from distroml.model import FailureKind, JobStatus, NodeStatus
 from distroml.model import commands as c
 from distroml.model.reports import Former, WorkerPhase
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
-from distroml.runtime.coordinator.lifecycle import resizing
+from distroml.runtime.coordinator.lifecycle.planned import resizing
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.monitoring.facts import Now
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host

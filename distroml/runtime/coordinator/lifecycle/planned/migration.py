@@ -38,7 +38,7 @@ from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
 from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
-from distroml.runtime.coordinator.lifecycle.resizing import (
+from distroml.runtime.coordinator.lifecycle.planned.resizing import (
     is_settled,
     room_elsewhere,
     unusable_gpus,
