@@ -31,6 +31,9 @@ class Standby(TypedDict):
     pid: int
     ready: bool
     memory_bytes: NotRequired[int]
+    rehearsal_pid: NotRequired[int | None]
+    is_warm: NotRequired[bool]
+    why_no_rehearsal: NotRequired[str]
 
 
 class WorkerView(TypedDict):

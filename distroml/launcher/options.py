@@ -16,6 +16,7 @@ from distroml.errors import InvalidSpec
 from distroml.launcher.console import PROGRAM
 from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.torchrun import Line
+from distroml.spec.scripts import rehearsal_delay_s
 
 MAX_RESTARTS: Final = 10_000
 """The largest ``max_restarts`` that a job specification allows."""
@@ -37,6 +38,7 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
             raise InvalidSpec(f"{line.given[dest]} is not supported{why}.")
     for dest in ("hang_limit", "state_every"):
         duration_s(line, dest)
+    rehearsal_delay_s(environ)
     if "state_dir" in line.given and not line.extra["state_dir"].strip():
         raise InvalidSpec(f"{line.given['state_dir']} is empty; name a folder or a bucket.")
     for dest in ("state_every", "accept_changes"):

@@ -209,13 +209,19 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):
-    """The process that a worker keeps ready to take over from its script."""
+    """The processes that a worker keeps ready to take over from its script: a plain one, and one that rehearses."""
 
     pid: int
     ready: bool
     """Whether the process has finished its imports."""
     memory_bytes: int = 0
-    """The private memory of the process."""
+    """The private memory of both processes and their descendants."""
+    rehearsal_pid: int | None = None
+    """The process that rehearses or is warm, if there is one."""
+    is_warm: bool = False
+    """Whether that process has finished its rehearsal."""
+    why_no_rehearsal: str = ""
+    """Why there is no such process, although the script's recovery could use one."""
 
 
 class Former(Struct, frozen=True, gc=False, kw_only=True):

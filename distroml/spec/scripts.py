@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -17,6 +18,9 @@ from distroml.spec.fields import Scope, declarations
 if TYPE_CHECKING:
     from distroml.spec.fields.job import JobSpec
 
+REHEARSE_AFTER: Final = "DISTROML_REHEARSE_AFTER"
+REHEARSE_AFTER_S: Final = 60.0
+"""How long a script trains before a rehearsal begins. A shorter run would end before the process is warm."""
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
 _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
 """A pattern for a line that looks like a second command: not indented, and not an option."""
@@ -82,6 +86,23 @@ def command_of(text: str, field: str = "script") -> list[str]:
     return words
 
 
+def rehearsal_delay_s(variables: Mapping[str, str]) -> float:
+    """Return how long a script with these environment variables trains before a rehearsal begins; infinity for never.
+
+    Raises:
+        InvalidSpec: ``REHEARSE_AFTER`` is invalid.
+    """
+    value = variables.get(REHEARSE_AFTER, "").strip()
+    if value in ("", "never"):
+        return math.inf if value else REHEARSE_AFTER_S
+    if not value.isdecimal():
+        raise InvalidSpec(
+            f"{REHEARSE_AFTER} is {value!r}; set it to a whole number of seconds or to 'never', or leave it out.",
+            field=f"env.{REHEARSE_AFTER}",
+        )
+    return float(value)
+
+
 def check_script(spec: JobSpec) -> None:
     """Check the script fields and, for a script job, that no field is set that it would ignore.
 
@@ -106,6 +127,7 @@ def check_script(spec: JobSpec) -> None:
             "script is empty; it is a command such as 'python train.py --lr 0.1'.", field="script"
         )
     command_of(spec.on_restart, "on_restart")
+    rehearsal_delay_s(variables_of(spec.env))
     if spec.in_place:
         _check_in_place(spec)
     for path in _changed(spec, default, ""):

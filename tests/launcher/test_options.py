@@ -46,6 +46,15 @@ def test_a_refusal_names_the_option(words, capfd):
     assert not printed.out
 
 
+@pytest.mark.parametrize("value", ["soon", "-1", "1.5", "inf"])
+def test_an_invalid_delay_of_rehearsals_is_refused_before_anything_starts(value):
+    variables = {"DISTROML_REHEARSE_AFTER": value}
+    with pytest.raises(InvalidSpec, match="DISTROML_REHEARSE_AFTER is"):
+        options.parse(["train.py"], variables)
+    with pytest.raises(InvalidSpec, match="DISTROML_REHEARSE_AFTER is"):
+        convert_spec({"script": "python train.py", "env": variables})
+
+
 @pytest.mark.parametrize("name", ["PET_EVENT_LOG_HANDLER", "TORCHELASTIC_ENABLE_FILE_TIMER"])
 def test_a_setting_of_torchruns_agent_is_named_and_stops_nothing(name):
     (notice,) = options.without_effect(options.parse(["train.py"], {name: "1"}), {name: "1"})

@@ -16,13 +16,13 @@ from distroml.cli.context import (
     print_table,
 )
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.report.progress import standby, traffic
+from distroml.cli.report.progress import traffic
+from distroml.cli.report.standby import standby, standby_of_rank, why_no_rehearsal
 from distroml.cli.selectors import EVERY_JOB, JobFilter, Switch, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.job_document import NOT_FINITE, format_metrics, shown_status, shown_tags, steps
 from distroml.common.step_ranges import steps_text
-from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
 from distroml.model.nodes.gpus import short_uuid
 from distroml.spec.names import DEFAULT_PROJECT
@@ -164,6 +164,8 @@ def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
     if spec.get("script"):
         yield "script", spec["script"]
         yield "standby", standby(job)
+        if why := why_no_rehearsal(job):
+            yield "no rehearsal", why
     else:
         yield "epoch", job.get("epoch", "-")
     names = ("code", "environment", "python", "after", "continues")
@@ -189,10 +191,7 @@ def _show_workers(workers: list[types.WorkerView], holders: list[list[int]]) -> 
         columns.append("STANDBY")
         for row, worker in zip(rows, workers, strict=True):
             waiting = worker.get("standby")
-            row.append(
-                waiting
-                and f"{'ready' if waiting['ready'] else 'starting'}, {size(waiting['memory_bytes'])}"
-            )
+            row.append(waiting and standby_of_rank(waiting))
     if holders:
         columns.append("PIECES")
         for row, worker in zip(rows, workers, strict=True):

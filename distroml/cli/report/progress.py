@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
+from distroml.cli.report.standby import standby
 from distroml.client.job_document import NOT_FINITE, numbers, shown_status
 from distroml.common.text.printable import printable
 from distroml.common.text.sizes import size
@@ -181,18 +182,6 @@ def render(progress: JobProgress) -> RenderableType:
             Text.assemble((f"{status:<13} ", _COLOURS.get(status, "cyan")), printable(reason))
         )
     return Group(*parts)
-
-
-def standby(job: types.JobView) -> str:
-    """Describe how many of a script's standby processes are ready, and the memory that they use."""
-    if not job["spec"]["standby"]:
-        return "off"
-    waiting = [process for worker in job["workers"] if (process := worker.get("standby"))]
-    if not waiting:
-        return "none"
-    ready = sum(process["ready"] for process in waiting)
-    memory_bytes = sum(process["memory_bytes"] for process in waiting)
-    return f"{ready} of {len(job['workers'])} ready, {size(memory_bytes)}"
 
 
 def _timings(job: types.JobView) -> list[types.StepTiming]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.exposure import Exposure
+from distroml.cli.report.standby import Rehearsals
 from distroml.cli.report.summary import (
     after_step,
     final_failure,
@@ -36,6 +37,7 @@ class Story:
     def __init__(self, subject: str, columns: int, launcher_host: str = "") -> None:
         self._subject, self._columns, self._launcher_host = subject, columns, launcher_host
         self.exposure = Exposure(columns)
+        self._rehearsals = Rehearsals(columns, is_launched=bool(launcher_host))
         self._told: set[tuple[str, int]] = set()
         self._seen: tuple[object, ...] | None = None
         """What the job showed when its incidents were last passed in."""
@@ -73,7 +75,8 @@ class Story:
             last = next(filter(is_failure, reversed(incidents or ())), None)
             self._is_recovering = last is not None and last["first_step_at"] is None
         is_settled = job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
-        return messages + self.exposure.about(job if is_settled else None, now_s)
+        messages += self.exposure.about(job if is_settled else None, now_s)
+        return messages + (self._rehearsals.about(job) if is_settled else [])
 
     def ending(
         self,

@@ -176,6 +176,8 @@ def test_a_script_shows_how_ready_its_standby_is_and_what_that_costs() -> None:
     workers = [{"standby": one} for one in (*waiting, None)]
     script = job("job-1") | {"spec": {"script": "t.py", "standby": True}, "workers": workers}
     assert JobProgress(script).facts()["standby"] == "1 of 3 ready, 200.0 MiB"
+    waiting[0] |= {"is_warm": True, "memory_bytes": 900 << 20}
+    assert JobProgress(script).facts()["standby"] == "1 of 3 ready, 1 warm, 1000.0 MiB"
 
 
 def test_a_job_that_waits_for_data_says_so_and_why() -> None:

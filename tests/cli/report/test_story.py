@@ -141,3 +141,31 @@ def test_a_verdict_fits_a_screen_and_cannot_steer_the_terminal():
     assert len(lines) <= 20
     assert "\x1b" not in "".join(lines)
     assert len(verdict_lines(verdict, is_whole=True)) > 40
+
+
+def with_standbys(*changes):
+    standby = {"pid": 1, "ready": True, "memory_bytes": 2**30}
+    workers = [{"rank": rank, "standby": standby | own} for rank, own in enumerate(changes)]
+    return JOB | {"workers": workers}
+
+
+def test_warm_standby_processes_are_told_once_with_their_memory_and_how_to_decline():
+    warm, story = {"is_warm": True}, Story("train.py", 100, "host")
+    assert not story.about(with_standbys(warm, {}), None, 0)
+    assert [story.about(with_standbys(warm, warm), None, 1) for _ in range(2)] == [
+        [
+            [
+                "standby processes are warm, and hold 2.0 GiB (to decline: DISTROML_REHEARSE_AFTER=never)"
+            ]
+        ],
+        [],
+    ]
+    assert "--env DISTROML_" in text(begun().about(with_standbys(warm, warm), None, 0))
+
+
+def test_the_reason_against_a_rehearsal_is_told_once():
+    refused = {"why_no_rehearsal": "it would need a free GPU"}
+    for other, suffix in ((refused, ""), ({}, " (rank 1)")):
+        story, jobs = begun(), [with_standbys({}, refused), *[with_standbys(other, refused)] * 3]
+        told = text(lines for job in jobs for lines in story.about(job, None, 1))
+        assert told == f"no standby process rehearses: it would need a free GPU{suffix}"

@@ -327,7 +327,9 @@ class Membership:
         )
         manager.last_start = LastStart(manager.last_start.error, step=manager.last_start.step)
         observer.begin(program)
-        self._witness = self._witness or Witness(program, self._kills)
+        self._witness = self._witness or Witness(
+            program, self._kills, manager.standby.rehearsal.killed_pids
+        )
         self._observer, self._last_observer = observer, None
         manager.folder.watch(join, program.pid)
         self._relay.begin(join)

@@ -8,20 +8,23 @@ does not wait for them. It copies the same slots as before, and the background t
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from distroml.common.host.capacity import capacity, meminfo
+from distroml.common.host.memory.claims import RESERVE_SHARE, revoke_all
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError
+from distroml.runtime.script.inside.injected.line import DIRECTORY
 from distroml.runtime.script.inside.memory import placement, plans
 from distroml.runtime.script.inside.memory.arenas import keepers
 from distroml.runtime.script.inside.memory.arenas.arena import Arena
@@ -43,9 +46,6 @@ from distroml.runtime.script.inside.memory.state.tensors import Captured
 from distroml.runtime.script.inside.shared.snapshots.digests import digest_of, digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-
-RESERVE_SHARE: Final = 0.05
-"""The share of a node's memory that snapshots leave free."""
 
 
 class TooLittleMemory(DistroMLError):
@@ -497,6 +497,9 @@ def _shortage(needs: list[int]) -> list[tuple[int, ...]]:
     """Return for each rank of a node its needed and free bytes if it is short of memory, and else nothing."""
     if needed := sum(needs):
         room = _room_bytes()
+        if needed > room and DIRECTORY in os.environ:  # a snapshot comes before a warm process
+            revoke_all(Path(os.environ[DIRECTORY]).parent)
+            room = _room_bytes()
         if needed > room:
             return [(needed, room)] * len(needs)
     return [()] * len(needs)

@@ -29,7 +29,7 @@ from distroml.runtime.script.worker.processes.launcher_link import LauncherLink
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
 from distroml.runtime.script.worker.processes.program import Launch, Program
 from distroml.runtime.script.worker.processes.same_path import SamePath, View
-from distroml.runtime.script.worker.processes.standby.rehearsal import delay_s
+from distroml.runtime.script.worker.processes.standby.devices import ACCELERATORS
 from distroml.runtime.script.worker.processes.standby.slot import Activity, StandbySlot
 from distroml.runtime.script.worker.progress.kept_saves import KeptSaves
 from distroml.runtime.script.worker.progress.pipe import Imported
@@ -40,18 +40,7 @@ from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.restoring import Restart
 from distroml.runtime.workspace.workdir.working import Folder
 from distroml.spec.frameworks.launchers import LOCAL_RANK
-from distroml.spec.scripts import command_of, variables_of
-
-_ACCELERATORS = (
-    "/dev/nvidiactl",
-    "/dev/kfd",
-    "/dev/dxg",
-    "/dev/dri/renderD128",
-    "/dev/accel",
-    "/dev/accel0",
-    "/dev/neuron0",
-    "/dev/davinci0",
-)
+from distroml.spec.scripts import command_of, rehearsal_delay_s, variables_of
 
 
 class ProcessManager:
@@ -300,7 +289,7 @@ class ProcessManager:
         # A drill would take the steps of a rehearsal for the script's.
         if (
             self._plan.spec.standby
-            and delay_s(environment) < math.inf
+            and rehearsal_delay_s(environment) < math.inf
             and line.DRILL not in environment
         ):
             environment[line.REHEARSES] = "1"
@@ -310,7 +299,7 @@ class ProcessManager:
         spec = self._plan.spec
         words = command_of(spec.script or "")
         words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
-        has_accelerator = any(map(os.path.exists, _ACCELERATORS))
+        has_accelerator = any(map(os.path.exists, ACCELERATORS))
         if join.visible_gpus is not None:
             has_accelerator = bool(join.visible_gpus)
         interface = interface_of(join.host)

@@ -104,6 +104,8 @@ class Recording(Struct, frozen=True):
     """The results of the rank's first collectives, in a format that only its recovery mode knows."""
     variables: dict[str, str]
     """The environment variables of the generation in which the rank started."""
+    peak_bytes: int = 0
+    """The most private memory that the rank has had, or 0 if that is unknown."""
 
 
 class Program:
@@ -189,7 +191,8 @@ class Program:
                 ]
                 self._spawn(late, words, streams=streams or (subprocess.DEVNULL, None, None))
             return
-        set_expendable(self.pid, False)
+        for pid in self.tree():  # the children of a rehearsal have inherited its score
+            set_expendable(pid, False)
         self.is_cold, self.is_warm = not (self.waits_before or self.is_warm), False
         if self.is_cold:
             send([self.pid], signal.SIGURG)  # interrupt it to read the release message

@@ -86,6 +86,16 @@ def watched(tmp_path):
         yield watch, rank, standby, kill
 
 
+def test_a_standby_process_that_its_worker_has_killed_accounts_for_no_count(watched, tmp_path):
+    _, rank, standby, kill = watched
+    watch = MemoryWatch(OomKills(tmp_path), tmp_path, dismissed := [])
+    watch.poll([rank.pid], [standby.pid], 0)
+    dismissed.append(standby.pid)
+    kill(standby, 0)
+    kill(rank, 1)
+    assert watch.kill_of(rank.pid, 0, is_rank=True).proof is Proof.COUNTER
+
+
 @pytest.mark.parametrize("is_polled", [True, False])
 @pytest.mark.parametrize(("count", "expected"), [(1, Proof.INNOCENT), (2, Proof.COUNTER)])
 def test_the_kill_of_the_standby_process_accounts_for_exactly_one_count(

@@ -7,36 +7,25 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections import deque
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from distroml.common.host.capacity import capacity
+from distroml.common.host.memory import claims
+from distroml.common.host.usage import memory_in_use
 from distroml.errors import InvalidSpec
 from distroml.runtime.script.worker.processes.program import Launch, Program, Recording
+from distroml.runtime.script.worker.processes.standby import room
+from distroml.runtime.script.worker.processes.standby.devices import uses_accelerator
 from distroml.runtime.script.worker.processes.standby.log_lines import log_line
+from distroml.runtime.script.worker.processes.standby.watchdog import Watchdog
 from distroml.runtime.script.worker.progress.failure import end_of_file, last_traceback
+from distroml.spec.scripts import rehearsal_delay_s
 
-AFTER_VARIABLE = "DISTROML_REHEARSE_AFTER"
-AFTER_S = 60.0
-"""How long a script trains before a rehearsal begins. A shorter run would end before the process is warm."""
 MAX_STARTS = 3
 """The limit on starts per generation of a rehearsal that keeps being killed, as by the OOM killer."""
-
-
-def delay_s(environment: Mapping[str, str]) -> float:
-    """Return how long a script with this environment trains before a rehearsal begins; infinity for never.
-
-    Raises:
-        InvalidSpec: ``AFTER_VARIABLE`` is invalid.
-    """
-    value = environment.get(AFTER_VARIABLE, "").strip()
-    if value in ("", "never"):
-        return math.inf if value else AFTER_S
-    if not value.isdecimal():
-        raise InvalidSpec(
-            f"{AFTER_VARIABLE} is {value!r}; set it to a whole number of seconds or to 'never', or leave it out.",
-            field="env",
-        )
-    return float(value)
 
 
 class RehearsalSlot:
@@ -55,33 +44,62 @@ class RehearsalSlot:
         self._starts = 0
         self.why_none = ""
         """Why no process rehearses although the script has a recovery that could use one, as "reason; advice"."""
+        self._watchdog: Watchdog | None = None
+        self.killed_pids: deque[int] = deque(maxlen=MAX_STARTS)
+        """The last processes that a watchdog has killed, and which therefore explain none of the kernel's kills."""
 
     @property
     def pids(self) -> tuple[int, ...]:
         return () if self.program is None else (self.program.pid,)
 
-    def maintain(self, running: Program, launch: Launch) -> None:
-        """Take over the running script's recording, and start or poll the rehearsal."""
+    @property
+    def held_bytes(self) -> int:
+        return 0 if self._watchdog is None else self._watchdog.held_bytes
+
+    def maintain(self, running: Program, launch: Launch, *, has_stepped: bool = True) -> None:
+        """Take over the running script's recording, and start or poll the rehearsal.
+
+        Args:
+            has_stepped: whether the script has made a step in this generation. Until then, it needs all cores.
+        """
         if (news := running.take_recording()) is not None:
             self.forget()
+            self._trains_since_s = self._trains_since_s or time.monotonic()
             if isinstance(news, str):
                 self._give_up(news)
             else:
-                self.recording, self._starts, self.why_none = news, 0, ""
-                self._trains_since_s = self._trains_since_s or time.monotonic()
+                self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
+                self._starts, self.why_none = 0, ""
         if self.program is not None and self.program.launch != launch:
             self.dismiss()  # a survivor has another place now
         if self.program is not None:
             self._look(self.program)
-        elif self.recording is not None and self._is_due(launch):
-            self.start(launch, self.recording)
+        elif self.recording and has_stepped and self._starts < MAX_STARTS and self.is_due(launch):
+            if uses_accelerator(running.pid):
+                self._give_up("it would need a free GPU")
+                return
+            peak_bytes = max(self.recording.peak_bytes, room.peak_bytes(running.pid))
+            self.start(launch, replace(self.recording, peak_bytes=peak_bytes))
 
     def start(self, launch: Launch, recording: Recording, *, has_device: bool = False) -> None:
-        """Begin a rehearsal. With ``has_device``, no rank uses the accelerator that the script will choose."""
+        """Begin a rehearsal if the host has the memory. With ``has_device``, it stands in for no rank of this host."""
         self._starts += 1
+        limits, environment = capacity(), launch.environment
+        ranks = 0 if has_device else int(environment.get("LOCAL_WORLD_SIZE", 1))
+        needs = room.needs_of(recording.peak_bytes, ranks, memory_in_use(limits))
         try:
-            self.program = Program(launch, self._root)
-            self.program.rehearse(recording, has_device=has_device)
+            with claims.claims_in(self._root) as others:
+                if reason := room.why_no_room(needs, room.room_bytes(limits, others)):
+                    self._give_up(reason)
+                    return
+                self.program = program = Program(launch, self._root)
+                program.rehearse(recording, has_device=has_device)
+                claim = claims.Claim(program.pid, needs.peak_bytes, room.group_of(limits))
+                claims.add(program.generation_lock.directory, claim)
+            is_paced = rehearsal_delay_s(environment) > 0
+            self._watchdog = Watchdog(
+                program, limits, needs, is_paced=is_paced, before_kill=self.killed_pids.append
+            )
         except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"the process could not be started: {error}")
 
@@ -93,12 +111,15 @@ class RehearsalSlot:
 
     def take(self) -> Program:
         """Hand over the process, for which ``is_warm`` has just held."""
+        self._end_watchdog()
         program, self.program, self._starts = self.program, None, 0
         assert program is not None
+        claims.withdraw(program.generation_lock.directory)
         return program
 
     def dismiss(self) -> None:
         """Kill the process, if any."""
+        self._end_watchdog()
         program, self.program = self.program, None
         if program is not None:
             program.discard()
@@ -108,18 +129,26 @@ class RehearsalSlot:
         self.dismiss()
         self.recording = None
 
-    def _is_due(self, launch: Launch) -> bool:
+    def is_due(self, launch: Launch) -> bool:
+        """Return whether the script has trained for long enough that a rehearsal pays."""
         trained_s = time.monotonic() - (self._trains_since_s or math.inf)
-        return self._starts < MAX_STARTS and trained_s >= delay_s(launch.environment)
+        return trained_s >= rehearsal_delay_s(launch.environment)
+
+    def _end_watchdog(self) -> None:
+        watchdog, self._watchdog = self._watchdog, None
+        if watchdog is not None:
+            watchdog.close()
 
     def _look(self, program: Program) -> None:
         was_warm = program.is_warm
         exit_code = program.exit_code()
         program.listen()
-        if program.refusal:
-            self._give_up(program.refusal)
-        elif exit_code is not None and exit_code < 0:
+        if reason := program.refusal or (self._watchdog and self._watchdog.reason):
+            self._give_up(reason)
+        elif exit_code is not None and exit_code < 0 and self._starts < MAX_STARTS:
             self.dismiss()
+        elif exit_code is not None and exit_code < 0:
+            self._give_up(f"it was killed {MAX_STARTS} times, last by signal {-exit_code}")
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.held_errors))
             self._give_up(f"the script ended in its rehearsal: {error or f'code {exit_code}'}")

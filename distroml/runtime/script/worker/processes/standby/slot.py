@@ -8,6 +8,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from distroml.errors import InvalidSpec
 from distroml.model.reports import Standby
 from distroml.runtime.script.inside.injected import line
@@ -51,8 +53,25 @@ class StandbySlot:
         self._program: Program | None = None
         self._starts = 0
         self._why_none = "this rank's worker is new on this node" if wanted else "standby is off"
-        self.fact: Standby | None = None
+        self._fact: Standby | None = None
         self.rehearsal = RehearsalSlot(root)
+        self._is_rehearsal_due = False
+
+    @property
+    def fact(self) -> Standby | None:
+        """The state of both processes, or None if there is neither."""
+        rehearsal, fact = self.rehearsal, self._fact
+        if (program := rehearsal.program) is None:
+            # A run that ends before a rehearsal would begin has not missed one.
+            why = rehearsal.why_none if self._is_rehearsal_due else ""
+            return fact and replace(fact, why_no_rehearsal=why)
+        fact = fact or Standby(pid=program.pid, ready=False)
+        return replace(
+            fact,
+            memory_bytes=fact.memory_bytes + rehearsal.held_bytes,
+            rehearsal_pid=program.pid,
+            is_warm=program.is_warm,
+        )
 
     @property
     def pids(self) -> tuple[int, ...]:
@@ -63,7 +82,9 @@ class StandbySlot:
     ) -> None:
         """Start the standby process when it is due, or poll the existing one."""
         if self._wanted and running.can_be_fenced:
-            self.rehearsal.maintain(running, launch)
+            has_stepped = activity.stepped_s is not None and is_due(running, activity)
+            self.rehearsal.maintain(running, launch, has_stepped=has_stepped)
+            self._is_rehearsal_due = self.rehearsal.is_due(launch)
         if self._program is not None and self._program.launch != launch:
             self.dismiss(_NOT_READY)  # a survivor has another rank now
             self._starts = 0
@@ -87,7 +108,7 @@ class StandbySlot:
         if self._program is not None and (reason := _difference(self._program.launch, launch)):
             self.dismiss(reason)
         program, reason = self._program, self._why_none
-        self._program, self.fact, self._starts = None, None, 0
+        self._program, self._fact, self._starts = None, None, 0
         if self._wanted:
             self._why_none = _NOT_READY
         if program is None:
@@ -96,7 +117,7 @@ class StandbySlot:
 
     def dismiss(self, why: str) -> None:
         """Kill the standby process, if any, and record ``why`` as the reason for a cold start."""
-        program, self._program, self.fact = self._program, None, None
+        program, self._program, self._fact = self._program, None, None
         if program is None:
             return
         self._why_none = why
@@ -110,7 +131,7 @@ class StandbySlot:
         except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"its standby process could not be started: {error}")
         else:
-            self.fact = Standby(pid=self._program.pid, ready=False)
+            self._fact = Standby(pid=self._program.pid, ready=False)
 
     def _look(self, program: Program) -> None:
         was_ready = bool(program.waits_before)
@@ -125,7 +146,7 @@ class StandbySlot:
             self._give_up("its standby process prints too much before it has to wait")
         else:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
-            self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
+            self._fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
             if ready and not was_ready:
                 log_line(
                     f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "

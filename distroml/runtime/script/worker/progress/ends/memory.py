@@ -72,10 +72,11 @@ class MemoryWatch:
 
     Args:
         programs: the parent of the run's program directories.
+        dismissed: the standby processes that the worker itself has killed, to which it may add at any time.
     """
 
-    def __init__(self, kills: OomKills, programs: Path) -> None:
-        self._kills, self._programs = kills, programs
+    def __init__(self, kills: OomKills, programs: Path, dismissed: Collection[int] = ()) -> None:
+        self._kills, self._programs, self._dismissed = kills, programs, dismissed
         kills.open_log(from_now=True)
         self._counts, self._counted_s = kills.counts(), time.monotonic()
         self._capacity: Capacity = capacity()
@@ -156,7 +157,7 @@ class MemoryWatch:
         in_group, on_host = (
             (now or 0) - (then or 0) for now, then in zip(self._counts, before, strict=True)
         )
-        dying = set(filter(_is_dying, self._standby))
+        dying = set(filter(_is_dying, self._standby)) - set(self._dismissed)
         harmless, self._killed_standby = len(dying - self._killed_standby), dying
         is_logged = self._kills.read_log() >= max(in_group, on_host, 1)
         if max(in_group, on_host) <= harmless:

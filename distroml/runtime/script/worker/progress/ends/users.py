@@ -42,8 +42,10 @@ def _pids(group: Path | None) -> Iterator[int]:
 def _user(pid: int, mib: int, programs: Path) -> MemoryUser:
     stat, rank = stat_of(pid), _rank_of(pid, programs)
     name = stat.name.decode(errors="replace") if stat else "unknown"
-    if rank is not None and stat and _rank_of(stat.parent, programs) is None:
-        name = STANDBY if is_expendable(pid) else ""
+    if rank is not None and is_expendable(pid) and not is_expendable(os.getpid()):
+        name = STANDBY  # or a child of one that rehearses
+    elif rank is not None and stat and _rank_of(stat.parent, programs) is None:
+        name = ""
     return MemoryUser(rank, name, mib)
 
 

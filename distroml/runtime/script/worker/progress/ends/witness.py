@@ -47,9 +47,9 @@ _QUOTED_PATH: Final = re.compile(r"""['"](/[^'"\n]+)['"]""")
 class Witness:
     """The evidence about one start of a script. Create it as soon as the script has started."""
 
-    def __init__(self, program: Program, kills: OomKills) -> None:
+    def __init__(self, program: Program, kills: OomKills, dismissed: Collection[int] = ()) -> None:
         self._program = program
-        self._memory = MemoryWatch(kills, program.generation_lock.directory.parent)
+        self._memory = MemoryWatch(kills, program.generation_lock.directory.parent, dismissed)
         self._raises: Raises | None = None
         self._raised: Raised | None = None
         self._disk: Disk | None = None

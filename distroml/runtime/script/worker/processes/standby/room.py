@@ -1,0 +1,94 @@
+"""Decides whether a host has the memory for a rehearsal, and for how long."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from distroml.common.host.capacity import Capacity, meminfo
+from distroml.common.host.memory.claims import RESERVE_SHARE, Claim
+from distroml.common.host.process_tree import descendants_of, read_proc, state_of
+from distroml.common.host.usage import memory_in_use
+from distroml.common.text.sizes import size
+from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
+
+HEADROOM_SHARE: Final = 0.5
+"""The share of the ranks' peak that must remain free at the start, for their snapshots, evaluations and saves."""
+GROWTH_FACTOR, GROWTH_BYTES = 2, 2**30
+"""A rehearsal may take this multiple of its rank's peak, and these bytes more."""
+
+
+class Needs(NamedTuple):
+    """The memory that a rehearsal is expected to take, and what it must leave free."""
+
+    peak_bytes: int
+    """The peak of the rank that it rehearses, or 0 if that is unknown."""
+    headroom_bytes: int
+
+
+def needs_of(peak_bytes: int, ranks: int, used_bytes: int) -> Needs:
+    """Return the needs of a rehearsal on a host on which ``ranks`` train.
+
+    Args:
+        used_bytes: the memory in use under its limit, which shows if each rank has a limit of its own.
+    """
+    ranks_bytes = min(ranks * peak_bytes, max(peak_bytes, used_bytes))
+    return Needs(peak_bytes, int(HEADROOM_SHARE * ranks_bytes))
+
+
+def why_no_room(needs: Needs, room_bytes: int) -> str:
+    """Return why a rehearsal cannot begin, or an empty string."""
+    if needs.peak_bytes + needs.headroom_bytes <= room_bytes:
+        return ""
+    spare_bytes = max(0, room_bytes - needs.headroom_bytes)
+    return (
+        f"it needs {size(needs.peak_bytes)} of memory, and its host can spare {size(spare_bytes)}"
+    )
+
+
+def why_give_way(needs: Needs, held_bytes: int, room_bytes: int) -> str:
+    """Return why a process that rehearses or is warm must end, or an empty string."""
+    if room_bytes < needs.headroom_bytes // 2:  # the ranks may use the other half undisturbed
+        return f"its host ran short of memory, so it gave back {size(held_bytes)}"
+    if needs.peak_bytes and held_bytes > GROWTH_FACTOR * needs.peak_bytes + GROWTH_BYTES:
+        return f"it grew to {size(held_bytes)}, although its rank has needed only {size(needs.peak_bytes)}"
+    return ""
+
+
+def room_bytes(limits: Capacity, claims: Sequence[Claim] = (), root: Path = Path("/")) -> int:
+    """Return the memory that the host and the control group can spare, once ``claims`` have been taken in full."""
+    in_group = limits.memory_bytes - memory_in_use(limits, root)
+    on_host = meminfo(root).get("MemAvailable", in_group)
+    for claim in claims:
+        if state_of(claim.pid):
+            pending_bytes = max(0, claim.expected_bytes - tree_bytes(claim.pid))
+            on_host -= pending_bytes
+            in_group -= pending_bytes if claim.group == group_of(limits) else 0
+    return min(on_host, in_group) - int(RESERVE_SHARE * limits.memory_bytes)
+
+
+def group_of(limits: Capacity) -> str:
+    return str(limits.memory_group or "")
+
+
+def tree_bytes(pid: int) -> int:
+    """Return the private memory of a process and its descendants. Pages that they share since a fork count once."""
+    if not (children := descendants_of(pid)):
+        return own_memory_bytes(pid)  # which is much quicker
+    return sum(
+        _sizes(member, "smaps_rollup").get(b"Pss_Anon") or own_memory_bytes(member)
+        for member in (pid, *children)
+    )
+
+
+def peak_bytes(pid: int) -> int:
+    """Estimate the most private memory that a process and its descendants have had."""
+    status = _sizes(pid, "status")
+    return tree_bytes(pid) + max(0, status.get(b"VmHWM", 0) - status.get(b"VmRSS", 0))
+
+
+def _sizes(pid: int, name: str) -> dict[bytes, int]:
+    found = re.findall(rb"(\w+):\s+(\d+) kB", read_proc(Path(f"/proc/{pid}/{name}")))
+    return {field: int(kib) * 1024 for field, kib in found}

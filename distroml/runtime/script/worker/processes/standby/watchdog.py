@@ -1,0 +1,118 @@
+"""Keeps a rehearsal from costing the ranks their time or their memory."""
+
+from __future__ import annotations
+
+import math
+import signal
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from distroml.common.host.capacity import Capacity
+from distroml.common.host.memory import claims
+from distroml.common.host.process_tree import cleaner_of, state_of
+from distroml.common.text.quantities import duration
+from distroml.runtime.script.worker.processes.descendants import send
+from distroml.runtime.script.worker.processes.program import Program
+from distroml.runtime.script.worker.processes.standby import room
+from distroml.runtime.script.worker.processes.standby.pacing import Meter, balance_after
+from distroml.runtime.script.worker.processes.standby.stopping import Stopper, held_lock
+
+LOOK_S: Final = 0.2
+WEIGH_S: Final = 10.0
+"""The interval at which the memory of several processes is measured, which takes long."""
+MAX_RUN_S: Final = 3600.0
+"""The time that a rehearsal may take, without that in which it stands still."""
+MAX_LOCKED_S: Final = 30.0
+"""How long a rehearsal may run beyond its budget because it holds a lock."""
+
+
+class Watchdog:
+    """The thread that paces one rehearsal, and kills it if need be. The worker's main thread may be blocked for long.
+
+    Args:
+        before_kill: is called on that thread, with the pid of the process.
+    """
+
+    def __init__(
+        self,
+        program: Program,
+        limits: Capacity,
+        needs: room.Needs,
+        *,
+        is_paced: bool,
+        before_kill: Callable[[int], None],
+    ) -> None:
+        self._program, self._limits, self._needs = program, limits, needs
+        self._directory, self._before_kill = program.generation_lock.directory, before_kill
+        self._ranks = int(program.launch.environment.get("WORLD_SIZE", 1))
+        self._meter, self._stopper = Meter(limits.quota) if is_paced else None, Stopper()
+        self._balance_s = self._ran_s = self._locked_s = 0.0
+        self._weighed_s = -math.inf
+        self.held_bytes = 0
+        """The private memory of the process and its descendants."""
+        self.reason = ""
+        """Why the process was killed, if it was."""
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="rehearsal", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Let the process run freely from now on."""
+        self._is_closed.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            while not (reason := self._look()):
+                if self._is_closed.wait(LOOK_S):
+                    return
+        except OSError as error:
+            reason = f"it cannot be kept from slowing the ranks ({error.strerror})"
+        finally:
+            self._stopper.resume()
+        self.reason = reason
+        self._kill()
+
+    def _look(self) -> str:
+        """Pace the process, and return why it must end, if so."""
+        pids = self._program.tree()
+        if len(pids) == 1 or time.monotonic() - self._weighed_s >= WEIGH_S:
+            self._weighed_s, self.held_bytes = time.monotonic(), room.tree_bytes(pids[0])
+        if claims.is_revoked(self._directory):
+            return "a snapshot needed its memory"
+        if reason := room.why_give_way(self._needs, self.held_bytes, room.room_bytes(self._limits)):
+            return reason
+        if self._program.is_warm:
+            self._stopper.resume()
+            return ""
+        self._ran_s += 0 if self._stopper.has_stopped else LOOK_S
+        if self._ran_s > MAX_RUN_S:
+            return f"its setup and first steps did not end within {duration(MAX_RUN_S)}"
+        return "" if self._meter is None else self._pace(self._meter, pids)
+
+    def _pace(self, meter: Meter, pids: list[int]) -> str:
+        lap = meter.lap(pids)
+        self._balance_s = balance_after(
+            self._balance_s, lap, ranks=self._ranks, cpus=self._limits.cpus
+        )
+        if self._balance_s >= 0:
+            self._stopper.resume()
+            self._locked_s = 0.0
+        # Look for locks only after the stop, or it could take one in between.
+        elif self._stopper.stop(pids) and (path := held_lock(pids, self._directory.resolve())):
+            self._stopper.resume()
+            self._locked_s += lap.length_s
+            if self._locked_s > MAX_LOCKED_S:
+                return f"it would slow the ranks, and cannot be paused while it has locked {path}"
+        return ""
+
+    def _kill(self) -> None:
+        pids = [pid for pid in self._program.tree() if not cleaner_of(pid)]
+        self._before_kill(self._program.pid)
+        send(pids, signal.SIGKILL)
+        deadline_s = time.monotonic() + claims.GIVE_WAY_S
+        while any(state_of(pid) not in ("", "Z") for pid in pids) and time.monotonic() < deadline_s:
+            time.sleep(claims.POLL_S)
+        claims.withdraw(self._directory)
