@@ -766,5 +766,6 @@ _late(Part.SCRIPTS, "torch.utils.data.dataloader:_SingleProcessDataLoaderIter._n
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._next_data")
 _late(Part.SCRIPTS, "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers")
 _late(Part.SCRIPTS, "torch.cuda:_lazy_init")
+_late(Part.SCRIPTS, "torch._inductor:")
 _late(Part.SCRIPTS, "torch.distributed.rendezvous:_create_c10d_store")
 _late(Part.SCRIPTS, "torch.jit._script:RecursiveScriptModule.save")

@@ -45,8 +45,10 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, FROM_MEMORY
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPILED, FROM_MEMORY
 from distroml.runtime.script.inside.memory import notes
+from distroml.runtime.script.worker.compiled.carrier import Carrier
+from distroml.runtime.script.worker.compiled.transfer import lists_of
 from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.keeper import Keeper
 from distroml.runtime.script.worker.memory.saver import PATIENCE_S, StateSaver
@@ -129,6 +131,7 @@ class Membership:
             (before._observer or before._last_observer) if before else None
         )
         self._endpoints: RankEndpoints | None = None
+        self._carrier: Carrier | None = None
         self._store_suits: bool = before._store_suits if before else True
         self._has_survivors = self._has_warned = self._lacked_save = self._is_from_memory = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
@@ -246,6 +249,7 @@ class Membership:
         )
         role = manager.launcher.greeting.role if manager.launcher else 0
         own_offer = replace(own_offer, role=role, has_arenas=self._context.keeper.has_arenas)
+        own_offer = replace(own_offer, compiled=lists_of(run) if served else {})
         offers = self._exchange(replace(own_offer, holds_state=self._survival.holds_state))
         if manager.launcher:
             manager.launcher.learn_roles([offer.role for offer in offers], join.rank)
@@ -273,9 +277,12 @@ class Membership:
             is_from_memory=not self._has_survivors and any(offer.has_arenas for offer in offers),
         )
         self._is_from_memory = restart.is_from_memory
+        self._carrier = Carrier(run, join, offers)
         manager.prepare(join, self._while_preparing, restart)
         if self._context.orders.should_stop(join.generation) and not self._has_survivors:
             raise _Stopped
+        if manager.program is None:
+            self._carrier.fetch(self._while_preparing)
         variables = torchrun_env.of_generation(
             join, offers[0].store, [offer.address for offer in offers]
         )
@@ -381,6 +388,8 @@ class Membership:
                 return Departure(broken)
             if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)
+            if self._carrier is not None:
+                self._carrier.poll(program.file(COMPILED), program.launch.view.real_path)
             self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
             # Wake up early only for the first step, so that it is reported without delay.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []

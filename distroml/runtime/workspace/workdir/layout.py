@@ -15,6 +15,8 @@ from distroml.common.files import replacing
 
 LOCK_POLL_S = 0.002
 MAX_MARK_BYTES = 64
+HANDOVER_RESERVE_BYTES = 2**30
+"""The disk space that files for other nodes leave free. They only save time, while a script's saves need room."""
 UNLISTED = "unlisted"
 """The directory name, and run directory suffix, for files that a restored cluster has no record of."""
 _OWN_NAMES = frozenset(
@@ -73,6 +75,10 @@ class RunDirectory:
         """The marker of files that are not backed up. It preserves the directory for as long as the job is known."""
         self.set_aside = root / "set-aside"
         """Files displaced by restarts. Until they are committed, they also preserve the run's directory."""
+
+    def can_hand_over(self, size_bytes: int) -> bool:
+        """Return whether the disk has room to spare for a file in ``handover``."""
+        return shutil.disk_usage(self._root).free >= size_bytes + HANDOVER_RESERVE_BYTES
 
     def mark_kept(self, until_ns: int) -> None:
         _mark(self.kept, until_ns)

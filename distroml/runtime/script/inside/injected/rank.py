@@ -234,6 +234,7 @@ class Rank:
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
+        imports.after("torch._inductor.codecache", self._watch_compiler)
         imports.after(
             "safetensors.torch", lambda module: wrap(module, "save_file", self._writes_natively)
         )
@@ -539,6 +540,11 @@ class Rank:
         from .evidence.watching import watch
 
         self._watch = watch.install(torch, imports, self._line, self._own_step)
+
+    def _watch_compiler(self, codecache: Any) -> None:
+        from .compiled import cache
+
+        cache.watch(self._directory, lambda: self._is_held() and not self._rehearsal, codecache)
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on

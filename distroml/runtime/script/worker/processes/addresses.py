@@ -62,6 +62,8 @@ class Offer(Struct, frozen=True, array_like=True):
     """The checksum of the ``--role`` with which ``distroml-run`` was started on the rank's host."""
     has_arenas: bool = False
     """Whether the rank's node may hold memory snapshots."""
+    compiled: dict[int, int] = {}
+    """The size of each rank's list of compiled files that the worker's file server has."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -145,6 +145,8 @@ class FileServer:
         """Store an upload. All data is read even after a disk error, so that the client receives that error."""
         partial, remaining = self._run.transfers / secrets.token_hex(8), request.size
         try:
+            if request.path.startswith(HANDOVER) and not self._run.can_hand_over(request.size):
+                raise OSError(errno.ENOSPC, "the disk is nearly full")
             with partial.open("wb") as file:
                 while remaining and (chunk := contents.read(min(remaining, CHUNK_BYTES))):
                     remaining -= len(chunk)

@@ -1,0 +1,157 @@
+"""An audit hook that notes which files of torch's cache a script uses, and adds those that its rank has used elsewhere.
+
+The cache folder is shared with the user's other programs, so only its use shows what belongs to this job.
+``torch.compiler.save_cache_artifacts`` would not do: it leaves out all that the C++ compiler has built, and a call of
+ours would take entries away from the script's own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import sys
+
+from .. import callers, line
+from .copies import CARRIED, HEADERS, MAX_ENTRIES, Copies, copy, key_of
+from .fingerprint import fingerprint
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+ROOT = "TORCHINDUCTOR_CACHE_DIR"
+"""The variable with the cache folder. Torch sets it, unless the user has."""
+_PATH_AT = {
+    "open": 0,
+    "os.mkdir": 0,
+    "os.rename": 1,
+    "import": 1,
+    "ctypes.dlopen": 0,
+    "subprocess.Popen": 1,
+}
+"""The audit events by which torch uses its cache, with the position of the argument that says what it uses."""
+_PROBE = re.compile(r'LoadLibrary\("(.+?)"\)')
+"""The code with which a child process tries out a library that was built for one of the CPU's instruction sets."""
+_HEADER_LOCK = re.compile(r"/locks/(\w+)\.lock")
+
+
+def watch(directory: str, is_fenced: Callable[[], bool], codecache: Any) -> None:
+    """Install the hook, in a process that has just imported torch's compiler."""
+    if not hasattr(codecache, "default_cache_dir"):
+        return  # an old torch, or one that has changed its cache
+    cache = Cache(
+        directory,
+        os.path.join(codecache.default_cache_dir(), HEADERS),
+        lambda: fingerprint(sys.modules["torch"]),
+        lambda: is_fenced() or codecache.config.force_disable_caches,
+    )
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _PATH_AT:
+            cache.on_event(event, arguments)
+
+    sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
+
+
+class Cache:
+    """Torch's cache folder, as one process uses it.
+
+    Args:
+        directory: the program directory.
+        headers: the folder of precompiled headers, which torch keeps apart if the user has chosen a cache folder.
+        is_off: returns whether the cache has to be left alone at present.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        headers: str,
+        find_fingerprint: Callable[[], str],
+        is_off: Callable[[], bool],
+    ) -> None:
+        self._notes = os.path.join(directory, line.COMPILED)
+        self._copies = Copies(os.path.normpath(os.path.join(directory, line.HANDOVER)))
+        self._headers, self._find_fingerprint, self._is_off = headers, find_fingerprint, is_off
+        self._fingerprint = ""
+        self._noted: set[str] = set()
+        self._unfinished: list[str] = []
+        """The precompiled headers that a compiler may still be writing."""
+        self._filled: tuple[str, int, int] | None = None
+        """The cache folder, and the rank and the size of the list from which it was last filled."""
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # Whatever fails here costs only a compilation, while an error would fail the script's own call.
+        with contextlib.suppress(Exception):
+            used = arguments[_PATH_AT[event]]
+            if event == "subprocess.Popen":
+                used = next(iter(_PROBE.findall(str(used[-1]))), None)
+            if not isinstance(used, str) or callers.is_unseen() or ROOT not in os.environ:
+                return
+            root = os.environ[ROOT]
+            if used.startswith((root, self._headers)) and not self._is_off():
+                with callers.Unseen():
+                    self._on_use(event, used, root.rstrip(os.sep))
+
+    def _on_use(self, event: str, path: str, root: str) -> None:
+        if event == "os.mkdir":
+            if path.rstrip(os.sep) == root:  # torch makes sure of its folder before each lookup
+                self._fill(root)
+        elif path.startswith(self._headers):
+            if lock := _HEADER_LOCK.fullmatch(path[len(self._headers) :]):
+                self._unfinished.append(f"{HEADERS}/{lock[1]}.h.gch")
+        elif path.startswith(root + os.sep):
+            name = path[len(root) + 1 :]
+            if event == "os.rename" or os.path.exists(path):
+                self._note(name, root)
+            # A header is complete before any kernel is built with it.
+            while event == "import" and self._unfinished:
+                self._note(self._unfinished.pop(), root)
+
+    def _note(self, name: str, root: str) -> None:
+        if CARRIED.fullmatch(name) and name not in self._noted and len(self._noted) < MAX_ENTRIES:
+            self._noted.add(name)
+            note = [f"{self._own_fingerprint()} {name}", os.path.abspath(self._path_of(name, root))]
+            with open(self._notes, "ab", buffering=0) as notes:
+                notes.write(json.dumps(note).encode() + b"\n")
+
+    def _fill(self, root: str) -> None:
+        """Add the files of this rank's list that the cache lacks, if the list has changed."""
+        rank = int(os.environ["RANK"])
+        state = root, rank, os.stat(self._copies.list_of(rank)).st_size
+        if state == self._filled:
+            return
+        self._filled, held = state, self._copies.held()
+        for entry in self._copies.entries(rank):
+            built_for, _, name = entry.partition(" ")
+            target, key = self._path_of(name, root), key_of(entry)
+            if built_for == self._own_fingerprint() and key in held and not os.path.exists(target):
+                with contextlib.suppress(OSError):
+                    self._add(key, held[key], target)
+
+    def _add(self, key: str, name: str, target: str) -> None:
+        source, folder = os.path.join(self._copies.files, name), os.path.dirname(target)
+        # Torch takes every file beside a graph for a graph.
+        draft = os.path.join(os.path.dirname(folder), f".{os.urandom(8).hex()}.tmp")
+        os.makedirs(folder, exist_ok=True)
+        try:
+            with open(source, "rb") as file:
+                is_intact = copy(file.read, key, draft) == name
+            if is_intact:
+                os.rename(draft, target)
+            else:
+                os.unlink(source)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(draft)
+
+    def _path_of(self, name: str, root: str) -> str:
+        if name.startswith(HEADERS):
+            return self._headers + name[len(HEADERS) :]
+        return os.path.join(root, name)
+
+    def _own_fingerprint(self) -> str:
+        self._fingerprint = self._fingerprint or self._find_fingerprint()
+        return self._fingerprint
