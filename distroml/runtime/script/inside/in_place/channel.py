@@ -239,6 +239,8 @@ class Channel:
 
     def _alone(self, operation: Operation) -> Tensor:
         """Return the result that ``operation`` would have if every rank sent this rank's data."""
+        if operation.kind is Kind.GRADIENTS:  # no other rank has any, or they are discarded
+            return flat_bytes(operation.sent)
         return operation.combine([flat_bytes(operation.sent)] * len(self.members))
 
     def _setup_entry(self, operation: Operation) -> Entry | None:

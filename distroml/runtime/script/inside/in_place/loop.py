@@ -18,6 +18,7 @@ from distroml.runtime.script.inside.in_place.collectives.headers import Comparis
 from distroml.runtime.script.inside.in_place.collectives.journal import OPENING, Entry
 from distroml.runtime.script.inside.in_place.collectives.operation import Operation
 from distroml.runtime.script.inside.in_place.member import Member
+from distroml.runtime.script.inside.in_place.recording import Recorder
 from distroml.runtime.script.inside.in_place.recovery.custody import Input, decode_notes
 from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.state.snapshot import Note, Snapshots, State, why_lost
@@ -71,6 +72,7 @@ class Loop:
         """The reason why recovery in place was disabled, or an empty string."""
         self.on_fall_back: Callable[[str], None] = lambda reason: None
         """A callback that gets the reason, in any thread."""
+        self.recorder = Recorder()
         self._snapshots: Snapshots | None = None
         self._late: list[str] = []
         """The changes of variables that were detected late, until a ``Note`` reports them."""
@@ -110,6 +112,7 @@ class Loop:
             snapshots, self._snapshots = self._snapshots, None
             self.reason, self._notes = reason, []
             log.fall_back(reason)
+            self.recorder.withdraw(reason)
             self.on_fall_back(reason)
             log.count_steps(None)
             self.member.leave()
@@ -396,6 +399,7 @@ class Loop:
             holdings.snapshots[self.top], holdings.tensors = snapshot, snapshots.tensors
             if is_first or thorough:
                 holdings.journal.gradient_room_bytes = KEPT_EXCHANGES * snapshots.size_bytes
+            self.recorder.pass_top(holdings.journal)
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes = [note]

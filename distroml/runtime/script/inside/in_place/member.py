@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NoReturn
@@ -27,16 +27,27 @@ from distroml.runtime.control.messages import Progress
 from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
-from distroml.runtime.script.inside.in_place.collectives.journal import OPENING
+from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.in_place.collectives.journal import (
+    OPENING,
+    Entry,
+    Journal,
+    Section,
+)
 from distroml.runtime.script.inside.in_place.collectives.transport import Transport
-from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings, Part
+from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD, Holdings, Part
 from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainGroups
 from distroml.runtime.script.inside.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.inside.injected.imports import awaited_by
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
+from distroml.runtime.script.inside.shared.snapshots.digests import checksum_of
 from distroml.runtime.script.inside.shared.timeouts import Watchdog, timed_out, was_host_silent
-from distroml.runtime.script.inside.shared.worker_link import ORDER_TIMEOUT_S, WorkerLink
+from distroml.runtime.script.inside.shared.worker_link import (
+    ORDER_TIMEOUT_S,
+    WorkerLink,
+    place_in_environment,
+)
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -55,17 +66,12 @@ It is needed because workers never time out a process that keeps printing.
 
 
 class Member:
-    """A rank's connection to its peers, which a background thread rebuilds after each failure.
+    """A rank's connection to its peers, which a background thread rebuilds after each failure."""
 
-    The constructor blocks until the first rendezvous. A newcomer's script then sets itself up while the state arrives.
+    _worker: WorkerLink
 
-    Args:
-        address: the address of the worker's relay.
-        timeout_s: the script's timeout for ``init_process_group``.
-    """
-
-    def __init__(self, address: str, timeout_s: float) -> None:
-        self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+    def __init__(self) -> None:
+        self.group = RankGroup(0, *place_in_environment(), "", lambda key, value: None)
         self.holdings = Holdings()
         self.step = 0
         """The highest step that the script is known to have completed."""
@@ -91,25 +97,47 @@ class Member:
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
         self._changed = threading.Condition()
-        self._is_new = self._is_meeting = True
-        self._is_open = self._has_left = False
+        self._is_new = True
+        self._is_meeting = self._is_open = self._has_left = False
         self._wanted: set[Part] = set()
         """The parts that a newcomer's script has asked for."""
         self._has_opening = False
+        self._rehearsed: list[tuple[str, int | None]] | None = None
+        """The ``_opening`` against which this process has rehearsed, if it has."""
         self._marks, self._transferred_bytes = Marks(), 0
-        self._worker = WorkerLink(address, self._progress)
         self._restarting = threading.Lock()
         """The lock that the first thread to request a restart acquires and never releases."""
         self._thread = threading.Thread(
             target=self._run_recoveries, name="in-place-member", daemon=True
         )
-        self._thread.start()
         self._watchdog = Watchdog()
+
+    # --- for the script's threads ------------------------------------------------------------------------------
+
+    def rehearse(self, opening: Mapping[Section, list[Entry]]) -> None:
+        """Be a newcomer that has not met the others yet, and has their journal up to the first step."""
+        self.holdings.journal.merge(opening)
+        self._rehearsed = self._opening()
+        self.has_recovered = self.is_behind = self._has_opening = True
+
+    def connect(self, address: str, timeout_s: float | None) -> None:
+        """Begin to take part in generations, and block until the first rendezvous.
+
+        A newcomer's script then sets itself up while the state arrives.
+
+        Args:
+            address: the address of the worker's relay.
+            timeout_s: the script's timeout for ``init_process_group``.
+
+        Raises:
+            DistroMLError: the worker cannot be reached.
+        """
+        self._worker = WorkerLink(address, self._progress)
+        self.holdings.journal, self._has_opening, self._is_meeting = Journal(), False, True
+        self._thread.start()
         limit_s = None if AMONG_SURVIVORS in os.environ else timeout_s
         with self.within(limit_s, "init_process_group"), self._changed:
             self._await(lambda: not self._is_meeting or self.is_behind)
-
-    # --- for the script's threads ------------------------------------------------------------------------------
 
     @contextmanager
     def steady(self) -> Iterator[Holdings]:
@@ -142,6 +170,17 @@ class Member:
         self.holdings.landing = self.holdings.gpu.landing(snapshots)
         self._ask_for({*Part}, lambda: not self._is_new)
         self.holdings.landing = None
+        with self.steady():
+            is_outdated = self._rehearsed is not None and self._rehearsed != self._opening()
+        if is_outdated:
+            self.restart("it has rehearsed another setup than the other ranks have made")
+
+    def _opening(self) -> list[tuple[str, int | None]]:
+        """Return the signatures of the default group's collectives before the first step, with their results' checksums."""
+        return [
+            (entry.signature, None if entry.result is None else checksum_of([entry.result]))
+            for entry in self.holdings.journal.sections.get((WORLD, OPENING), [])
+        ]
 
     def _ask_for(self, parts: set[Part], has_arrived: Callable[[], bool]) -> None:
         with self._changed:
@@ -218,7 +257,13 @@ class Member:
         self._worker.finish()
 
     def restart(self, reason: str) -> NoReturn:
-        """Restart all ranks, regardless of what the other threads of this process are doing."""
+        """Restart all ranks, regardless of what the other threads of this process are doing.
+
+        A process that has rehearsed only ends itself until it has caught up, since one that has not may still succeed.
+        """
+        if self.is_behind and self._rehearsed is not None:
+            _flush_output()
+            rehearsal.refuse(reason)
         if self.is_behind and self._changed.acquire(timeout=ORDER_TIMEOUT_S):
             # The recovery thread notifies the survivors if it can. Otherwise their workers do.
             self._obstacle = reason

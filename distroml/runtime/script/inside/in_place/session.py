@@ -16,15 +16,18 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside import log
+from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.in_place.channel import Channel
 from distroml.runtime.script.inside.in_place.collectives.journal import OPENING
 from distroml.runtime.script.inside.in_place.collectives.operation import Kind, Operation, tensor_of
 from distroml.runtime.script.inside.in_place.loop import Loop, ResumePoint
 from distroml.runtime.script.inside.in_place.member import Member
+from distroml.runtime.script.inside.in_place.recording import Recording
 from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD
 from distroml.runtime.script.inside.in_place.state.snapshot import State
 from distroml.runtime.script.inside.shared.logs.keeper import Logs
+from distroml.runtime.script.inside.shared.snapshots import pickling
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
@@ -46,6 +49,8 @@ class Session:
         self.is_between_steps = True
         self.saves = 0
         """The number of saves that all ranks have announced."""
+        self.is_rehearsing = False
+        """Whether this is a standby process that runs the script as a newcomer, and has not met the other ranks."""
         self._has_begun = False
         self._reason, self._pid = "", 0
         self._channels: dict[str, Channel] = {}
@@ -85,16 +90,46 @@ class Session:
 
         If the worker is unreachable, recovery in place is disabled.
         """
+        if self._meet_through(member := Member(), address, timeout_s):
+            self._begin(member)
+
+    def rehearse(self, recording: Recording) -> None:
+        """Run the script as a newcomer, against ``recording``. The rendezvous follows when it needs its resume point."""
+        (member := Member()).rehearse(recording.opening)
+        self._begin(member).recorder.inputs = recording.inputs
+        self.is_rehearsing = True
+
+    def dry_inputs(self) -> Iterator[Any]:
+        assert self.loop is not None
+        self.loop.is_steered = True
+        rehearsal.begin_steps()
+        for data in self.loop.recorder.inputs:
+            if not rehearsal.is_needed():
+                yield pickling.loads(data)
+
+    def _begin(self, member: Member) -> Loop:
+        self.member, self._pid = member, os.getpid()
+        self.loop = loop = Loop(member, lambda: list(self.wrappers))
+        log.count_steps(lambda: loop.step + (self._updates > 0))
+        return loop
+
+    def _meet_through(self, member: Member, address: str, timeout_s: float | None) -> bool:
         try:
-            self.member, self._pid = Member(address, timeout_s), os.getpid()
+            member.connect(address, timeout_s)
         except DistroMLError:
             self.fall_back(
                 "it cannot reach its worker, as from a container with a network of its own"
             )
-            return
-        self.loop = loop = Loop(self.member, lambda: list(self.wrappers))
-        self.logs = Logs.of_this_process(self.member.group.rank)
-        log.count_steps(lambda: loop.step + (self._updates > 0))
+            return False
+        self.logs = Logs.of_this_process(member.group.rank)
+        return True
+
+    def _end_rehearsal(self) -> None:
+        """If this process rehearses, wait until a rank is lost, and meet the survivors."""
+        if self.is_rehearsing and (loop := self.active_loop) is not None:
+            rehearsal.await_release()
+            self.is_rehearsing = False
+            self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 
     def fall_back(self, reason: str) -> None:
         if (loop := self.active_loop) is not None:
@@ -112,6 +147,7 @@ class Session:
         self.member.restart(reason)
 
     def resume_point(self) -> ResumePoint | None:
+        self._end_rehearsal()
         return None if (loop := self.active_loop) is None else loop.resume_point
 
     def steer(self) -> ResumePoint | None:
@@ -177,6 +213,7 @@ class Session:
     def top_of_step(self, step: int, state: State, position: Any) -> None:
         if self.loop is None or os.getpid() != self._pid:
             return
+        self._end_rehearsal()
         loop = self.loop
         is_first, self._has_begun = not self._has_begun, True
         if not loop.reason:
@@ -263,7 +300,7 @@ class Session:
     def exit(self) -> None:
         """Wait until all ranks have reached their exit, because a rank lost in its final save needs the others."""
         loop, world = self.loop, self._channels.get(WORLD)
-        if loop is None or world is None or os.getpid() != self._pid:
+        if loop is None or world is None or os.getpid() != self._pid or self.is_rehearsing:
             return
         error = getattr(sys, "last_value", None)
         if loop.is_joining or (error is not None and self.is_behind):

@@ -7,10 +7,10 @@ all processes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, Protocol, TypeVar
 
-from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.in_place.loop import ResumePoint
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.in_place.state.snapshot import State
@@ -32,13 +32,17 @@ __all__ = [
     "before_training",
     "check_for_saves",
     "decide",
+    "dry_inputs",
     "end_of_training",
     "fall_back",
     "has_rewound_logs",
     "is_active",
     "is_between_steps",
+    "is_rehearsing",
     "is_replaying",
+    "is_resuming",
     "leave",
+    "note_input",
     "offer",
     "own_save",
     "restart",
@@ -132,6 +136,7 @@ def restart_from_memory(what: str) -> None:
         return
     if _from_memory is not None and log.begins_loop():
         _recovery = _from_memory()
+        rehearsal.decline(f"it uses {what}, so all of its ranks restart after a failure")
     session.fall_back(f"it uses {what}")
 
 
@@ -171,8 +176,32 @@ def restart(reason: str) -> NoReturn:
 
 
 def resume_point() -> ResumePoint | None:
-    """Return the point at which this replacement process must resume, or None if there is none or it was reached."""
+    """Return the point at which this replacement process must resume, or None if there is none or it was reached.
+
+    A standby process that rehearses waits here until a rank is lost.
+    """
     return _recovery.resume_point()
+
+
+def is_resuming() -> bool:
+    """Return whether this process is on its way to a ``resume_point``, without ending a rehearsal."""
+    return is_rehearsing() or resume_point() is not None
+
+
+def is_rehearsing() -> bool:
+    """Return whether this is a standby process that runs the script's setup before any rank is lost."""
+    return session.is_rehearsing
+
+
+def note_input(value: object) -> None:
+    """Offer what the present step computes on, so that a rehearsal can get a copy from ``dry_inputs``."""
+    if (loop := session.active_loop) is not None:
+        loop.recorder.note_input(value)
+
+
+def dry_inputs() -> Iterator[Any]:
+    """Yield the input of each dry step of a rehearsal. From now on, its collectives complete as after ``steer``."""
+    return session.dry_inputs()
 
 
 def steer() -> ResumePoint | None:

@@ -88,6 +88,17 @@ class Journal:
         )
         return max(tops, default=None)
 
+    def opening(self) -> dict[Section, list[Entry]]:
+        """Return the sections before the first step, with their results in host memory."""
+        return {
+            section: [
+                entry if entry.result is None else entry._replace(result=entry.result.cpu())
+                for entry in entries
+            ]
+            for section, entries in self.sections.items()
+            if section[1] == OPENING
+        }
+
     def find(self, section: Section, index: int) -> Entry | None:
         entries = self.sections.get(section, ())
         return entries[index] if index < len(entries) else None

@@ -16,6 +16,7 @@ from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside.in_place.hooks import nccl_variables, objects
 from distroml.runtime.script.inside.in_place.hooks.group import WaitingGroup, needs_plain_for
 from distroml.runtime.script.inside.in_place.hooks.objects import arguments_of
+from distroml.runtime.script.inside.in_place.recording import Recording
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
@@ -47,7 +48,10 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
     options = arguments_of(init, *arguments, **named)
     if session.member is None and not session.reason:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
-        if reason := _why_not(address, options):
+        if (recording := Recording.of_this_process()) is not None:
+            _is_first_to_meet()  # so that no later program is
+            session.rehearse(recording)
+        elif reason := _why_not(address, options):
             session.fall_back(reason)
         else:
             session.connect(address, _timeout_of(options).total_seconds())

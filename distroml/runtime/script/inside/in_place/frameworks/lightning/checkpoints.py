@@ -68,7 +68,7 @@ def _set_up(call: Call) -> None:
 
     with ExitStack() as stack:
         for callback in call["trainer"].callbacks:
-            if is_a(callback, "SaveConfigCallback") and steps.resume_point() is not None:
+            if is_a(callback, "SaveConfigCallback") and steps.is_resuming():
                 wrap(callback.parser, "save", overwriting)
                 stack.callback(vars(callback.parser).pop, "save", None)
                 if steps.restarts_from_memory():  # all ranks skip the broadcast
@@ -98,7 +98,7 @@ def _resume_start(call: Call) -> None:
 
     The checkpoint is older, and would activate Lightning's own resume logic.
     """
-    if steps.resume_point() is not None and call.instance.trainer.state.fn == "fit":
+    if steps.is_resuming() and call.instance.trainer.state.fn == "fit":
         call(checkpoint_path=None)
     else:
         call()

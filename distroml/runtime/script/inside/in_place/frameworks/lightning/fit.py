@@ -98,15 +98,15 @@ class _Fit:
         trainer = call.instance.trainer
         if trainer.state.fn == "fit" and steps.is_active():
             self._own = FitState(self._package, trainer)
-            if steps.resume_point() is not None:
+            if steps.is_resuming():
                 self._on_its_way.enter_context(held_back((type(trainer), "save_checkpoint")))
         call()
 
     def check_sanity(self, call: Call) -> None:
-        if steps.resume_point() is None:
-            call()
-        else:
+        if steps.is_resuming():
             steps.steer()
+        else:
+            call()
 
     def set_up_data(self, call: Call) -> None:
         if self._own and steps.is_active() and call.instance in self._own.data.loops.values():

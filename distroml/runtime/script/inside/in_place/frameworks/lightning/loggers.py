@@ -82,7 +82,7 @@ class Tables:
 
 def _save(call: Call) -> None:
     writer = call.instance
-    if steps.resume_point() is not None:  # the lost process has written these
+    if steps.is_resuming():  # the lost process has written these
         writer.metrics = []
     if not writer.metrics:
         return

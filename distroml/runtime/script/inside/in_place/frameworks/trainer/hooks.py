@@ -90,10 +90,10 @@ class Hooks:
         steps.before_training(
             functools.partial(saves.step_of, call.instance, call["resume_from_checkpoint"])
         )
-        if steps.resume_point() is None:
-            call()
-        else:
+        if steps.is_resuming():
             call(resume_from_checkpoint=None)  # the checkpoint is older than the state in memory
+        else:
+            call()
 
     def _loop(self, call: Call) -> None:
         outer, self._training = self._training, None

@@ -7,23 +7,19 @@ in the epoch.
 
 from __future__ import annotations
 
-import inspect
-import sys
-from types import FrameType
 from typing import Any
 
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import Call
 from distroml.runtime.script.inside.in_place.frameworks.trainer.training import (
+    CALLBACKS,
     NO_CHECKPOINT,
     OF_AN_EPOCH,
     TRAINER,
     Training,
 )
 from distroml.runtime.script.inside.shared.probing import Need
-from distroml.runtime.script.inside.shared.variables.frames import Locals
 
-_CALLBACKS = "transformers.trainer_callback:CallbackHandler"
 _CARRIED = ("step", "tr_loss", "grad_norm", "learning_rate")
 """The local variables of the Trainer's loop that carry over from one step to the next."""
 
@@ -33,11 +29,10 @@ class SingleMethodTraining(Training):
 
     LOOP = Need(f"{TRAINER}._inner_training_loop", names=("model", *OF_AN_EPOCH, *_CARRIED))
     HOOKS = Training.HOOKS | {
-        Need(f"{_CALLBACKS}.on_train_begin"): "on_train_begin",
-        Need(f"{_CALLBACKS}.on_epoch_begin"): "on_epoch_begin",
+        Need(f"{CALLBACKS}.on_epoch_begin"): "on_epoch_begin",
         # Whichever comes first: both may change the weights.
         Need(f"{TRAINER}._load_best_model"): "end",
-        Need(f"{_CALLBACKS}.on_train_end"): "end",
+        Need(f"{CALLBACKS}.on_train_end"): "end",
     }
 
     _steps_to_pass = 0
@@ -45,6 +40,8 @@ class SingleMethodTraining(Training):
     def on_train_begin(self, call: Call) -> None:
         names = self._locals()
         self._check(names["model"], names["train_dataloader"])
+        if steps.is_rehearsing():
+            self._rehearse(names["model"])
         if self._goal is not None:
             self._steer()
             epoch, taken, skipped, checkpoint = self._goal.position
@@ -78,12 +75,3 @@ class SingleMethodTraining(Training):
         loss = saved["tr_loss"].to(names["tr_loss"].device, copy=True)
         for name, value in (saved | {"tr_loss": loss}).items():
             names[name] = value
-
-    def _locals(self) -> Locals:
-        code = inspect.unwrap(self.LOOP.find()).__code__
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and frame.f_code is not code:
-            frame = frame.f_back
-        if frame is None:
-            raise LookupError("it was called from outside the Trainer's loop")
-        return Locals(frame)

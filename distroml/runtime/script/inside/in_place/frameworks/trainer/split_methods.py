@@ -6,6 +6,7 @@ batch.
 
 from __future__ import annotations
 
+from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import Call
 from distroml.runtime.script.inside.in_place.frameworks.trainer.training import (
     NO_CHECKPOINT,
@@ -14,6 +15,9 @@ from distroml.runtime.script.inside.in_place.frameworks.trainer.training import 
     Training,
 )
 from distroml.runtime.script.inside.shared.probing import Need
+
+_BEGINNING = ("epochs_trained", "steps_trained_in_current_epoch")
+"""The variables in which the loop keeps the results of ``_init_training_state``."""
 
 
 class SplitMethodsTraining(Training):
@@ -37,6 +41,18 @@ class SplitMethodsTraining(Training):
     def prepare_for_training(self, call: Call) -> None:
         model, loader, *_ = call()
         self._check(model, loader)
+
+    def on_train_begin(self, call: Call) -> None:
+        """Rehearse, and then set the results of ``init_training_state``, which a rehearsal does not know in time."""
+        if steps.is_rehearsing():
+            names = self._locals()
+            if not names.keys() >= {*_BEGINNING}:
+                raise LookupError(f"the Trainer's loop lacks {' or '.join(_BEGINNING)}")
+            position = self._rehearse(names["model"]).position
+            self._steer()
+            for name, value in zip(_BEGINNING, (position.epoch, position.taken), strict=True):
+                names[name] = value
+        call()
 
     def run_epoch(self, call: Call) -> None:
         self._begin_epoch({name: call[name] for name in OF_AN_EPOCH})

@@ -7,7 +7,10 @@ rest.
 from __future__ import annotations
 
 import contextlib
+import inspect
+import sys
 from collections.abc import Mapping
+from types import FrameType
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -16,7 +19,7 @@ from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     Call,
 )
-from distroml.runtime.script.inside.in_place.frameworks.trainer import coverage, saves
+from distroml.runtime.script.inside.in_place.frameworks.trainer import coverage, dry_steps, saves
 from distroml.runtime.script.inside.in_place.frameworks.trainer.history import SHARE_EVERY
 from distroml.runtime.script.inside.in_place.frameworks.trainer.state import TrainerRankState
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
@@ -24,8 +27,10 @@ from distroml.runtime.script.inside.shared.loaders.persistent import PersistentL
 from distroml.runtime.script.inside.shared.loaders.prepared import PreparedEpoch
 from distroml.runtime.script.inside.shared.patching import replaced
 from distroml.runtime.script.inside.shared.probing import Need
+from distroml.runtime.script.inside.shared.variables.frames import Locals
 
 TRAINER = "transformers.trainer:Trainer"
+CALLBACKS = "transformers.trainer_callback:CallbackHandler"
 OF_AN_EPOCH = (
     "epoch",
     "epochs_trained",
@@ -59,6 +64,7 @@ class Training:
     """The method that runs the loop."""
     HOOKS: ClassVar[dict[Need, str]] = {
         Need("transformers.trainer:skip_first_batches", ("dataloader", "num_batches")): "skip",
+        Need(f"{CALLBACKS}.on_train_begin"): "on_train_begin",
         Need(f"{TRAINER}._load_rng_state", ("checkpoint",)): "load_rng_state",
         Need(f"{TRAINER}.get_batch_samples", ("epoch_iterator",)): "get_batch_samples",
         Need(f"{TRAINER}._save_checkpoint"): "save_checkpoint",
@@ -76,8 +82,8 @@ class Training:
         self._held = TrainerRankState(
             trainer, steps.Accessors(self._save_loaders, self._load_loaders)
         )
-        self._goal = steps.resume_point()
-        self._repeats_until = -1 if self._goal is None else self._goal.step + REPEATED_STEPS
+        self._goal = None if steps.is_rehearsing() else steps.resume_point()
+        self._repeats_until = -1
         self._state: steps.State | None = None
         self._epoch: PreparedEpoch | None = None
         self._until_top = contextlib.ExitStack()
@@ -112,7 +118,7 @@ class Training:
         if self._goal is not None:
             self._until_top.close()
             steps.top_of_step(self._goal.step, self._state, self._position)
-            self._goal = None
+            self._goal, self._repeats_until = None, self._goal.step + REPEATED_STEPS
             self._held.history.restore()
         # The Trainer keeps polling an exhausted stream, once for each step of the run.
         elif not self._epoch.has_ended:
@@ -121,7 +127,8 @@ class Training:
             if step + 1 == self.trainer.state.max_steps:
                 steps.before_last_step()
             steps.top_of_step(step, self._state, self._position)
-        samples, *_ = call()
+        samples, item_count, *_ = call()
+        dry_steps.record(samples, item_count)
         self._position = self._position._replace(
             taken=self._position.taken + len(samples), checkpoint=None
         )
@@ -148,6 +155,14 @@ class Training:
             steps.fall_back(reason)
             self.is_covered = False
 
+    def _rehearse(self, model: torch.nn.Module) -> steps.ResumePoint:
+        """Run the dry steps, and wait for the resume point. No callback has begun, so none has contacted its service."""
+        with self._held.rehearsing():
+            dry_steps.run(self.trainer, model)
+        self._goal = steps.resume_point()
+        assert self._goal is not None
+        return self._goal
+
     def _steer(self) -> None:
         steps.steer()
         for name in ("eval_on_start", "ignore_data_skip"):
@@ -163,6 +178,15 @@ class Training:
 
     def _make_state(self) -> steps.State:
         return self._held.state()
+
+    def _locals(self) -> Locals:
+        code = inspect.unwrap(self.LOOP.find()).__code__
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame.f_code is not code:
+            frame = frame.f_back
+        if frame is None:
+            raise LookupError("it was called from outside the Trainer's loop")
+        return Locals(frame)
 
     def _save_loaders(self) -> dict[str, Any]:
         assert self._epoch is not None

@@ -1,0 +1,61 @@
+"""What a rank offers for a rehearsal: its journal up to the first step, and the inputs of its first steps."""
+
+from __future__ import annotations
+
+import pickle
+from contextlib import suppress
+from typing import NamedTuple
+
+from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.in_place.collectives.journal import Entry, Journal, Section
+from distroml.runtime.script.inside.shared.snapshots import pickling
+
+DRY_STEPS = 2
+"""The number of steps that a rehearsal runs. ``torch.compile`` compiles again if the second has other shapes."""
+MAX_INPUT_BYTES = 24 * 2**20
+"""The size limit for the input of a dry step."""
+_FORMAT = b"in place 1\n"
+"""The first bytes of a recording, which tell it from that of another recovery or version."""
+
+
+class Recording(NamedTuple):
+    opening: dict[Section, list[Entry]]
+    inputs: list[bytes]
+    """The input of each dry step. It stays pickled until the script has defined its classes."""
+
+    def encode(self) -> bytes:
+        return _FORMAT + pickling.dumps(self)
+
+    @classmethod
+    def of_this_process(cls) -> Recording | None:
+        """Return the recording against which this process rehearses a recovery in place, if it does."""
+        if not (rehearsal.is_rehearsing() and (data := rehearsal.recording()).startswith(_FORMAT)):
+            return None
+        recording: Recording = pickle.loads(memoryview(data)[len(_FORMAT) :])
+        return recording
+
+
+class Recorder:
+    """The maker of one process's recording, which it offers to its worker after its first steps."""
+
+    def __init__(self) -> None:
+        self.inputs: list[bytes] = []
+        self._tops = 0
+
+    def note_input(self, value: object) -> None:
+        """Keep a copy of a step's input. A rehearsal does without one that is too large, or cannot be pickled."""
+        if self._tops <= DRY_STEPS and len(self.inputs) < DRY_STEPS and rehearsal.is_wanted():
+            with suppress(Exception):  # the script's objects may raise anything
+                if len(data := pickling.dumps(value)) <= MAX_INPUT_BYTES:
+                    self.inputs.append(data)
+
+    def pass_top(self, journal: Journal) -> None:
+        """Count a step boundary. No recovery may be changing the journal."""
+        self._tops += 1
+        if self._tops == DRY_STEPS + 1 and rehearsal.is_wanted():
+            inputs, self.inputs = self.inputs, []
+            rehearsal.offer(Recording(journal.opening(), inputs).encode())
+
+    def withdraw(self, reason: str) -> None:
+        if self._tops > DRY_STEPS:
+            rehearsal.decline(reason)
