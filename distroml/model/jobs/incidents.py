@@ -27,7 +27,10 @@ class FailureKind(StrEnum):
     """Nodes that may have the checkpoint's files are unreachable. The run waits for them."""
     DIVERGED = "diverged"
     STATE_GONE = "state_gone"
-    """The process that had the state to continue from ended while the generation was being formed."""
+    """The process that had the state to continue from ended while the generation was being formed.
+
+    That includes a standby process whose rehearsal has turned out to be of no use.
+    """
     GPU = "gpu"
     """A rank's GPU is at fault, or is being probed. If it passes, the incident becomes an ``error``."""
     CORRUPT_STATE = "corrupt_state"

@@ -22,6 +22,7 @@ from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
     INSTALLED_OVER,
+    STEPS_ASIDE,
     STORE_OUTDATED,
     ProgramEnd,
     WorkerFact,
@@ -447,9 +448,8 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
         return fact
     failure = None
     if end.error:
-        failure = WorkerFailure(
-            kind=FailureKind.ERROR, error=end.error, traceback=end.traceback, at=end.at
-        )
+        kind = FailureKind.STATE_GONE if end.error.startswith(STEPS_ASIDE) else FailureKind.ERROR
+        failure = WorkerFailure(kind=kind, error=end.error, traceback=end.traceback, at=end.at)
     return replace(
         fact, failure=failure, exit_code=end.exit_code, ended_at=end.at, pid=fact.program_pid
     )

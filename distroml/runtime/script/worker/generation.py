@@ -23,6 +23,7 @@ from distroml.model.reports import (
     HOST_LEAVES,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
+    STEPS_ASIDE,
     STORE_OUTDATED,
     ProgramEnd,
     WorkerOutcome,
@@ -586,6 +587,8 @@ class Membership:
         if self._witness is not None:
             end = replace(end, ending=self._witness.ending(end, self._join.rank, output, native))
         self._poll(observer)
+        if refusal := self._survival.give_up_rehearsals():  # the script is not at fault
+            end, exit_code = replace(end, error=STEPS_ASIDE + refusal), 0
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         if reason := self._survival.kill_if_restart_needed(error):
             end = replace(end, error=_given_up(reason).error)

@@ -24,6 +24,10 @@ def updated(number):
     if f"{RANK}:{number}" in os.environ.get("KILL", "").split() and not mark.exists():
         mark.touch()
         os.kill(os.getpid(), signal.SIGKILL)
+    if f"{RANK}:{number}" in os.environ.get("AWAITS_KILL", "").split() and not mark.exists():
+        mark.touch()
+        say(f"process {os.getpid()} awaits its kill")
+        time.sleep(3600)
     if os.environ.get("FAIL") == str(number):
         raise RuntimeError("a bug in the step")
     if os.environ.get("HANG") == str(number) and RANK == 0:

@@ -1,4 +1,7 @@
-"""A Trainer script with dropout, accumulation and three epochs. It saves only if ``SAVE`` gives an interval."""
+"""A Trainer script with dropout, accumulation and three epochs. It saves only if ``SAVE`` gives an interval.
+
+``HABIT`` names something that a rehearsal cannot cope with.
+"""
 
 import os
 
@@ -11,11 +14,27 @@ class Habits(TrainerCallback):
     def on_step_end(self, args, state, control, **more):
         updated(state.global_step)
 
+    def on_train_begin(self, args, state, control, model, **more):
+        model.scale = 1.0
+
+    def on_log(self, args, state, control, model, **more):
+        vars(model).pop("passes", None)
+
+
+def with_habit(model, arguments, outputs):
+    if os.environ["HABIT"] == "needs a callback":
+        outputs.loss = outputs.loss * model.scale
+    else:  # deletes an attribute
+        model.passes = getattr(model, "passes", 0) + 1
+        outputs.loss = outputs.loss * (1 + model.passes / 10)
+
 
 ranks, width = int(os.environ["WORLD_SIZE"]), int(os.environ.get("WIDTH", "8"))
 torch.manual_seed(0)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(32, (32 * ranks, 8))]
 model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=8, n_embd=width, n_layer=1, n_head=2))
+if "HABIT" in os.environ:
+    model.register_forward_hook(with_habit)
 arguments = TrainingArguments(
     "out",
     num_train_epochs=3,

@@ -118,6 +118,15 @@ class Survival:
             self._manager.last_start = replace(self._manager.last_start, given_up=reason)
         return reason
 
+    def give_up_rehearsals(self) -> str:
+        """If the script is a warm process that could not catch up, start no more of those, and return its reason."""
+        manager, program = self._manager, self._manager.program
+        if not (self.is_newcomer and program is not None and program.refusal):
+            return ""
+        manager.standby.rehearsal.forget()
+        manager.why_unrehearsed = f"the last one could not take over: {program.refusal}"
+        return program.refusal
+
     def risk(self, *, has_ended: bool) -> Risk | None:
         """Return why a failure would restart the script although its job requests recovery in place, or None."""
         program = self._manager.program

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.channel import Channel
 from distroml.runtime.script.inside.in_place.collectives.operation import Kind
@@ -25,6 +25,9 @@ FOLDER = "TRAPS_FOLDER"
 AT_RISK = "at risk from"
 LIVE = {"SNAPSHOTS": "live"}
 """With this in its environment, a script treats the smallest model as a large one. Set it for pytest to run all tests so."""
+REHEARSED = {"NEWCOMERS": "rehearse"}
+"""With this in its environment, a newcomer rehearses before it meets the others. Set it for pytest to run all tests so."""
+DRY_STEP = "runs a dry step"
 ADOPTS = "adopts a survivor's update"
 COPIES = "each step copies all weights"
 
@@ -50,6 +53,33 @@ def install() -> None:
     if LIVE.items() <= os.environ.items():
         gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = 0
         keeper.MAX_COPIED_BYTES = 0
+    if REHEARSED.items() <= os.environ.items():
+        _rehearse(Path(os.environ[FOLDER], f"recording {os.environ['RANK']}"))
+
+
+def _rehearse(recording: Path) -> None:
+    """Play the worker's part in a rehearsal, without a sandbox, and with a release that comes at once."""
+    held = [True] * recording.exists()
+
+    def offer(data: bytes) -> None:
+        recording.with_suffix(".new").write_bytes(data)
+        recording.with_suffix(".new").replace(recording)
+
+    def refuse(reason: str) -> None:
+        print(f"the rehearsal is refused: {reason}", flush=True)
+        recording.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    vars(rehearsal).update(
+        is_wanted=lambda: True,
+        offer=offer,
+        decline=lambda reason: recording.unlink(missing_ok=True),
+        is_rehearsing=lambda: bool(held),
+        recording=recording.read_bytes,
+        is_needed=lambda: print(DRY_STEP),
+        await_release=held.clear,
+        refuse=refuse,
+    )
 
 
 def _skip_update(call: Callable[..., None], hooks: UpdateHooks) -> None:

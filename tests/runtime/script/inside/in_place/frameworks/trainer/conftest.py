@@ -10,7 +10,7 @@ import pytest
 
 from tests.runtime.script.inside.in_place.frameworks.trainer.outcomes import outcome
 from tests.runtime.script.inside.in_place.ranks import Forkserver, Ranks
-from tests.runtime.script.inside.in_place.traps import LIVE
+from tests.runtime.script.inside.in_place.traps import LIVE, REHEARSED
 
 SCRIPT = Path(__file__).with_name("script.py")
 IMPORTED = [
@@ -55,6 +55,7 @@ class Runner:
         folder: Path | None = None,
         changes: dict[str, str] | None = None,
         is_live: bool = False,
+        rehearses: bool = False,
         **kills: int,
     ) -> Run:
         folder = folder or self.folder()
@@ -65,7 +66,7 @@ class Runner:
             ranks,
             SCRIPT,
             json.dumps(options),
-            environ=environ | (LIVE if is_live else {}),
+            environ=environ | (LIVE if is_live else {}) | (REHEARSED if rehearses else {}),
             in_place=in_place,
         ) as job:
             for rank, place in traps:

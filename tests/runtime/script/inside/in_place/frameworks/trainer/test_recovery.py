@@ -9,7 +9,7 @@ import pytest
 
 from tests.runtime.script.inside.in_place.frameworks.trainer.conftest import Runner
 from tests.runtime.script.inside.in_place.ranks import KILLS
-from tests.runtime.script.inside.in_place.traps import ADOPTS, AT_RISK, COPIES
+from tests.runtime.script.inside.in_place.traps import ADOPTS, AT_RISK, COPIES, DRY_STEP
 
 pytestmark = pytest.mark.frameworks
 
@@ -71,6 +71,18 @@ def test_live_snapshots_leave_the_files_of_a_calm_run(run: Runner, name: str) ->
     disturbed = run(options, *traps, is_live=True)
     assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
     assert (ADOPTS in disturbed.log, COPIES in disturbed.log) == (True, False), disturbed.log
+    assert disturbed.files == run.calm(options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["steps", "persistent", "a stream that rank 0 loads", "own state", "dpo", "grpo"]
+)
+def test_dry_steps_leave_the_files_of_a_calm_run(run: Runner, name: str) -> None:
+    options, traps = CASES[name]
+    disturbed = run(options, *traps, rehearses=True)
+    assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
+    assert DRY_STEP in disturbed.log, disturbed.log
     assert disturbed.files == run.calm(options)
 
 
