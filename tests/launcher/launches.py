@@ -93,6 +93,11 @@ class Launch:
         url, file = until(lambda: re.search(r"at (\S+), token in (\S+)\n", self.err)).groups()
         return Client(url, token=Path(file).read_text().strip() if token is None else token)
 
+    def job(self) -> dict:
+        with self.client() as client:
+            (job,) = until(lambda: client.jobs()["jobs"])
+            return client.job(job["job_id"])
+
     def processes(self) -> list[int]:
         """Return all that this test's launchers have started, and themselves."""
         mark, found = f"{MARK}={self.temporary}\0".encode(), []

@@ -6,12 +6,14 @@ They are harmless in a process that no worker has started.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
 
 if TYPE_CHECKING:
+    from distroml.runtime.script.inside.injected.rank import Rank
     from distroml.runtime.script.inside.injected.standby.rehearsal import Rehearsal
 
 MAX_RECORDING_BYTES = 64 * 2**20
@@ -35,7 +37,7 @@ def offer(recording: bytes) -> None:
 def decline(reason: str) -> None:
     """Withdraw the recording, or say why there will be none, as "reason; advice"."""
     if (rank := log.this_rank()) is not None and is_wanted():
-        rank.decline_rehearsal(reason)
+        rank.tell("Recorded", reason)
 
 
 def is_rehearsing() -> bool:
@@ -67,11 +69,51 @@ def await_release() -> None:
         gate.await_release()
 
 
+def skips_steps() -> bool:
+    """Return whether this rehearsal should make no step, because it is needed or an earlier one has failed in its steps."""
+    return (gate := _gate()) is not None and (gate.is_needed or gate.orders["skips_steps"])
+
+
+def stays(obstacle: str) -> None:
+    """Tell the worker that this rank could stay in its process after a failure, or else why not."""
+    _rank().tell("Stays", obstacle)
+
+
+def may_resume_from_save() -> None:
+    """Tell the worker that a restart would begin the loop at the script's own save, if that is newer than the snapshot."""
+    _rank().tell("PrefersSave")
+
+
+def why_not_discarding() -> str:
+    """Return why the effects of this rank's step could not be held back, or an empty string."""
+    return _rank().sandbox.obstacle()
+
+
+def watch_contacts() -> None:
+    """Begin to note what ``why_not_discarding`` needs to know."""
+    _rank().sandbox.watch()
+
+
+def discard_step() -> None:
+    """Hold back all effects of this rank until ``resume_after``. Any thread may call this."""
+    _rank().sandbox.enter(may_use_device=True)
+    _rank().sandbox.begin_steps()
+
+
+def resume_after(await_release: Callable[[], dict[str, str]]) -> None:
+    """Report that a survivor is warm, and let its effects through once ``await_release`` has returned its variables."""
+    _rank().resume_after(await_release)
+
+
 def refuse(reason: str) -> NoReturn:
     """End a process that rehearses or discards a step, because it cannot go on, as "reason; advice"."""
+    _rank().refuse(reason)
+
+
+def _rank() -> Rank:
     rank = log.this_rank()
     assert rank is not None
-    rank.refuse(reason)
+    return rank
 
 
 def _gate() -> Rehearsal | None:

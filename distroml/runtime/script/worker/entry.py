@@ -37,6 +37,7 @@ from distroml.runtime.script.worker.processes.descendants import KillFailed, ado
 from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.orders import Orders
 from distroml.runtime.script.worker.survivors.relay import Relay
+from distroml.runtime.script.worker.survivors.warm import WarmRecovery
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 
 FAILED_EXIT = 1
@@ -115,6 +116,7 @@ class ScriptWorker:
             self._relay,
             self._relayed,
             keeper,
+            WarmRecovery(manager, self.link.meetings, self._alarm),
             saver,
         )
         generation = 0

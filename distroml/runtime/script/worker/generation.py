@@ -73,6 +73,7 @@ from distroml.runtime.script.worker.progress.tracker import ScriptProgress
 from distroml.runtime.script.worker.survivors.outlook import RecoveryEvidence
 from distroml.runtime.script.worker.survivors.relay import Relay
 from distroml.runtime.script.worker.survivors.survival import Survival
+from distroml.runtime.script.worker.survivors.warm import WarmRecovery
 from distroml.runtime.training.communication.metrics import first_of
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 from distroml.runtime.workspace.workdir.layout import RunDirectory
@@ -101,6 +102,7 @@ class WorkerContext(NamedTuple):
     They are sent after the status, because the agent drops keys while it considers the rank to be training.
     """
     keeper: Keeper
+    warm: WarmRecovery
     saver: StateSaver | None = None
 
 
@@ -196,11 +198,20 @@ class Membership:
             self._survival.kill_if_restart_needed()
         if parks and manager.program is not None:
             manager.program.generation_lock.mark_idle()
-        else:
+        elif not self._holds_loop():
             self._kill()
         if self._endpoints is not None:
             self._endpoints.close()
         self._store_suits &= not self._has_outdated_store
+
+    def _holds_loop(self) -> bool:
+        """Keep a loop alive until the next rendezvous if it may stay in its process, and return whether it is kept."""
+        orders, program = self._context.orders, self._manager.program
+        if program is None or orders.stops:
+            return False
+        if program.can_stay and self._observer is not None:
+            self._poll(self._observer)
+        return self._context.warm.hold(is_planned=orders.should_stop(self._join.generation))
 
     def await_late_failure(self) -> Departure | None:
         """Watch a script that has left the generation with its state, and return its failure if it dies first.
@@ -231,7 +242,8 @@ class Membership:
         Return the rank assignment as the script should see it, and the generation's environment variables.
         """
         join, manager = self._join, self._manager
-        if manager.program is not None and not self._survival.keeps_script():
+        warm = self._context.warm
+        if manager.program is not None and not (warm.holds_script or self._survival.keeps_script()):
             self._kill()
         manager.install(self._while_preparing)
         store_at = manager.launcher.greeting.store if manager.launcher else None
@@ -242,9 +254,13 @@ class Membership:
         self._endpoints = RankEndpoints(
             join.host, keeps_store=keeps_store, store_at=store_at, serves=served
         )
-        own_offer = self._endpoints.offer(
-            self.progress.saves, manager.program is not None, manager.last_start
-        )
+        is_survivor = manager.program is not None and not warm.holds_script
+        own_offer = self._endpoints.offer(self.progress.saves, is_survivor, manager.last_start)
+        if not self._context.plan.spec.in_place:
+            is_warm, objection = warm.offer(join)
+            own_offer = replace(
+                own_offer, is_warm=is_warm, objection=objection, is_held=warm.holds_script
+            )
         own_offer = replace(
             own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
         )
@@ -260,6 +276,9 @@ class Membership:
         self._context.keeper.seat = partial(
             seat_of, join, self._context.plan.spec, offers[0].store, offers
         )
+        is_warm = not self._context.plan.spec.in_place and warm.settle(
+            join, offers, self._while_preparing, self._kill
+        )
         offers, script_join = self._survival.decide(offers)
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
@@ -267,11 +286,9 @@ class Membership:
         self._owes_outcome &= not recovers_in_place
         for offer in offers:
             self.progress.learn(offer.saves)
-        self.status.mark(met_at=host_time(), has_survived=self._survival.holds_state)
+        self.status.mark(met_at=host_time(), has_survived=self._survival.holds_state or is_warm)
         restart = Restart(
-            survivors={
-                node for node, offer in zip(join.nodes, offers, strict=False) if offer.survivor
-            },
+            survivors=self._nodes_with_survivors(offers),
             failed_at_start=failed_at_start,
             is_joined=recovers_in_place and self._has_newcomer_here(offers),
             keeps_saves=self._survival.in_place,
@@ -293,6 +310,13 @@ class Membership:
         if restart.is_from_memory or (has_state and not self._has_survivors):
             variables[FROM_MEMORY] = str(join.generation)
         return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
+
+    def _nodes_with_survivors(self, offers: list[Offer]) -> set[str]:
+        """Return the nodes whose files must not be replaced, because a script keeps them open."""
+        # An external folder's files are never replaced, and a loop's interrupted save is undone as for a restart.
+        keeps_files = self._context.warm.is_under_way and not self._context.plan.script_dir
+        places = zip(self._join.nodes, offers, strict=False)
+        return {node for node, offer in places if offer.survivor or (keeps_files and offer.is_held)}
 
     def _has_newcomer_here(self, offers: list[Offer]) -> bool:
         places = zip(self._join.nodes, offers, strict=False)
@@ -331,8 +355,13 @@ class Membership:
         is_restart = join.generation > 1 or self._context.plan.spec.continues is not None
         self._outlook.begin(self.progress, is_restart=is_restart, has_survivors=self._has_survivors)
         program = manager.start(
-            join, variables, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
+            join,
+            variables,
+            lacked_save=self._lacked_save,
+            joins=self._survival.is_newcomer,
+            is_warm=self._context.warm.is_under_way,
         )
+        self._context.warm.begin()
         manager.last_start = LastStart(manager.last_start.error, step=manager.last_start.step)
         observer.begin(program)
         self._witness = self._witness or Witness(
@@ -342,6 +371,7 @@ class Membership:
         manager.folder.watch(join, program.pid)
         self._relay.begin(join)
         source = "after a cold start" if program.is_cold else "in standby processes"
+        source = "in warm processes" if self._context.warm.is_under_way else source
         self.status.mark(restored_at=host_time(), source=source)
         return program, observer
 
@@ -448,6 +478,7 @@ class Membership:
             if self._survival.in_place and loop.marks is not None:
                 self.progress.resume_step = loop.marks.resume_step
         observer.poll(standby.pids, final=final)
+        context.warm.watch(self.progress.timing.step_s if self.progress.timing else 0.0)
         if was_loading and not final:
             self.progress.forget_metrics()
         joins = self._relay.attached and not is_plain and (loop is None or loop.phase in _JOINING)
@@ -590,7 +621,10 @@ class Membership:
         if refusal := self._survival.give_up_rehearsals():  # the script is not at fault
             end, exit_code = replace(end, error=STEPS_ASIDE + refusal), 0
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
-        if reason := self._survival.kill_if_restart_needed(error):
+        reason = self._survival.kill_if_restart_needed(error)
+        if not reason and self.progress.stepped_s is None:
+            reason = self._context.warm.give_up_if_failed(program, exit_code, error)
+        if reason:
             end = replace(end, error=_given_up(reason).error)
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES)

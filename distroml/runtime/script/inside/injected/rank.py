@@ -32,6 +32,7 @@ from .line import (
     LAUNCHER,
     ORIGINALS,
     RECORDING,
+    REHEARSES,
     RESTART,
     Line,
     is_under_torchrun,
@@ -214,15 +215,23 @@ class Rank:
             with callers.Unseen(), open(os.path.join(self._directory, RECORDING), "wb") as file:
                 file.write(recording)
         except OSError as error:
-            self.decline_rehearsal(f"its recording cannot be written ({error.strerror})")
+            self.tell("Recorded", f"its recording cannot be written ({error.strerror})")
         else:
             self._line.tell("Recorded")
 
-    def decline_rehearsal(self, reason: str) -> None:
-        self._line.tell("Recorded", _shortened(reason))
+    def tell(self, kind: str, *reasons: str) -> None:
+        self._line.tell(kind, *map(_shortened, reasons))
+
+    def resume_after(self, await_release: Callable[[], dict[str, str]]) -> None:
+        """Wait as a survivor that has discarded its step, and then become a rank of the next generation."""
+        self._line.tell("Warm")
+        self._imports.set_variables(await_release())
+        self.sandbox.leave()
+        self._stepped.clear()
+        self._is_saving = False
 
     def refuse(self, reason: str) -> NoReturn:
-        self._line.tell("Refuses", _shortened(reason))
+        self.tell("Refuses", reason)
         os._exit(1)  # the script could catch an error, and its exit handlers could have effects
 
     def _is_held(self) -> bool:
@@ -295,6 +304,8 @@ class Rank:
     def undo_log(self, generation: int) -> Recorder:
         """Return the recorder of this process's changes to files, for a script that has come to its loop."""
         os.environ.pop(FROM_MEMORY, None)
+        if self._recorder is not None and self._recorder.generation < generation:
+            self._recorder.outlive(generation)
         return self._recorder or self._record_changes(generation)
 
     @property
@@ -467,6 +478,8 @@ class Rank:
             sys.stderr.write(
                 "distroml: this script starts its own ranks, and each worker runs all of them; you probably want --workers 1\n"
             )
+        if REHEARSES in os.environ and IN_PLACE not in os.environ and "distroml" in sys.modules:
+            meet = _with_detachable_groups(meet)
         try:
             return meet(*arguments, **named)
         finally:
@@ -608,6 +621,14 @@ def _has_framework() -> bool:
     while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS):
         frame = frame.f_back
     return frame is not None
+
+
+def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:
+    try:
+        from distroml.runtime.script.inside.warm.groups import hooks
+    except Exception:  # the script may have another version of DistroML, or of torch
+        return meet
+    return functools.partial(hooks.init_process_group, meet)
 
 
 def _is_started_by_script() -> bool:

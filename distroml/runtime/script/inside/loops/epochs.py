@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import linecache
-import re
 import sys
 from collections.abc import Iterable
 from typing import Any, SupportsIndex, TypeVar, overload
@@ -13,10 +11,9 @@ from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place.frameworks.accelerate import epochs as accelerate
 from distroml.runtime.script.inside.loops.marked import Marked
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
+from distroml.runtime.script.inside.shared import mentions
 
 T = TypeVar("T")
-_USES_BATCHES = re.compile(r"\bdistroml\.batches\(|\bfrom distroml import [\w\s,(]*\bbatches\b")
 
 
 @overload
@@ -38,7 +35,8 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
     # A tensor or an array is a number only if it has no dimension.
     if hasattr(type(first), "__index__") and not getattr(first, "ndim", 0):
         numbers = range(first) if stop is None else range(first, stop)
-        if every is not None or objects or (log.is_rank() and _marks_batches()):
+        # A restart must know before the first epoch. If a call is missed, ``batches`` says that the epochs are not marked.
+        if every is not None or objects or (log.is_rank() and mentions.calls("batches")):
             return Marked(numbers, Options("epochs", every, objects))
         follow = accelerate.follow
         return numbers if follow is None else follow(numbers, sys._getframe(1))
@@ -47,13 +45,3 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
             "distroml.epochs takes one iterable. Name a model or an optimizer as a keyword, such as model=model."
         )
     return Marked(first, Options("epochs", every, objects))
-
-
-def _marks_batches() -> bool:
-    """Return whether the source of the script's loaded modules calls ``distroml.batches``.
-
-    A restart must know that before the first epoch. If a call is missed, ``batches`` says that the epochs are not marked.
-    """
-    modules = (module for name, module in list(sys.modules.items()) if is_user_code(name))
-    files = (str(globals_of(module).get("__file__")) for module in modules)
-    return any(_USES_BATCHES.search("".join(linecache.getlines(file))) for file in files)

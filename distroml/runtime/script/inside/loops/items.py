@@ -17,7 +17,7 @@ from distroml.runtime.script.inside.loops.loop import (
 )
 from distroml.runtime.script.inside.loops.nest import Nest
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.memory.training import begin
+from distroml.runtime.script.inside.warm.loop import begin
 
 _loops: weakref.WeakValueDictionary[int, Loop] = weakref.WeakValueDictionary()
 """The marked loops that the script still holds, in the order in which it made them."""
@@ -68,5 +68,5 @@ def _nest() -> Nest | None:
 
 def _begin(options: Options) -> Nest | None:
     starting.announce(options)
-    training = begin(options.every)
-    return None if training is None else Nest(training, _loops)
+    warm = begin(options.every)
+    return None if warm is None else Nest(warm, _loops)

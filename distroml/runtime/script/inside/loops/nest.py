@@ -34,7 +34,8 @@ from distroml.runtime.script.inside.loops.loop import (
     why_not_reached,
 )
 from distroml.runtime.script.inside.loops.options import Options
-from distroml.runtime.script.inside.loops.resuming import ANOTHER_ROUND, OUTDATED, Way
+from distroml.runtime.script.inside.loops.resuming import dry
+from distroml.runtime.script.inside.loops.resuming.way import ANOTHER_ROUND, OUTDATED, Way
 from distroml.runtime.script.inside.loops.rounds import signs_of
 from distroml.runtime.script.inside.loops.sites import Site
 from distroml.runtime.script.inside.loops.updates import Updates
@@ -44,6 +45,7 @@ from distroml.runtime.script.inside.shared.counting import iterators_that_wait
 from distroml.runtime.script.inside.shared.edits.lines import Lines
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+from distroml.runtime.script.inside.warm.loop import WarmLoop
 
 MAX_LESSONS = 8
 """The most items of a loop for which the variables are compared before and after its body."""
@@ -60,8 +62,8 @@ class Nest:
 
     _objects: ScriptObjects
 
-    def __init__(self, training: Training, loops: Mapping[int, Loop]) -> None:
-        self._training, self._loops, self.updates = training, loops, Updates()
+    def __init__(self, warm: WarmLoop, loops: Mapping[int, Loop]) -> None:
+        self._warm, self._loops, self.updates = warm, loops, Updates()
         self._owner = os.getpid(), threading.get_ident()
         self._open: list[Loop] = []
         """The loops that a ``for`` statement has begun and not left."""
@@ -74,9 +76,11 @@ class Nest:
         self._obstacle = ""
         """Why no loop can take snapshots, as "reason; advice"."""
         passes.watch()
-        training.may_change_ranks = True
-        training.recover()
-        self._way = Way(training, training.position()) if training.label else None
+        self._way = None if warm.is_rehearsing else _way_of(warm.training)
+
+    @property
+    def _training(self) -> Training:
+        return self._warm.training
 
     def advance(self, loop: Loop) -> Any:
         """Return the next item of ``loop``, or ``END``, after taking or loading a snapshot if this is the place."""
@@ -97,19 +101,23 @@ class Nest:
         if self._way is not None and loop in self._way.entered:
             # A ``break`` cannot be told from an error here, and an exception would be ignored. The snapshot stays.
             atexit.register(_fail_unless_failed)
+        elif self._warm.is_dry:
+            if self._is_outermost(loop) and not (loop.site and loop.site.may_repeat):
+                self._warm.end()
         elif is_last and self._way is None:
-            self._training.end()
+            self._warm.end()
 
     def _advance(self, loop: Loop) -> Any:
         if not (sites.is_asking(loop.site) if loop in self._open else self._arrive(loop)):
             return self._shown(loop, loop.cursor.fetch())
         assert loop.site is not None
         habits = self._habits[loop.site.lines]
-        if self._way is not None:
-            if (item := self._on_the_way(self._way, loop, loop.site, habits)) is not None:
-                return item[0]
-        elif loop.cursor.count:
+        if self._way is None and loop.cursor.count and not self._warm.is_dry:
             self._between_items(loop, habits)
+        if self._warm.is_dry and (item := self._while_dry(loop)) is not None:
+            return item[0]
+        if self._way is not None and (item := self._on_the_way(self._way, loop, loop.site, habits)):
+            return item[0]
         return self._fetch(loop, habits)
 
     def _arrive(self, loop: Loop) -> bool:
@@ -163,9 +171,9 @@ class Nest:
 
     def _find_objects(self, loop: Loop) -> None:
         """Find what the snapshots contain. Until the script trains, each loop may know more than the ones before."""
-        options, training = loop.options, self._training
+        options = loop.options
         if options.every is not None:
-            training.set_interval(options.every)
+            self._warm.set_interval(options.every)
         is_early = not self._has_trained and not self.updates.count
         if is_early and not loop.outer:
             self._objects, is_new = self._new_objects(options), True
@@ -175,9 +183,9 @@ class Nest:
         if not is_new:
             return
         objects = self._objects
-        training.protect(objects.modules, objects.optimizers, objects)
+        self._warm.protect(objects)
         self.updates.expect(has_optimizer=bool(objects.optimizers))
-        if self._way is None:
+        if self._way is None and not self._warm.is_rehearsing:
             self._start_afresh()
 
     def _new_objects(self, options: Options) -> ScriptObjects:
@@ -229,6 +237,10 @@ class Nest:
             self._training.after(self._step, position, is_due=is_due)
         else:
             self._training.between_steps(position, is_due=is_due)
+        if is_step:
+            self._warm.outermost = loops[0].site and loops[0].site.lines
+            self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
+            self._warm.stepped()
 
     def _fetch(self, loop: Loop, habits: Habits) -> Any:
         variables, cursor = self._objects.variables, loop.cursor
@@ -242,7 +254,7 @@ class Nest:
             self._shown(loop, item)
         loop.round_began_after, loop.arrivals, loop.is_resumed = self.updates.count, {}, False
         if loop.is_epochs:
-            mark = variables.mark() if is_followed and cursor.count > 1 else None
+            mark = variables.mark() if is_followed else None
             loop.top = Top(mark, Randomness({}).state_dict())
             self._objects.hooks.begin_epoch()
         elif is_followed and not habits.trains and habits.lessons < MAX_LESSONS:
@@ -252,7 +264,7 @@ class Nest:
 
     def _shown(self, loop: Loop, item: Any) -> Any:
         """Return a fetched item, after showing it to the verifier."""
-        if item is not END:
+        if item is not END and not self._warm.is_dry:
             self._training.verifier.fetched(loop.cursor.name, loop.cursor.count, item)
         return item
 
@@ -309,6 +321,30 @@ class Nest:
         loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
         return next((loop for loop in loops if id(iterator) in loop.cursor.parts()), None)
 
+    # --- while its steps are discarded ---
+
+    def _is_outermost(self, loop: Loop) -> bool:
+        return not loop.outer and loop.site is not None and loop.site.lines == self._warm.outermost
+
+    def _while_dry(self, loop: Loop) -> tuple[Any] | None:
+        """Lead the script to the boundary of its outermost loop, and join the next generation there.
+
+        Return the item that it gets on the way, or None once it has joined, and is like a restarted script.
+        """
+        wants_step = self._warm.wants_dry_step(self.updates.count)
+        if not self._is_outermost(loop):
+            return (dry.next_item(loop, wants_step=wants_step),)
+        goes_on = wants_step and not (loop.is_epochs and loop.cursor.count)
+        if goes_on and (item := loop.cursor.fetch()) is not END:
+            return (item,)
+        self._objects.hooks.end_epoch()
+        self._way = _way_of(self._warm.rejoin())
+        assert self._way is not None
+        dry.rewind(loop, self._others([loop]))
+        if not self._way.leads_to(loop):
+            self._drop("is from another loop")
+        return None
+
     # --- in a restarted script ---
 
     def _on_the_way(self, way: Way, loop: Loop, site: Site, habits: Habits) -> tuple[Any] | None:
@@ -354,6 +390,13 @@ class Nest:
         self._training.refuse_if_edited(reason)
         self._training.give_up("")
         raise DistroMLError(f"DistroML cannot resume from its snapshot: {reason}. {GIVES_WAY}")
+
+
+def _way_of(training: Training) -> Way | None:
+    """Select the snapshot to resume from, and return the way to it, if there is one."""
+    training.may_change_ranks = True
+    training.recover()
+    return Way(training, training.position()) if training.label else None
 
 
 def _fail_unless_failed() -> None:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.loops import sites, starting
 from distroml.runtime.script.inside.loops.data import first
 from distroml.runtime.script.inside.loops.options import Options
@@ -27,7 +27,7 @@ from distroml.runtime.script.inside.loops.sites import Site
 from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.batches import Epochs, length_of
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects
-from distroml.runtime.script.inside.memory.training import Training, begin
+from distroml.runtime.script.inside.memory.training import Training
 from distroml.runtime.script.inside.shared.counting import iterators_that_wait
 from distroml.runtime.script.inside.shared.loaders.tracking import why_not_trackable
 from distroml.runtime.script.inside.shared.variables.frames import (
@@ -35,6 +35,7 @@ from distroml.runtime.script.inside.shared.variables.frames import (
     is_in_loop,
     script_frames,
 )
+from distroml.runtime.script.inside.warm.loop import WarmLoop, begin
 
 T = TypeVar("T")
 
@@ -74,7 +75,7 @@ def steps(
         )
     # Only now is the script outside of the ``for`` statement over these steps.
     is_nested = any(is_in_loop(frame.f_code, frame.f_lasti) for frame in script_frames())
-    call = _Call(numbers, every, objects, sites.locate(), is_nested)
+    call = _Call(numbers, every, objects, sites.locate(), is_nested, len(bounds) > 1)
     return _run(call, None if batches is None else Epochs(batches))
 
 
@@ -84,32 +85,47 @@ class _Call(NamedTuple):
     objects: dict[str, Any]
     site: Site
     is_nested: bool
+    has_start: bool
+    """Whether the script names its first step, as one does that resumes from a save of its own."""
 
 
 def _run(call: _Call, epochs: Epochs | None) -> Iterator[Any]:
     numbers, about_data = call.numbers, ""
     if epochs is not None:
         epochs, about_data = _place_data(call, epochs)
-    training, entry = _begin(call, epochs)
-    next_step = min(numbers.start, numbers.stop)
+    loop, entry = _begin(call, epochs)
+    step = next_step = min(numbers.start, numbers.stop)
     try:
-        if training and entry:
-            _select_snapshot(training, entry)
-            if about_data and training.label is None:
-                training.say(about_data)
-            numbers = range(training.resume(numbers.start, entry), numbers.stop)
-            next_step = min(numbers.start, numbers.stop)
-        for step in numbers:
+        if loop and entry and not loop.is_rehearsing:
+            step = next_step = _resume(loop.training, entry, epochs, about_data)
+        while True:
+            rehearses = loop and step < numbers.stop and loop.wants_dry_step(step - numbers.start)
+            if loop and entry and loop.is_dry and not rehearses:
+                step = next_step = _resume(loop.rejoin(), entry, epochs)
+            if step >= numbers.stop:
+                break
             next_step = step + 1
             yield step if epochs is None else (step, epochs.take())
-            if training:
-                training.rereading_s = epochs.rereading_s if epochs else 0.0
-                training.after(step + 1, entry, is_due=step + 1 == numbers.stop)
+            step += 1
+            if loop and not loop.is_dry:
+                loop.training.rereading_s = epochs.rereading_s if epochs else 0.0
+                loop.training.after(step, entry, is_due=step == numbers.stop)
+                loop.stepped()
     finally:
-        if training:
-            training.end()
+        if loop:
+            loop.end()
         if epochs is not None:
             _earlier[:] = [_Earlier(epochs, next_step, call.objects)]
+
+
+def _resume(training: Training, entry: Entry, epochs: Epochs | None, about_data: str = "") -> int:
+    """Load the loop's snapshot if there is one, and return the number of the next step."""
+    if epochs is not None:
+        training.verifier.watch_loaders()
+    _select_snapshot(training, entry)
+    if about_data and training.label is None:
+        training.say(about_data)
+    return min(training.resume(entry.numbers.start, entry), entry.numbers.stop)
 
 
 class _Earlier:
@@ -209,19 +225,20 @@ def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
     )
 
 
-def _begin(call: _Call, epochs: Epochs | None) -> tuple[Training, Entry] | tuple[None, None]:
+def _begin(call: _Call, epochs: Epochs | None) -> tuple[WarmLoop, Entry] | tuple[None, None]:
     """Set up memory snapshots, or report why that is impossible. All ranks decide the same."""
     if not starting.announce(Options("steps")):
         return None, None
-    if (training := begin(call.every, _why_not_protected(epochs))) is None:
+    if (loop := begin(call.every, _why_not_protected(epochs))) is None:
         return None, None
     if epochs is not None:
         epochs.track()
-        training.verifier.watch_loaders()
+    if call.has_start:
+        rehearsal.may_resume_from_save()
     objects = ScriptObjects(call.objects, epochs)
-    training.protect(objects.modules, objects.optimizers, objects)
+    loop.protect(objects)
     signs = signs_of(objects.modules, _updates(call.objects)) if call.is_nested else None
-    return training, Entry(call.numbers, call.site.lines, call.site.values, signs)
+    return loop, Entry(call.numbers, call.site.lines, call.site.values, signs)
 
 
 def _why_not_protected(epochs: Epochs | None) -> str:

@@ -120,6 +120,8 @@ class Snapshots:
         """Whether the snapshot before the last one has turned out incomplete."""
         self.has_failed = False
         """Whether the last snapshot has turned out incomplete."""
+        self.has_moved = False
+        """Whether ``recover`` has found a node without its part of the snapshot."""
         self._pairing = Pairing([], [])
         self._paired_for: list[int] | None = None
         """The sizes of the parameters when the buddies were chosen."""
@@ -166,7 +168,8 @@ class Snapshots:
         self._label = label
         if label is not None:
             self._serial = label.serial  # an earlier script of this generation may have taken it
-            peers.team.barrier()  # their indexes stay as they are until the ranks have negotiated
+            # Also a barrier: the indexes stay as they are until the ranks have negotiated.
+            self.has_moved = peers.agree(bool(sends) or not arena.snapshots, any)
             homes = self._homes()
             outgoing = {
                 target: {key: arena.snapshots[label].pieces[key] for key in keys}

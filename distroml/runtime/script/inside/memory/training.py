@@ -183,6 +183,8 @@ class Training:
         self._may_refuse = self.keeps_state and line.LAUNCHER in os.environ
         """Whether the state outlives this run, and the user can confirm a change. A cluster's job has no such option."""
         self._loader: Loader | None = None
+        self.is_discarded: Callable[[Exception], bool] = lambda error: False
+        """Returns whether the step in which the ranks' connection has failed is discarded, so that the script goes on."""
         self._subject = ""
         """What messages call the snapshot to resume from."""
 
@@ -225,6 +227,9 @@ class Training:
         try:
             yield
         except CollectiveBroken as error:
+            if self.is_discarded(error):
+                self._has_given_up = True
+                return
             if not timeouts.are_applied():
                 raise
             self._has_given_up = True
@@ -243,7 +248,11 @@ class Training:
         others: Stateful | Accessors,
     ) -> None:
         """Set the objects that snapshots contain. The arguments are those of ``State``."""
-        self._state = State(modules, optimizers, others)
+        self.hold(State(modules, optimizers, others))
+
+    def hold(self, state: State) -> None:
+        """Do what ``protect`` does, with a ``State`` that is as old as the script's loop."""
+        self._state = state
 
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
         """Select the newest snapshot for ``resume`` if its step is between ``first`` and ``last``.
@@ -252,9 +261,7 @@ class Training:
         failed from it.
         """
         label, had_any = self._snapshots.recover()
-        is_first = self.seat.rank == self._snapshots.network.team[0]
-        found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
-        known = notes.merged(found, label.generation if label else 0)
+        known = self._known_notes(label)
         if self._keeping is not None:
             self._loader = Loader(self._keeping, self._snapshots, self._peers, self.say)
         loader = self._loader
@@ -346,7 +353,7 @@ class Training:
         self.verifier.begin_steps(is_resumed=label is not None and edit is None)
         self._reports.begins(lambda: self._step, is_resumed=label is not None)
         if label is not None:
-            self._snapshot(position)  # the loss of a node has left parts without a copy
+            self._secure(position)
         wait = torch.compiler.disable(self._before_update)
         self._remove_hooks()
         self._hooks = [
@@ -435,6 +442,10 @@ class Training:
         self.notes.attempts = MAX_ATTEMPTS
         self.write_notes()
 
+    def disconnect(self) -> None:
+        """End all waits for other ranks. Any thread may call this."""
+        self._snapshots.network.links.abort("the generation is over")
+
     def close(self) -> None:
         """Disconnect, so that the process can ``begin`` again with other ranks. The snapshots stay in the arenas."""
         _begun.remove(self)
@@ -452,6 +463,12 @@ class Training:
         if self.seat.rank == 0:
             say(f"distroml: {text}")
 
+    def _known_notes(self, label: Label | None) -> notes.Notes:
+        """Return what the ranks of earlier generations have noted about a snapshot, on any node."""
+        is_first = self.seat.rank == self._snapshots.network.team[0]
+        found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
+        return notes.merged(found, label.generation if label else 0)
+
     def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> str:
         """Return why the snapshot that the last start selected must give way, with all later ones, if it must."""
         step, seat = known.resumed_step, self.seat
@@ -465,14 +482,22 @@ class Training:
         return ""
 
     def _consider_kept_states(self, keeper: Keeping, loader: Loader, first: int) -> None:
-        """Select a kept state unless memory has a snapshot, which is kept too if an error has ended its start."""
-        code = code_digest()
-        if self.label is None and (label := loader.load_newest(first, self.notes.suspect, code)):
+        """Select a kept state unless memory has a snapshot."""
+        suspect = self.notes.suspect
+        if self.label is None and (label := loader.load_newest(first, suspect, code_digest())):
             self.label, self.source, self.is_from_store = label, keeper.terms.place, True
             self.notes.is_outdated = self.notes.is_from_store = True
-        elif self.label is not None and self.seat.has_raised:
+        self._announce_start(keeper)
+
+    def _announce_start(self, keeper: Keeping) -> None:
+        """Tell the writer where the ranks resume. A memory snapshot is kept too if an error has ended its start."""
+        if self.label is not None and not self.is_from_store and self.seat.has_raised:
             keeper.have_written()
-        keeper.announce_start(self.label and self.label.step, code)
+        keeper.announce_start(self.label and self.label.step, code_digest())
+
+    def _secure(self, position: object) -> None:
+        """Take the loaded snapshot again, since the loss of a node has left parts of it without a copy."""
+        self._snapshot(position)
 
     def _find_edit(self, step: int) -> None:
         outline, find = self._snapshots.blobs()
@@ -641,15 +666,18 @@ class Training:
         except Exception as error:
             problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
         for rank, problem in self._peers.agree(problems, _first):
-            self._refuse_edit(problem)
-            self._snapshots.clear()
-            self.distrust()
-            self._peers.barrier()
-            raise DistroMLError(
-                f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"
-            )
+            self._load_failed(rank, problem)
         if self._loader is not None:
             self._refuse(self._review.check_replicas(self._subject, self._loader.digests_of))
+
+    def _load_failed(self, rank: int, problem: str) -> NoReturn:
+        self._refuse_edit(problem)
+        self._snapshots.clear()
+        self.distrust()
+        self._peers.barrier()
+        raise DistroMLError(
+            f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"
+        )
 
 
 def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:

@@ -64,6 +64,12 @@ class Offer(Struct, frozen=True, array_like=True):
     """Whether the rank's node may hold memory snapshots."""
     compiled: dict[int, int] = {}
     """The size of each rank's list of compiled files that the worker's file server has."""
+    is_warm: bool = False
+    """Whether the rank has a survivor of a loop, or a process that has rehearsed it."""
+    is_held: bool = False
+    """Whether it has such a survivor."""
+    objection: str = ""
+    """Why all ranks of a loop must restart nevertheless."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

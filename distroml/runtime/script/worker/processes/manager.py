@@ -120,7 +120,13 @@ class ProcessManager:
         self.folder.prepare(join, check, restart)
 
     def start(
-        self, join: Join, late: Mapping[str, str], *, lacked_save: bool, joins: bool
+        self,
+        join: Join,
+        late: Mapping[str, str],
+        *,
+        lacked_save: bool,
+        joins: bool,
+        is_warm: bool = False,
     ) -> Program:
         """Run the script as this rank, using the surviving process, else the standby process, else a new one.
 
@@ -129,20 +135,25 @@ class ProcessManager:
             lacked_save: the last start got the ``on_restart`` arguments, but did not find the checkpoint that they
                 name.
             joins: the script gets its state from survivors that recover in place, so it must not load a checkpoint.
+            is_warm: the script is a loop whose survivor, or else whose rehearsed process, is to load the snapshot.
 
         Raises:
             InvalidSpec: there is no such command or file.
         """
-        self.launch = launch = self._launch(join)
+        self.launch = launch = self.launch_of(join)
         self._is_short = join.world_size < self._plan.spec.resources.workers
+        if self.launcher is not None:
+            late = torchrun_env.as_under_torchrun(late)
         if self.program is not None:
             self.program.generation_lock.begin(join.generation)
+            if is_warm:
+                self.program.order(line.RELEASE, late)
             return self.program
         if join.local_rank == 0 and join.gpu_note not in ("", self._gpu_note):
             say(f"distroml: {join.gpu_note}")
         self._gpu_note, self.local_rank = join.gpu_note, join.local_rank
         spec, restarts = self._plan.spec, join.generation > 1
-        may_resume = (restarts or spec.continues is not None) and not joins
+        may_resume = (restarts or spec.continues is not None) and not (joins or is_warm)
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         has_save = self.folder.may_have_saved(lacked_save=lacked_save) or "*" in spec.on_restart
         resumes = may_resume and not lacked_save and has_save
@@ -153,7 +164,7 @@ class ProcessManager:
             self.view.path if self.view else None,
         )
         self.was_told_to_resume = bool(added)
-        prepared, how = self._prepared(launch, may_be_warm=joins)
+        prepared, how = self._prepared(launch, may_be_warm=joins or is_warm)
         if restarts:
             say(f"distroml: {how}")
         if may_resume and spec.on_restart:
@@ -172,7 +183,6 @@ class ProcessManager:
                     may_resume=line.FROM_MEMORY in late and not is_final,
                 )
         if self.launcher is not None:
-            late = torchrun_env.as_under_torchrun(late)
             files = self.launcher.starting(join.rank, join.local_rank, join.generation - 1)
             self.program.redirect(files, self._plan.log_path)
         self.program.start(join.generation, {**late, **own}, added)
@@ -273,7 +283,7 @@ class ProcessManager:
         self._terminated_all = True
         send([pid for pid in descendants(self.standby.pids) if not cleaner_of(pid)], signal.SIGTERM)
 
-    def _launch_of(self, launcher: LauncherLink, join: Join) -> Launch:
+    def _launchers_launch(self, launcher: LauncherLink, join: Join) -> Launch:
         own = launcher.greeting.ranks[join.local_rank]
         rank_variables = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
         defaults = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
@@ -286,8 +296,11 @@ class ProcessManager:
             streams=launcher.streams,
         )
 
-    def _launch(self, join: Join) -> Launch:
-        launch = self._launch_of(self.launcher, join) if self.launcher else self._own_launch(join)
+    def launch_of(self, join: Join) -> Launch:
+        """Return how the script would be started as the rank of ``join``."""
+        launch = (
+            self._launchers_launch(self.launcher, join) if self.launcher else self._own_launch(join)
+        )
         environment = launch.environment
         # A drill would take the steps of a rehearsal for the script's.
         if (

@@ -37,16 +37,20 @@ from distroml.runtime.script.worker.processes.torchrun_env import LATE
 from distroml.runtime.script.worker.progress.pipe import (
     AtRisk,
     CaughtUp,
+    Declared,
     Elastic,
     ElasticLoop,
     Imported,
     InMemory,
     Met,
     News,
+    PrefersSave,
     ProgressPipe,
     Recorded,
     Refuses,
+    Saved,
     Started,
+    Stays,
     Trains,
     Waits,
     Warm,
@@ -95,6 +99,7 @@ class StandbyOrders(Struct, frozen=True, kw_only=True):
     """The values that the variables of ``late`` have in a rehearsal."""
     has_device: bool = False
     """Whether a rehearsal may use an accelerator."""
+    skips_steps: bool = False
 
 
 class Recording(Struct, frozen=True):
@@ -138,6 +143,9 @@ class Program:
         """Why the process has ended its rehearsal, or its discarded step."""
         self.why_unrehearsed = ""
         """The reason that ``take_recording`` returns in place of a recording, or an empty string."""
+        self.can_stay = self.prefers_save = self.has_saved_since_snapshot = False
+        os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
+        self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
         self._recorded: Recorded | None = None
         self._late: dict[str, str] = {}
         self.has_met = self.has_caught_up = self.is_elastic = False
@@ -202,6 +210,13 @@ class Program:
         with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
             pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
 
+    def order(self, order: str, variables: Mapping[str, str] | None = None) -> None:
+        """Send an order to a loop that may stay in its process (``warm.orders``)."""
+        if order == line.RELEASE:
+            self.is_warm = self.can_stay = self.is_cold = False
+        with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
+            os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
+
     def stand_by(self, running: Program, code: Collection[str]) -> None:
         """Spawn the script as the standby process for ``running``. It blocks before its first side effect.
 
@@ -219,7 +234,7 @@ class Program:
             )
             self._spawn_held(orders, imports.fileno())
 
-    def rehearse(self, recording: Recording, *, has_device: bool) -> None:
+    def rehearse(self, recording: Recording, *, has_device: bool, skips_steps: bool) -> None:
         """Spawn the script as a standby process that rehearses. It blocks when it needs the other ranks' state.
 
         Raises:
@@ -229,9 +244,13 @@ class Program:
         # A script may read this count once, and behave differently in its first start.
         count = int(recording.variables.get(_RESTART_COUNT, 0)) + 1
         variables = recording.variables | {_RESTART_COUNT: str(count)}
-        self._spawn_held(
-            StandbyOrders(command=self.launch.command, variables=variables, has_device=has_device)
+        orders = StandbyOrders(
+            command=self.launch.command,
+            variables=variables,
+            has_device=has_device,
+            skips_steps=skips_steps,
         )
+        self._spawn_held(orders)
 
     def _spawn_held(self, orders: StandbyOrders, *descriptors: int) -> None:
         waiting, self._gate = os.pipe()
@@ -278,7 +297,14 @@ class Program:
                 self.has_framework = message.has_framework
             elif isinstance(message, ElasticLoop):
                 self.elastic_loop = message
+            elif isinstance(message, Saved | Declared):
+                self.has_saved_since_snapshot = True
+            elif isinstance(message, PrefersSave):
+                self.prefers_save = True
+            elif isinstance(message, Stays):
+                self.can_stay = not message.obstacle
             elif isinstance(message, InMemory):
+                self.has_saved_since_snapshot = False
                 self.snapshot_interval, self.rereading_s = (
                     message.every_n_steps,
                     message.rereading_s,
@@ -329,6 +355,7 @@ class Program:
         """Close the pipes and remove the program directory, once its processes are gone."""
         if self._gate is not None:
             os.close(self._gate)
+        os.close(self._orders)
         self.pipe.close()
         self.generation_lock.end()
 

@@ -64,6 +64,16 @@ class Warm(_News, frozen=True):
     """A process has come to a step boundary without the other ranks, and waits there for a generation."""
 
 
+class Stays(_News, frozen=True):
+    """A loop could stay in its process after a failure, unless there is an obstacle."""
+
+    obstacle: str
+
+
+class PrefersSave(_News, frozen=True):
+    """A restart would begin the script's loop at its own save, if that is newer than the snapshot."""
+
+
 class Refuses(_News, frozen=True):
     """A process that rehearses or discards a step has ended, because it could not go on without harm."""
 
@@ -248,6 +258,8 @@ News = (
     | Waits
     | Recorded
     | Warm
+    | Stays
+    | PrefersSave
     | Refuses
     | Meets
     | Met

@@ -10,6 +10,7 @@ import random
 import signal
 import sys
 import sysconfig
+import time
 import types
 
 import numpy as np
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 from tqdm import tqdm
 
 import distroml
+from distroml.runtime.script.inside import log
 
 EPOCHS, BATCHES, SIZE = 3, int(os.environ.get("BATCHES", "6")), 2
 AVERAGES = """
@@ -45,6 +47,12 @@ def note(text):
 def may_die(place, number):
     start, kills = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), os.environ["KILLS"].split()
     if kills[start : start + 1] == [f"{place}:{number}"] and dist.get_rank() == start % 2:
+        if "DISTROML_REHEARSE_AFTER" in os.environ:
+            if log.this_rank().is_dry:
+                return
+            note("awaits its kill")
+            while not os.path.exists(f"{os.environ['NOTES']} {start}"):
+                time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -433,8 +441,10 @@ def main():
     torch.manual_seed(dist.get_rank())
     random.seed(dist.get_rank())
     np.random.seed(dist.get_rank())
+    note(f"pid {os.getpid()}")
     trainer = globals()[sys.argv[1]]()
     weights = [tensor.tolist() for tensor in trainer.model.state_dict().values()]
+    note(f"pid {os.getpid()}")
     note(f"result {trainer.step} {weights} {trainer.results} {torch.rand(1).item()}")
     dist.destroy_process_group()
 

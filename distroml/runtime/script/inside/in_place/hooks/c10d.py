@@ -20,6 +20,7 @@ from distroml.runtime.script.inside.in_place.recording import Recording
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
+from distroml.runtime.script.inside.shared import group_tables
 from distroml.runtime.script.inside.shared.worker_link import place_in_environment
 from distroml.runtime.training import torch_compat
 
@@ -99,9 +100,7 @@ def _in_plain_group(message: c10d.P2POp) -> c10d.P2POp:
     if not isinstance(group := message.group, WaitingGroup):
         return message
     needs_plain_for("batch_isend_irecv")
-    copy = object.__new__(type(message))  # its constructor accepts only a registered group
-    vars(copy).update(vars(message), group=group.plain)
-    return copy
+    return group_tables.in_group(message, group.plain)
 
 
 def _derive_group(derive: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -187,7 +186,7 @@ def _new_group(
             plain, store = make(size, rank, members, backend, store, name, *more, **named)
             if isinstance(plain, WaitingGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
                 return plain, store
-            _unregister(plain)
+            group_tables.unregister(plain)
             member.plain_groups.add(plain)
         elif members and member.group.rank not in members:
             return c10d.GroupMember.NON_GROUP_MEMBER, None
@@ -198,28 +197,5 @@ def _new_group(
     group.channel.timeout_s = named["timeout"].total_seconds()
     if named.get("device_id") is not None:
         group.bound_device_id = named["device_id"]
-    _register(group, backend, store, tag)
+    group_tables.register(group, backend, store, tag)
     return group, store
-
-
-def _register(group: WaitingGroup, backend: str, store: c10d.Store, tag: str | None) -> None:
-    """Enter a group into c10d's tables, as torch does with those that it makes."""
-    known, name = torch_compat.known_groups, group.group_name
-    torch_compat.register_group(name, group)
-    known.pg_names[group] = name
-    known.pg_map[group] = backend, store
-    known.pg_backend_config[group] = str(distributed_c10d.BackendConfig(c10d.Backend(backend)))
-    tags = [f"user:{tag}"] if tag else [f"ptd:{name}", ""]
-    known.pg_to_tag[group] = tags[0]
-    for group_tag in tags:
-        known.tags_to_pg.setdefault(group_tag, []).append(group)
-
-
-def _unregister(group: c10d.ProcessGroup) -> None:
-    """Remove a group from c10d's tables. Unlike ``destroy_process_group``, this does not shut it down."""
-    known = torch_compat.known_groups
-    torch_compat.unregister_group(known.pg_names.pop(group))
-    for table in (known.pg_map, known.pg_backend_config, known.pg_to_tag):
-        del table[group]
-    for groups in known.tags_to_pg.values():
-        groups[:] = [other for other in groups if other is not group]

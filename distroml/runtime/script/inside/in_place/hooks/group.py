@@ -18,6 +18,7 @@ from distroml.runtime.script.inside.in_place.collectives.operation import (
 )
 from distroml.runtime.script.inside.in_place.hooks.placement import on_gpu
 from distroml.runtime.script.inside.in_place.session import session
+from distroml.runtime.script.inside.shared import group_tables
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.threads import use_device
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
@@ -109,12 +110,7 @@ class WaitingGroup(c10d.ProcessGroup):
         self.channel, self.plain = channel, plain
         self.names = str(backend), name, description
         if plain is not None:
-            # A group holds one backend of each kind, and the last one here becomes its default.
-            devices = torch_compat.devices_of(plain)
-            for device in sorted(devices, key=lambda device: device.type != "cpu"):
-                native = torch_compat.backend_of(plain, device)
-                kind = c10d.Backend.backend_type_map.get(native.name(), self.BackendType.CUSTOM)
-                torch_compat.set_backend(self, device, kind, native)
+            group_tables.adopt_backends(self, plain)
 
     def getBackendName(self) -> str:  # noqa: N802
         return self.names[0]

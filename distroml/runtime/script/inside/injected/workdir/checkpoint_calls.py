@@ -82,6 +82,8 @@ class CheckpointCalls:
             self._thread.depth -= 1
 
     def _save(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        if self._line.is_dry():  # the ranks' plans for a save have no stand-in
+            return None
         writer, folder = _target_of(arguments, named)
         options = {**dict(zip(_POSITIONAL, arguments[2:])), **named}
         file_writer = sys.modules[PACKAGE].FileSystemWriter
@@ -100,6 +102,8 @@ class CheckpointCalls:
 
     def _async_save(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Track an ``async_save`` until its future completes. Its background writer goes through ``save``."""
+        if self._line.is_dry():
+            return _finished_save(named)
         with self._saving(_target_of(arguments, named)[1], named) as end:
             response = save(*arguments, **named)
         future = getattr(response, "upload_completion", response)
@@ -184,6 +188,16 @@ class CheckpointCalls:
     def _tell(self, kind: str, folder: str, *fields: object) -> None:
         with contextlib.suppress(OSError, ValueError):  # only the coordinator's node has it
             self._line.tell(kind, os.stat(os.path.join(folder, ".metadata")).st_mtime_ns, *fields)
+
+
+def _finished_save(named: dict[str, Any]) -> Any:
+    """Return what ``async_save`` would return for a save that has completed."""
+    from concurrent.futures import Future
+
+    future: Future[None] = Future()
+    future.set_result(None)
+    response = getattr(sys.modules[f"{PACKAGE}.state_dict_saver"], "AsyncSaveResponse", None)
+    return response(future, future) if response and named.get("async_stager") else future
 
 
 def _target_of(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, str | None]:

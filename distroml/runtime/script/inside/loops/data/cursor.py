@@ -61,6 +61,8 @@ class Cursor:
         self._draws: dict[int, Values] = {}
         self._fetching_s = 0.0
         self._replayed: Iterator[SavedSource] = iter(())
+        self._is_used = False
+        """Whether the iterable has given items in steps that were discarded."""
         self._share: float | None = None
         """How many items stand for one of the lost process, during a replay whose loader has other batches."""
 
@@ -87,6 +89,24 @@ class Cursor:
                 [self._fetching_s, *(tracker.progress.loading_s for tracker in self.trackers)]
             )
         return max(tracker.rereading_s for tracker in self.trackers)
+
+    @property
+    def can_go_back(self) -> bool:
+        """Whether a replay could reach an earlier position: the iterable begins anew, or its items are known without it."""
+        if not isinstance(self.iterable, Iterator):
+            return True
+        return not self._sources and (self._is_over_numbers or type(self.iterable) is _CALLS)
+
+    @property
+    def _is_over_numbers(self) -> bool:
+        return self._numbers is not None and not self._sources and len(self._draws) <= 1
+
+    def rewind(self) -> None:
+        """Prepare for a replay or a jump in the same process. An iterator that cannot go back stays where it is."""
+        self.has_ended, self._is_used = False, True
+        if self.can_go_back:
+            self._iterator = self._iterator if self._is_over_numbers else None
+            self.count, self._sources, self._draws, self._numbers = 0, {}, {}, None
 
     def is_condition(self, place: Place) -> bool:
         """Return whether it only calls a function of the script's variables, as the iterable for a ``while`` loop does."""
@@ -143,7 +163,7 @@ class Cursor:
     def look_ahead(self, place: Place, count: int) -> Alignment | None:
         """Return how this loop over numbers continues after ``count`` saved ones. It yields the same items afterwards."""
         assert place.numbers is not None
-        iterator = iter(self.iterable)
+        iterator = iter(self.iterable) if self._iterator is None else self._iterator
         first = list(itertools.islice(iterator, 1))
         self._iterator = itertools.chain(first, iterator)
         return align(place.numbers, count, first[0] if first else None)
@@ -165,6 +185,8 @@ class Cursor:
         Raises:
             NotRepeatable: the loop does not begin where it began in the lost process.
         """
+        if self._is_used:
+            self._prepare_used(place)
         if self.count and not self.is_from(place):  # the script had since begun another pass
             self._iterator, self._sources, self.count = None, {}, 0
         if self._iterator is None:
@@ -194,6 +216,18 @@ class Cursor:
         )
         self._take_over(place)
         return item, differs
+
+    def _prepare_used(self, place: Place) -> None:
+        """Bring a loop that has been rewound to where a replay can begin."""
+        self._is_used = False
+        if not isinstance(self.iterable, Iterator):
+            self._iterator = None
+        elif self.count > place.taken:
+            raise NotRepeatable(f"{self.name} is past its saved item, and cannot go back")
+        elif not self.count and self._iterator is not None:
+            if place.numbers is None or (alignment := self.look_ahead(place, 0)) is None:
+                raise NotRepeatable(f"{self.name} no longer yields the saved numbers")
+            self.jump(place, 0, alignment)
 
     def _take_over(self, place: Place) -> None:
         self.count, self._numbers, self._leader, self._checksum = place[1:5]

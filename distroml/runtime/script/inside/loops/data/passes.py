@@ -13,7 +13,10 @@ from distroml.runtime.script.inside.memory import training
 from distroml.runtime.script.inside.shared.loaders import tracking
 from distroml.runtime.script.inside.shared.loaders.batches import Batches, Proxy
 from distroml.runtime.script.inside.shared.snapshots import pickling
+from distroml.runtime.script.inside.warm.groups.link import link
 
+MAX_DRY_BATCHES = 2
+"""The number of batches after which a pass ends in a discarded step, unless a marked loop reads it."""
 reader = threading.local()
 """Its ``read`` is set while this thread fetches an item of a marked loop, and returns the next batch of a ``Pass``."""
 
@@ -34,7 +37,11 @@ class Pass(Proxy):
 
     def __next__(self) -> Any:
         read: Callable[[Pass], Any] | None = getattr(reader, "read", None)
-        return self.take() if read is None else read(self)
+        if read is not None:
+            return read(self)
+        if link.is_in_dry_step and self.count >= MAX_DRY_BATCHES and not self.is_claimed:
+            raise StopIteration  # an evaluation whose result is discarded
+        return self.take()
 
     def take(self) -> Any:
         """Return the next batch."""

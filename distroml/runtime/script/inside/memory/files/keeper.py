@@ -161,6 +161,7 @@ class Files:
             warnings += self._rewind(saved.logs, facts)
             self._discard(roots, keeps_displaced=False)
             folders.merge(moved, facts.removed)  # the root may have been in a new folder
+        recorder.tally.begin(recorder.generation)
         recorder.removed, recorder.step = dict.fromkeys(saved.removed), step
         warnings += [
             f"{new} stays beside {old}, since it has files that were not written through Python"
@@ -252,7 +253,7 @@ class Files:
     ) -> list[str]:
         """Lead this process's handles, paths and current directory to the files that stay."""
         recorder, opened = self._recorder, self._recorder.opened
-        opened.moved = {new: old for new, old in moved.items() if os.path.exists(old)}
+        opened.moved |= {new: old for new, old in moved.items() if os.path.exists(old)}
         opened.appended = {
             moved_path(path, opened.moved): is_main for path, is_main in opened.appended.items()
         }

@@ -20,7 +20,6 @@ from distroml.runtime.script.inside.memory.network.links import Card, Links
 from distroml.runtime.script.inside.memory.network.peers import Meeting
 from distroml.runtime.script.inside.memory.notes import Notes
 from distroml.runtime.script.inside.memory.plans import Seat
-from distroml.runtime.script.inside.memory.state.tensors import State
 from distroml.runtime.script.inside.memory.training import Reports, Training, begin, report
 from distroml.runtime.script.inside.shared import timeouts
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -153,10 +152,6 @@ class Beside(Training):
     def is_on_request(self) -> bool:
         """Whether no snapshot is taken unless the writer asks for one."""
         return self._keeping is None or self._keeping.terms.only_on_request
-
-    def hold(self, state: State) -> None:
-        """Do what ``protect`` does, with a ``State`` that is as old as the script's loop."""
-        self._state = state
 
     def take_over(self) -> None:
         """Find the last generation's snapshot, which stays until this one has a newer."""

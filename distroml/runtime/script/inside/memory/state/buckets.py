@@ -27,6 +27,7 @@ class Buckets:
             parameter for parameter in wrapper.module.parameters() if parameter.requires_grad
         ]
         self._order: dict[int, None] = {}
+        self._is_settled = False
         regroups = not (wrapper.find_unused_parameters or wrapper.static_graph or wrapper in fixed)
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(partial(self._note, index))
@@ -41,6 +42,18 @@ class Buckets:
     def load_state_dict(self, state: tuple[list[int], bool]) -> None:
         """Replay the saved gradient order, and clear the gradients. All ranks must call this together."""
         order, self._wrapper.require_forward_param_sync = state
+        if not self._is_settled:
+            self._replay(order)
+
+    def settle(self, order: list[int]) -> None:
+        """Give the wrapper its final buckets while its group is detached. ``order`` serves if it has made no step."""
+        self._replay([] if self._order else order)
+        self._stop_watching()
+        if self._order:
+            torch_compat.rebuild_buckets(self._wrapper.reducer)
+        self._is_settled = True
+
+    def _replay(self, order: list[int]) -> None:
         if order:
             reducer = self._wrapper.reducer
             # The script may have made a backward pass on its way, whose order DDP would add to the replayed one.

@@ -73,7 +73,7 @@ class ScriptObjects:
         self._pull_forward: Callable[[dict[str, Any]], None] | None = None
         self._for_graphs = {
             name
-            for _, name, value in (self._variables() if _has_captured_graph() else ())
+            for _, name, value in (self._variables() if has_captured_graph() else ())
             if tensors_in({name: value})
         }
         """The variables that a CUDA graph may read and write, although the script's code never does again."""
@@ -251,7 +251,7 @@ class ScriptObjects:
         return issubclass(type(value), concurrent.futures.Future)
 
 
-def _has_captured_graph() -> bool:
+def has_captured_graph() -> bool:
     """Return whether this process has a ``CUDAGraph``, or its counterpart for another accelerator."""
     if (accelerator := accelerator_in_use()) is None:
         return False

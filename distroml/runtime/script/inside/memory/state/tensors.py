@@ -135,6 +135,15 @@ class State:
             modules, {str(at): part for at, part in enumerate(self._optimizers)}, self._others
         )
 
+    def bucket_orders(self) -> list[list[int]]:
+        """Return the order in which each DDP wrapper has got its gradients."""
+        return [buckets.state_dict()[0] for buckets in self._buckets]
+
+    def settle_buckets(self, orders: list[list[int]]) -> None:
+        """Make the DDP wrappers regroup their buckets now, as those of the other ranks have long done."""
+        for buckets, order in zip(self._buckets, orders, strict=True):
+            buckets.settle(order)
+
     def weights(self) -> dict[str, Tensor]:
         """Return this rank's part of each parameter, or nothing if they are not laid out as in the last ``capture``.
 

@@ -114,6 +114,12 @@ def line(verdict: Verdict, step: int, rank_count: int, *, is_exact: bool) -> str
     return f"{'; '.join([head, *clauses])}. {meaning}. The run goes on."
 
 
+def first_difference(verdict: Verdict) -> str:
+    """Return the earliest thing that differs, with its ranks, or an empty string."""
+    found = [verdict.findings[kind] for kind in _ORDER if kind in verdict.findings]
+    return _places([finding for finding in found if finding.differing][:1])
+
+
 def _difference(step: int, subject: Subject, before: Sequence[bytes], now: Produced) -> str:
     """Return a phrase that names what is not as ``before``, or an empty string."""
     if [*before] == [*now.digests]:

@@ -29,6 +29,7 @@ from distroml.runtime.training.state.values.seeding import accelerator_in_use
 
 MAX_BATCHES: Final = 64
 """The most batches of one source that are digested in one step."""
+POLL_S: Final = 0.002
 _REJECTS_NONDETERMINISM: Final = 2
 """Torch's debug mode for ``use_deterministic_algorithms(True)`` without ``warn_only``."""
 
@@ -192,8 +193,18 @@ class Verifier:
 
     def confer(self) -> None:
         """Collect the findings of all ranks, and report them once they are complete. All ranks call it at a snapshot."""
+        if self._comparison is not None and not self._judge(self._comparison).is_open:
+            self._report()
+
+    def settle(self) -> str:
+        """Wait for the findings of all ranks after the first step, and return the first difference, or an empty string."""
         if (comparison := self._comparison) is None:
-            return
+            return ""
+        while (verdict := self._judge(comparison)).is_open:
+            time.sleep(POLL_S)
+        return verdicts.first_difference(verdict)
+
+    def _judge(self, comparison: _Comparison) -> Verdict:
         record, produced = comparison.record, {}
         is_open = comparison.is_in_next_step and any(key.kind != "before" for key in record or ())
         for subject, (names, pending) in [*comparison.produced.items()]:
@@ -204,9 +215,8 @@ class Verifier:
         own = verdicts.judge(
             self._peers.rank, comparison.step, record, produced, comparison.replay, is_open=is_open
         )
-        comparison.verdict = self._peers.agree(own, verdicts.merged)
-        if not comparison.verdict.is_open:
-            self._report()
+        verdict = comparison.verdict = self._peers.agree(own, verdicts.merged)
+        return verdict
 
     def end(self) -> None:
         """Record no more, and report what the ranks have found so far. It involves no other rank."""

@@ -262,6 +262,14 @@ class Batches(ABC):
 
     # --- in a new process --------------------------------------------------------------------------------------
 
+    def rewind(self) -> None:
+        """Make the loader as it was before its first pass, in a process that is about to load an earlier state."""
+        if self.progress.number >= 0 and self.loader() is not None:
+            self._drop_kept_iterator()
+            self._inputs.rewind()
+            self.progress, self._record = Progress(is_due=self.progress.is_due), Record()
+            self._forget_loading()
+
     def skip_next_pass(self) -> None:
         """Make the next ``iter(loader)`` empty, for a framework that calls it before the position is known."""
         self._instead = lambda: iter(())
@@ -301,10 +309,7 @@ class Batches(ABC):
             raise NotRepeatable(f"its {self.name} loader {'; '.join(filter(None, risk))}")
         progress, passes = self.progress, self._record.passes()
         if was_used or progress.first:
-            attributes = vars(self.loader())
-            attributes.update(
-                (name, KEPT_ITERATOR[name]) for name in KEPT_ITERATOR.keys() & attributes
-            )
+            self._drop_kept_iterator()
         self._inputs.restart()
         iterator: Iterator[Any] = iter(())
         last: deque[Any] = deque(maxlen=max(1, self.ahead))
@@ -320,6 +325,10 @@ class Batches(ABC):
         self._inputs.take_earlier_values()  # the record has them already
         self._replayed, self._workers_s = {}, _longest_cpu_time_s(self._pids)
         return iterator, list(last) if self.ahead else []
+
+    def _drop_kept_iterator(self) -> None:
+        attributes = vars(self.loader())
+        attributes.update((name, KEPT_ITERATOR[name]) for name in KEPT_ITERATOR.keys() & attributes)
 
     def _check_data_of_workers(self, first: Moments) -> None:
         """Call ``_differs`` if new loader workers would start with different data than the lost ones.
@@ -350,6 +359,9 @@ class Batches(ABC):
     def _outlives_pass(self) -> bool:
         """Return whether the loader carries unrecorded state into its next pass, so that a replay needs both passes."""
         return self._is_persistent
+
+    def _forget_loading(self) -> None:  # noqa: B027
+        """Discard what the subclass knows of all passes so far."""
 
     def _make_room(self) -> bool:
         """Drop old entries from the full replay record, and return whether it has room again."""

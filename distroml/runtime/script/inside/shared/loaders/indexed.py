@@ -160,6 +160,9 @@ class IndexedBatches(Batches):
             if self._workers:
                 loading.workers[number % self._workers] = WorkerState(oldest)
 
+    def _forget_loading(self) -> None:
+        self._loading = _Loading([WorkerState()] * self._workers)
+
     def _before_pass(self) -> None:
         loading, progress = self._loading, self.progress
         if not self._is_persistent:

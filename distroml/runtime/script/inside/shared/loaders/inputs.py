@@ -124,6 +124,8 @@ class Inputs:
         self._changing: set[Path] = {_LOADED_STATE}
         self._too_large: set[Path] = set()
         self._earlier: Values = {}
+        self._first: Values = {}
+        """The values that the scalar ones among the changing variables had at first."""
 
     @property
     def has_open_iterator(self) -> bool:
@@ -197,8 +199,14 @@ class Inputs:
             if type(value) is GeneratorState:
                 self.generators.assign(path, value)
             elif path[:-1] in self._owners:
+                self._note_first(path, self._members[path[:-1]].get(path[-1], ABSENT))
                 self._changing.add(path)
                 values.write(self._owners[path[:-1]], path[-1], value)
+
+    def rewind(self) -> None:
+        """Give the scalar variables their first values. Another process's inputs lack those that had not changed yet."""
+        self._compare_members()
+        self.assign(self._first.copy())
 
     @contextmanager
     def constants_preserved(self) -> Iterator[None]:
@@ -220,7 +228,12 @@ class Inputs:
                 if (*path, key) not in self._changing:
                     self._note_change((*path, key), before[path].get(key, ABSENT))
 
+    def _note_first(self, path: Path, value: object) -> None:
+        if path not in self._changing and values.is_scalar(value):
+            self._first[path] = value
+
     def _note_change(self, path: Path, earlier: object) -> None:
+        self._note_first(path, earlier)
         self._changing.add(path)
         if values.is_scalar(earlier):
             self._earlier[path] = earlier

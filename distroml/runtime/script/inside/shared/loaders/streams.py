@@ -80,6 +80,9 @@ class StreamBatches(Batches):
     def _outlives_pass(self) -> bool:
         return self._is_persistent or self._inputs.has_open_iterator
 
+    def _forget_loading(self) -> None:
+        self._checkpoints, self._shortened_at = [], -1
+
     def _before_pass(self) -> None:
         self._checkpoints = []
 

@@ -70,6 +70,12 @@ def track(loader: Any, name: str, ahead: int = 0) -> Batches:
     return batches
 
 
+def rewind_all() -> None:
+    """Make each tracked loader as it was before its first pass."""
+    for batches in list(_tracked.values()):
+        batches.rewind()
+
+
 def unwrapped(loader: Any) -> Any:
     """Return the loader within Accelerate's wrapper, or the loader itself."""
     return getattr(loader, "__dict__", {}).get("base_dataloader", loader)

@@ -94,6 +94,8 @@ class Variables:
         self.iterator_advice = ""
         """What to advise if an iterator cannot be restored, in place of the general advice."""
         self.is_training = self._is_scanned = False
+        self.is_used = False
+        """Whether this process has made steps that a restoration must undo, or has had stand-ins in its setup."""
         self._failure = ""
         """The reason why the last scan is incomplete, or an empty string."""
         self._unwatched: list[Path] = []
@@ -198,9 +200,12 @@ class Variables:
         restoration = self._restore(state, entries)
         if restoration is None or state["failure"]:
             raise NotCarried(state["failure"] or self._failure)
+        if self.is_used:
+            restoration.undo_the_rest()
         if restoration.failed:
             first = min(restoration.failed, key=len)
-            raise NotCarried("; ".join(_explained(restoration.failed, entries[first].origin)))
+            origin = entries[first].origin if first in entries else "training"
+            raise NotCarried("; ".join(_explained(restoration.failed, origin)))
         logs, left_out = state["logs"], []
         if isinstance(restoration, EditedRestoration):
             entries, logs, left_out = (

@@ -65,6 +65,26 @@ class Restoration:
             self._restored(path)
         self.values = {path: value for path, value in self.values.items() if value is not MISSING}
 
+    def undo_the_rest(self) -> None:
+        """After ``run``, delete the attributes that only this process's steps have made, and fail on data that still differs."""
+        own = self._watch.table.entries
+        for variable in self._found:
+            path, entry = variable.path, own.get(variable.path)
+            if entry is None or variable.in_library:
+                continue
+            if path in self._entries:
+                if path in self.differing and info_of(type(variable.value)).kind == "array":
+                    self.failed[path] = "is too large to be copied"
+            elif entry.origin != "top" and self._has_named_members(path[:-1], variable.owner):
+                members.delete(variable.owner, path[-1])
+
+    def _has_named_members(self, path: Path, owner: object) -> bool:
+        """Return whether ``owner`` is still in its place, and the lost process has listed all of its attributes."""
+        if self.values.get(path) is not owner or isinstance(owner, members.Scope):
+            return False
+        is_object = info_of(type(owner)).kind in ("record", "scope")
+        return len(path) == 1 or (is_object and self._entries[path].form == "shell")
+
     def _restored(self, path: Path) -> Any:
         """Restore a variable and the objects that contain it, and return its value."""
         if path in self.values:

@@ -44,6 +44,9 @@ class RehearsalSlot:
         self._starts = 0
         self.why_none = ""
         """Why no process rehearses although the script has a recovery that could use one, as "reason; advice"."""
+        self._skips_steps = False
+        """Whether the script's steps have failed in a rehearsal. Its setup alone is still worth rehearsing."""
+        self._bar = ""
         self._watchdog: Watchdog | None = None
         self.killed_pids: deque[int] = deque(maxlen=MAX_STARTS)
         """The last processes that a watchdog has killed, and which therefore explain none of the kernel's kills."""
@@ -65,8 +68,8 @@ class RehearsalSlot:
         if (news := running.take_recording()) is not None:
             self.forget()
             self._trains_since_s = self._trains_since_s or time.monotonic()
-            if isinstance(news, str):
-                self._give_up(news)
+            if self._bar or isinstance(news, str):
+                self._give_up(self._bar or str(news))
             else:
                 self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
                 self._starts, self.why_none = 0, ""
@@ -93,7 +96,7 @@ class RehearsalSlot:
                     self._give_up(reason)
                     return
                 self.program = program = Program(launch, self._root)
-                program.rehearse(recording, has_device=has_device)
+                program.rehearse(recording, has_device=has_device, skips_steps=self._skips_steps)
                 claim = claims.Claim(program.pid, needs.peak_bytes, room.group_of(limits))
                 claims.add(program.generation_lock.directory, claim)
             is_paced = rehearsal_delay_s(environment) > 0
@@ -129,6 +132,10 @@ class RehearsalSlot:
         self.dismiss()
         self.recording = None
 
+    def bar(self, reason: str) -> None:
+        """Start no rehearsal for the rest of the run."""
+        self._bar = reason
+
     def is_due(self, launch: Launch) -> bool:
         """Return whether the script has trained for long enough that a rehearsal pays."""
         trained_s = time.monotonic() - (self._trains_since_s or math.inf)
@@ -143,17 +150,29 @@ class RehearsalSlot:
         was_warm = program.is_warm
         exit_code = program.exit_code()
         program.listen()
-        if reason := program.refusal or (self._watchdog and self._watchdog.reason):
-            self._give_up(reason)
+        if self._watchdog and self._watchdog.reason:
+            self._give_up(self._watchdog.reason)
+        elif program.refusal:
+            self._has_failed(program, program.refusal)
         elif exit_code is not None and exit_code < 0 and self._starts < MAX_STARTS:
             self.dismiss()
         elif exit_code is not None and exit_code < 0:
             self._give_up(f"it was killed {MAX_STARTS} times, last by signal {-exit_code}")
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.held_errors))
-            self._give_up(f"the script ended in its rehearsal: {error or f'code {exit_code}'}")
+            reason = f"the script ended in its rehearsal: {error or f'code {exit_code}'}"
+            self._has_failed(program, reason)
         elif program.is_warm and not was_warm:
             log_line("a standby process has rehearsed, and is warm")
+
+    def _has_failed(self, program: Program, reason: str) -> None:
+        """Try again without steps if a loop has failed in those, and otherwise give up."""
+        if self._skips_steps or program.snapshot_interval is None:
+            self._give_up(reason)
+        else:
+            self.dismiss()
+            self._skips_steps, self._starts = True, self._starts - 1
+            log_line(f"a standby process will rehearse only the setup, and no step: {reason}")
 
     def _give_up(self, reason: str) -> None:
         self.dismiss()

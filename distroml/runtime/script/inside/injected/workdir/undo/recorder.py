@@ -101,6 +101,12 @@ class Recorder:
         """Record what a restarted script does before it loads its snapshot."""
         self.begin_interval(SETUP)
 
+    def outlive(self, generation: int) -> None:
+        """Go on in a later generation, as a restarted process would. The old segments stay for its rollback."""
+        with self._lock:
+            self.generation, self._held_bytes, self._first_sizes = generation, {}, {}
+            self.begin_setup()
+
     def begin_interval(self, interval: int | None) -> None:
         with self._lock:
             self.interval, self._count = interval, 0

@@ -27,12 +27,20 @@ class Tally:
     """One process's counts. Each is in a file in the node's ``directory`` before the bytes are written."""
 
     def __init__(self, directory: str, generation: int, node: str) -> None:
-        self._directory, self._pid = directory, os.getpid()
+        self._directory, self._node, self._pid = directory, node, os.getpid()
         self.name = f"{generation}-{node}-{self._pid}"
         self.counts: dict[int, int] = {}
         self._slots: dict[int, int] = {}
         self._descriptor: int | None = None
         self._lock = _thread.RLock()
+
+    def begin(self, generation: int) -> None:
+        """Count anew if the process has outlived its generation. The old file stays for the snapshots of that one."""
+        with self._lock:
+            if (name := f"{generation}-{self._node}-{self._pid}") != self.name:
+                if self._descriptor is not None:
+                    os.close(self._descriptor)
+                self.name, self.counts, self._slots, self._descriptor = name, {}, {}, None
 
     def watch(self, file: Any, path: str) -> None:
         """Count what is written through a file object from now on."""

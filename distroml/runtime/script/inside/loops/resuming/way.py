@@ -76,7 +76,9 @@ class Way:
         else:
             item, differs = self._replay(loop, saved.place)
         if saved.top is not None:
-            if saved.top.variables is not None:
+            # A new process has the variables of the first round already.
+            has_them = saved.place.taken == 1 and not objects.variables.is_used
+            if saved.top.variables is not None and not has_them:
                 objects.variables.go_back_to(saved.top.variables)
             loop.top = saved.top._replace(variables=objects.variables.revised(saved.top.variables))
             if not edit.is_extra_rank():

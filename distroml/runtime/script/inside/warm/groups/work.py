@@ -1,0 +1,112 @@
+"""The handle of a collective, which gives its real result if it can, and a stand-in once the step is discarded."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any, Protocol
+
+import torch.distributed as c10d
+from torch.futures import Future
+
+from distroml.runtime.script.inside.warm.groups.calls import Call
+from distroml.runtime.training.communication.threads import inside_torch
+
+
+class Outcomes(Protocol):
+    """What decides about a collective that has failed."""
+
+    def survives(self, error: Exception) -> bool: ...
+    def stand_in(self, call: Call) -> None: ...
+
+
+class Work(c10d.Work):
+    """A collective that is under way in torch's own group, or that has its stand-in already if ``real`` is None.
+
+    Args:
+        record: is called once the real result is there.
+    """
+
+    def __init__(
+        self,
+        call: Call,
+        real: c10d.Work | None,
+        outcomes: Outcomes,
+        record: Callable[[], None] | None = None,
+    ) -> None:
+        super().__init__()
+        self._call, self._real, self._outcomes, self._record = call, real, outcomes, record
+        self._finishing = threading.Lock()
+
+    def wait(self, timeout: timedelta = timedelta()) -> bool:  # type: ignore[override]
+        real = self._real
+        return real is None or self._finish(lambda: real.wait(timeout)) is not False
+
+    def get_future(self) -> Future[Any]:
+        if (real := self._real) is None:
+            future = Future[Any]()
+            future.set_result(self._call.outputs)
+            return future
+        if self._call.is_on_cpu:
+            return _later(partial(self._finish, real.get_future().wait))
+        if self._record is not None:
+            self.wait()
+        return real.get_future()  # only torch's own future orders the streams
+
+    def is_completed(self) -> bool:
+        return self._real is None or self._real.is_completed()
+
+    def is_success(self) -> bool:
+        return self._real is None or self._real.is_success()
+
+    def exception(self) -> Any:
+        return self._real and self._real.exception()
+
+    def result(self) -> Any:
+        return self._call.outputs if self._real is None else self._real.result()
+
+    def _finish(self, wait: Callable[[], Any]) -> Any:
+        try:
+            value = wait()
+        except RuntimeError as error:
+            if not self._outcomes.survives(error):
+                raise
+            with self._finishing:
+                if self._real is not None:
+                    self._outcomes.stand_in(self._call)
+                    self._real = None
+            return self._call.outputs
+        record, self._record = self._record, None
+        if record is not None:
+            record()
+        return value
+
+
+_Job = tuple[Future[Any], Callable[[], Any]]
+_jobs: list[queue.SimpleQueue[_Job]] = []
+
+
+def _later(get_value: Callable[[], Any]) -> Future[Any]:
+    """Return a future that a thread of ours completes. A callback in one of Gloo's could abort an ending interpreter."""
+    if not _jobs:
+        _jobs.append(queue.SimpleQueue())
+        threading.Thread(target=_serve, name="distroml-futures", daemon=True).start()
+    _jobs[0].put((future := Future[Any](), get_value))
+    # Native code takes an exception that Python has set for a value. That of a callback is an error for it too.
+    return future.then(Future.wait)
+
+
+def _serve() -> None:
+    while True:
+        future, get_value = _jobs[0].get()
+        with inside_torch():
+            try:
+                value = get_value()
+            except Exception as error:
+                future.set_exception(error)
+            else:
+                future.set_result(value)
+            future = get_value = value = None  # type: ignore[assignment]  # they hold tensors

@@ -1,0 +1,38 @@
+"""What a rank records of its script for a rehearsal, and the rehearsing process's copy of it."""
+
+from __future__ import annotations
+
+import functools
+import pickle
+import zlib
+from typing import NamedTuple
+
+from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.shared.edits.lines import Lines
+from distroml.runtime.script.inside.warm.groups.link import link
+from distroml.runtime.script.inside.warm.groups.recording import Recording
+
+
+class Recorded(NamedTuple):
+    """A rank's setup and first steps."""
+
+    collectives: Recording
+    groups: list[str]
+    """The names of its process groups. Every rank must connect the same ones."""
+    buckets: list[list[int]]
+    """The order in which each DDP wrapper has got its gradients."""
+    loop: Lines | None
+    """The outermost marked loop, if the script has one."""
+
+    def encode(self) -> bytes:
+        return zlib.compress(pickle.dumps(self), 1)
+
+
+@functools.cache
+def replay_if_rehearsing() -> Recorded | None:
+    """Answer this process's collectives from its recording and return that, or return None if it is a rank."""
+    if not rehearsal.is_rehearsing():
+        return None
+    recorded: Recorded = pickle.loads(zlib.decompress(rehearsal.recording()))
+    link.replay(recorded.collectives)
+    return recorded

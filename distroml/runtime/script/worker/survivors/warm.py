@@ -1,0 +1,186 @@
+"""A worker's part in the warm recovery of a loop, in which every rank has a survivor or a process that has rehearsed.
+
+A survivor is only held at first. It discards its step once the rendezvous has shown that no rank must start a process.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.model.reports import CRASHES, fatal_signal, is_peer_connection_error
+from distroml.runtime.control.messages import Join
+from distroml.runtime.control.worker_side.barriers import BarrierTimeout, WorkerBarriers
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.worker.processes.addresses import Offer
+from distroml.runtime.script.worker.processes.alarm import Alarm
+from distroml.runtime.script.worker.processes.manager import ProcessManager
+from distroml.runtime.script.worker.processes.program import Program
+
+PATIENCE_S, PATIENCE_STEPS = 10.0, 3
+"""How long a survivor may take to its boundary: these seconds, and as many of its steps."""
+POLL_S: Final = 0.2
+_BARRIER: Final = "warm"
+
+
+def why_restart(offers: Sequence[Offer]) -> str:
+    """Return why all ranks must restart, or an empty string if each has a process that can load the snapshot."""
+    if any(offer.last_start.is_again for offer in offers):
+        return "the script has failed with the same error again"
+    if objection := next(filter(None, (offer.objection for offer in offers)), ""):
+        return objection
+    cold = [rank for rank, offer in enumerate(offers) if not offer.is_warm]
+    return f"rank {cold[0]} has no warm process" if cold else ""
+
+
+def objection_of(program: Program) -> str:
+    """Return why a restart might continue from a later step than this script's snapshot, or an empty string."""
+    if program.snapshot_interval is not None and program.risk is not None:
+        return "the snapshot may be older than the script's own save"
+    is_save_newer = program.prefers_save and program.has_saved_since_snapshot
+    return "the script's own save is newer than the snapshot" if is_save_newer else ""
+
+
+class WarmRecovery:
+    """One worker's decisions about warm recoveries, for its lifetime."""
+
+    def __init__(self, manager: ProcessManager, barriers: WorkerBarriers, alarm: Alarm) -> None:
+        self._manager, self._barriers, self._alarm = manager, barriers, alarm
+        self.is_under_way = False
+        """Whether the present generation has begun with a warm recovery."""
+        self._was_under_way = False
+        self._held: Program | None = None
+        self._armed: Program | None = None
+        self._objection = self._given_up = ""
+        self._step_s = 0.0
+
+    @property
+    def holds_script(self) -> bool:
+        return self._held is not None and self._held is self._manager.program
+
+    def watch(self, step_s: float) -> None:
+        """Follow the running script, and let it wait for a decision instead of failing once a rehearsal is due."""
+        program, launch = self._manager.program, self._manager.launch
+        if program is None or launch is None:
+            return
+        self._objection, self._step_s = objection_of(program), step_s or self._step_s
+        may_arm = program.can_stay and self._armed is not program and not self._given_up
+        if may_arm and self._manager.standby.rehearsal.is_due(launch):
+            self._armed = program
+            program.order(line.ARM)
+
+    def hold(self, *, is_planned: bool) -> bool:
+        """Keep the script alive at the end of its generation if it may stay, and return whether it is."""
+        program = self._manager.program
+        if program is None or not program.can_stay or program.exit_code() is not None:
+            return False
+        is_worth = self.holds_script or is_planned or self._armed is program
+        if self._given_up or not is_worth or self._manager.await_shutdown():
+            return False
+        if not self.holds_script:
+            self._held = program
+            program.order(line.HOLD)
+        return True
+
+    def offer(self, join: Join) -> tuple[bool, str]:
+        """Return whether this rank has a process that could continue, and any reason for all ranks to restart."""
+        self._was_under_way, self.is_under_way = self.is_under_way, False
+        return self._can_stay(join) or self._has_warm_standby(
+            join
+        ), self._given_up or self._objection
+
+    def settle(
+        self,
+        join: Join,
+        offers: Sequence[Offer],
+        check: Callable[[], None],
+        kill: Callable[[], None],
+    ) -> bool:
+        """Decide with all ranks whether the generation begins warm. If so, its processes are at their boundaries.
+
+        Args:
+            check: raises if the generation is over.
+            kill: kills the script.
+        """
+        if given_up := max([join.given_up, *(offer.last_start.given_up for offer in offers)]):
+            self._bar(given_up)
+        reason = given_up or why_restart(offers)
+        if not reason:
+            if self.holds_script and not (self._can_stay(join) and self._await_boundary(check)):
+                kill()
+            is_ready = self.holds_script or self._has_warm_standby(join)
+            if cold := self._meet(0 if is_ready else join.rank + 1, check):
+                reason = f"rank {cold - 1} could not stay, and has no warm process"
+        self.is_under_way = not reason
+        if reason and self.holds_script:
+            kill()
+        if reason and join.rank == 0 and (self._given_up or any(offer.is_warm for offer in offers)):
+            say(f"distroml: all ranks restart, since {reason}")
+        return self.is_under_way
+
+    def begin(self) -> None:
+        """Note that the generation's script runs."""
+        self._held, self._objection = None, ""
+
+    def give_up_if_failed(self, program: Program, exit_code: int, error: str) -> str:
+        """Make all ranks restart if a warm script has failed before its first checked step, and return the reason.
+
+        The restart shows whether the error is the script's own. A kill and its echoes say nothing about the process.
+        """
+        reason = program.refusal
+        is_own = fatal_signal(exit_code) in CRASHES or (
+            error and not is_peer_connection_error(error)
+        )
+        if is_own and not reason:
+            reason = f"a process that had not restarted failed in its first step: {error or 'it crashed'}"
+        if not (self.is_under_way and reason):
+            return ""
+        self._manager.last_start = replace(self._manager.last_start, given_up=reason)
+        return reason
+
+    def _bar(self, reason: str) -> None:
+        if self._was_under_way:
+            self._given_up = f"an earlier recovery without a restart has failed ({reason})"
+            self._manager.standby.rehearsal.bar(self._given_up)
+
+    def _can_stay(self, join: Join) -> bool:
+        program = self._manager.program
+        if program is None or not self.holds_script or program.exit_code() is not None:
+            return False
+        return program.launch == self._manager.launch_of(join)
+
+    def _has_warm_standby(self, join: Join) -> bool:
+        rehearsal = self._manager.standby.rehearsal
+        return rehearsal.program is not None and rehearsal.is_warm(self._manager.launch_of(join))
+
+    def _await_boundary(self, check: Callable[[], None]) -> bool:
+        """Make the survivor discard its step, and return whether it has come to its boundary in time."""
+        program = self._held
+        assert program is not None
+        program.order(line.DISCARD)
+        ends_s = time.monotonic() + PATIENCE_S + PATIENCE_STEPS * self._step_s
+        while True:
+            exit_code = program.exit_code()
+            program.read_messages()  # they are about steps that will be repeated
+            if program.is_warm and exit_code is None:
+                program.generation_lock.mark_idle()
+                return True
+            if exit_code is not None or time.monotonic() >= ends_s:
+                late = "it has failed" if exit_code is not None else "it takes too long"
+                why = program.refusal or f"{late} in the step that it discards"
+                say(f"distroml: this rank's process cannot stay, since {why}")
+                return False
+            check()
+            self._alarm.wait(POLL_S, [program.pipe.descriptor])
+
+    def _meet(self, value: int, check: Callable[[], None]) -> int:
+        self._barriers.arrive(_BARRIER, value)
+        while True:
+            check()
+            with suppress(BarrierTimeout):
+                return self._barriers.wait(_BARRIER, POLL_S)
