@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 _HERE = os.path.dirname(__file__) + os.sep
 _STANDARD = os.path.dirname(os.__file__) + os.sep
 _DISTROML = os.path.normpath(os.path.join(_HERE, "..", "..", "..", "..")) + os.sep
+_RUNTIME = os.path.join(_DISTROML, "runtime", "")
 
 
 def load_alone(*parts: str) -> ModuleType:
@@ -31,13 +32,15 @@ _classifying: list[int] = []
 """The threads that are in ``is_library``."""
 _unseen: set[int] = set()
 """The threads that are in an ``Unseen`` block."""
+is_sandboxed = False
+"""Whether the process is in the sandbox, where the script changes no real file."""
 
 
 class Unseen:
     """A block in which this thread works on DistroML's own files, which no hook is to take for the script's doing."""
 
     def __enter__(self) -> None:
-        self._is_nested = is_unseen()
+        self._is_nested = is_own_work()
         _unseen.add(_thread.get_ident())
 
     def __exit__(self, *_: object) -> None:
@@ -46,6 +49,12 @@ class Unseen:
 
 
 def is_unseen() -> bool:
+    """Return whether hooks should ignore what this thread does to files, since that is DistroML's work or is diverted."""
+    return is_sandboxed or _thread.get_ident() in _unseen
+
+
+def is_own_work() -> bool:
+    """Return whether this thread is in an ``Unseen`` block."""
     return _thread.get_ident() in _unseen
 
 
@@ -104,3 +113,25 @@ def is_within(*modules: str) -> bool:
 def is_user() -> bool:
     """Return whether the nearest caller outside the standard library is the user's own code."""
     return not is_library(next((path for path in files() if not is_standard(path)), _STANDARD))
+
+
+def is_runtime() -> bool:
+    """Return whether the call is DistroML's own: its runtime is the nearest caller outside the standard library, or runs the thread."""
+    nearest = next((path for path in files() if not is_standard(path)), "")
+    is_main = _thread.get_ident() == _main_thread()
+    return nearest.startswith(_RUNTIME) or (not is_main and is_runtime_thread(sys._getframe()))
+
+
+def is_runtime_thread(innermost: FrameType | None) -> bool:
+    """Return whether a stack begins in DistroML's runtime, and has none of the user's code."""
+    paths = []
+    while innermost is not None:
+        paths.append(innermost.f_code.co_filename)
+        innermost = innermost.f_back
+    paths = [path for path in paths if not is_standard(path) and not path.startswith(_HERE)]
+    return bool(paths) and paths[-1].startswith(_RUNTIME) and all(map(is_library, paths))
+
+
+def _main_thread() -> int | None:
+    threading = sys.modules.get("threading")
+    return _thread.get_ident() if threading is None else threading.main_thread().ident

@@ -31,6 +31,10 @@ _VISIBLE_GPUS = (
     "ZE_AFFINITY_MASK",
 )
 """The variables that a driver reads once, as soon as any module asks it about GPUs."""
+_CAPABILITIES = (
+    *(os.supports_fd, os.supports_dir_fd),
+    *(os.supports_follow_symlinks, os.supports_effective_ids),
+)
 _IS_RUNNING = "_initializing"
 """The attribute of a module's spec that Python sets while it runs the module, and clears afterwards."""
 
@@ -221,3 +225,28 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
         return around(function, *arguments, **named)
 
     setattr(owner, name, wrapped)
+
+
+class Builtin:
+    """A replacement that calls ``around(function, *arguments)``. Like a built-in, it pickles by name and is never bound."""
+
+    def __init__(
+        self, function: Callable[..., Any], around: Callable[..., Any], module: str = "os"
+    ) -> None:
+        functools.update_wrapper(self, function)
+        self.__module__ = module
+        self._function, self._around = function, around
+        for supported in _CAPABILITIES:
+            if function in supported:
+                supported.add(self)
+
+    def __reduce__(self) -> str:
+        return self._function.__name__
+
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        return self._around(self._function, *arguments, **named)
+
+    def retire(self) -> None:
+        """Remove this replacement from the sets in which ``os`` lists what its functions support."""
+        for supported in _CAPABILITIES:
+            supported.discard(self)

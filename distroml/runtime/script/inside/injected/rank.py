@@ -34,6 +34,7 @@ from .line import (
     RECORDING,
     REHEARSES,
     RESTART,
+    SANDBOX,
     Line,
     is_under_torchrun,
 )
@@ -92,6 +93,8 @@ def install() -> None:
     crashes.install(directory, imports)
     current = Rank(directory, line, imports, boundaries, sources)
     gate = current.stand_by() if GATE in os.environ else None
+    if SANDBOX in os.environ:
+        current.sandbox.join()
     current.watch(imports, directory)
     atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
     if gate is None:
@@ -181,7 +184,9 @@ class Rank:
         if self._sandbox is None:
             from .standby.sandbox import Sandbox
 
-            self._sandbox = Sandbox(self._directory, self._imports, self.refuse)
+            self._sandbox = Sandbox(
+                self._directory, self._imports, self.refuse, self.is_saving_in_background
+            )
         return self._sandbox
 
     @property
@@ -525,7 +530,7 @@ class Rank:
         path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
         self._wait(f"calls {save.__name__}")  # the guards begin with the release
         if self.is_dry:
-            return save(*arguments, **named)
+            return self.sandbox.save(save, *arguments, **named)
         if self._recorder is not None:
             self._recorder.writes(path)
         if self._unread is not None:

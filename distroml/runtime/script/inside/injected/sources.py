@@ -135,7 +135,7 @@ class Sources:
             path = os.fsdecode(given)
             if (
                 not path.endswith(_SUFFIXES)
-                or callers.is_unseen()
+                or (callers.is_own_work() if self.is_setting_up else callers.is_unseen())
                 or callers.is_in_environment(path)
             ):
                 return

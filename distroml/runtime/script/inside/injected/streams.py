@@ -24,6 +24,8 @@ BUFFER_SUFFIX = ".stderr"
 """The suffix that turns the path of the job's log into that of the worker's buffer for the C library's stderr."""
 _LINE_BUFFERED, _UNBUFFERED = 1, 2
 _READ_AND_WRITE, _SHARED = 3, 1
+log_descriptors: list[int] = []
+"""The descriptors through which this process copies its output into the job's log."""
 
 
 def take_over(directory: str, *, shows_held: bool) -> None:
@@ -63,6 +65,7 @@ def copy_to_log(directory: str) -> None:
     with contextlib.suppress(OSError, ValueError):
         orders = _orders(directory)
         log = os.open(orders["log"], os.O_WRONLY | os.O_APPEND)
+        log_descriptors.append(log)
         for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
             # The output of a child process may go to a pipe or file of the script's instead.
             if identity(stream.fileno()) in orders["identities"]:

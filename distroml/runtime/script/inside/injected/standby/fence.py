@@ -14,11 +14,12 @@ import stat
 import sys
 
 from .. import callers
-from ..imports import wrap
+from ..imports import Builtin, wrap
+from . import natives
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from typing import Any
 
     from ..imports import Imports
@@ -28,7 +29,6 @@ BUDGET_S = 30
 """The CPU time that a standby process may use outside of imports."""
 _SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
 _SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
-_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 # Audit events: https://docs.python.org/3/library/audit_events.html
 _CHANGES = {"os.chmod", "os.chown", "os.mkdir", "os.remove", "os.rmdir", "os.truncate", "os.utime"}
 _MOVES = {"os.link", "os.rename", "os.symlink"}
@@ -41,30 +41,16 @@ _CONTACTS = {
 }
 _EVENTS = {"open", *_CHANGES, *_MOVES, *_LISTINGS, *_FORKS, *_CONTACTS}
 _UNSEEN = {
-    "cv2": ("imwrite",),
-    "h5py._hl.files": ("make_fid",),
     "jax._src.distributed": ("initialize",),
-    "jax._src.xla_bridge": ("backends",),
     "multiprocessing.process": ("BaseProcess.start",),
     "multiprocessing.shared_memory": ("SharedMemory.__init__",),
     "pyarrow.fs": ("_resolve_filesystem_and_path",),
-    "safetensors.numpy": ("load_file", "save_file"),
-    "safetensors.torch": ("load_file", "save_file"),
-    "tensorflow.python.eager.context": ("Context.ensure_initialized",),
-    "tensorflow.python.lib.io.file_io": ("FileIO.__init__",),
-    "torch.accelerator": (
-        *("current_device_index", "current_stream", "device_index.__enter__", "set_device_idx"),
-        *("set_device_index", "set_stream", "synchronize"),
-    ),
-    "torch": ("Tensor.pin_memory",),
     "torch.autograd": ("_engine_run_backward",),
     "torch.distributed.distributed_c10d": ("init_process_group",),
-    "torch.jit._script": ("RecursiveScriptModule.save",),
     "torch.serialization": ("save",),
+    **dict.fromkeys(natives.SERIALIZERS, ("save_file",)),
 }
-"""Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
-_DEVICE_CALLS = ("_lazy_init", "set_device")
-"""The functions by which a module such as ``torch.cuda`` starts to use a device. Counting devices does not."""
+"""The functions that raise no audit event and before which a standby process waits, besides those of ``natives``."""
 _USES_OF_A_LIST = (
     *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
     *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
@@ -84,13 +70,6 @@ class _Arguments(list):  # type: ignore[type-arg]
         return list, (list(self),)
 
 
-class _Unbound(functools.partial):  # type: ignore[type-arg]
-    """A partial that, like a built-in function, is never bound as a method. Python 3.14 binds plain ones."""
-
-    def __get__(self, instance: object, owner: type | None = None) -> _Unbound:
-        return self
-
-
 class Fence:
     """Hooks that block a standby process before its first side effect, until its worker releases it."""
 
@@ -108,9 +87,10 @@ class Fence:
             self._replace(type(os.environ), name, self._before_variable)
         if self._gate.orders["has_late_words"]:
             self._watch_arguments()
-        for module, names in _UNSEEN.items():
-            self._imports.after(module, functools.partial(self._watch_calls, names))
-        self._imports.after("torch", self._watch_accelerators)
+        for table in (_UNSEEN, natives.READERS, natives.WRITERS, natives.DATABASES):
+            for module, names in table.items():
+                self._imports.after(module, functools.partial(self._watch_calls, names))
+        natives.watch_devices(self._imports, self._watch_calls)
         self._imports.after("torch.distributed.distributed_c10d", self._watch_group)
         signal.signal(signal.SIGVTALRM, self._on_second_used)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
@@ -134,7 +114,7 @@ class Fence:
         for path in _paths(arguments[: 2 if event in _MOVES else 1]):
             if event in _LISTINGS:
                 self._before_listing(path)
-            elif event == "open" and not arguments[2] & _WRITING:
+            elif event == "open" and not arguments[2] & natives.WRITING:
                 self._before_reading(path)
             elif event == "os.mkdir" and _is_directory(path):
                 self._gate.saw(path)
@@ -175,11 +155,7 @@ class Fence:
 
     def _watch_lookups(self, name: str) -> None:
         lookup = getattr(os, name)
-        watched = functools.update_wrapper(_Unbound(self._before_lookup, lookup), lookup)
-        for supported in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
-            if lookup in supported:
-                supported.add(watched)
-        setattr(os, name, watched)
+        setattr(os, name, Builtin(lookup, self._before_lookup))
         self._gate.on_open.append(lambda: setattr(os, name, lookup))
 
     def _before_lookup(self, look: Callable[..., Any], path: Any, *more: Any, **named: Any) -> Any:
@@ -213,17 +189,9 @@ class Fence:
             self._gate.wait("reads its arguments")
         return use(words, *arguments)
 
-    def _watch_calls(self, names: tuple[str, ...], module: Any) -> None:
-        for dotted in names if self._gate.holds else ():
-            kind, _, name = dotted.rpartition(".")
-            wrap(getattr(module, kind, None) if kind else module, name, self._before_call)
-
-    def _watch_accelerators(self, torch: Any) -> None:
-        """Intercept device use in torch's current accelerator modules, and in those that plugins add later."""
-        for module in list(vars(torch).values()):
-            self._watch_device_module(module)
-        if self._gate.holds and hasattr(torch, "_register_device_module"):
-            self._replace(torch, "_register_device_module", self._before_plugin)
+    def _watch_calls(self, names: Iterable[str], module: Any) -> None:
+        if self._gate.holds:
+            natives.wrap_all(names, self._before_call, module)
 
     def _watch_group(self, c10d: Any) -> None:
         if self._gate.holds:
@@ -232,18 +200,6 @@ class Fence:
     def _before_asking_for_group(self, ask: Callable[[], bool]) -> bool:
         self._gate.refuse_preload()  # a library would keep the answer, and take itself for rank 0
         return ask()
-
-    def _before_plugin(self, register: Callable[..., Any], device_type: str, module: Any) -> Any:
-        self._watch_device_module(module)
-        return register(device_type, module)
-
-    def _watch_device_module(self, module: Any) -> None:
-        if isinstance(module, type(sys)) and _DEVICE_CALLS[0] in vars(module):
-            self._watch_calls(_DEVICE_CALLS, module)
-            # Submodules have imported the functions by name.
-            for name, submodule in list(sys.modules.items()):
-                if name.startswith(f"{module.__name__}."):
-                    self._watch_calls(_DEVICE_CALLS, submodule)
 
     def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._gate.wait(f"calls {function.__name__}")

@@ -12,6 +12,7 @@ import os
 import shutil
 import sys
 
+from .. import callers
 from .other_nodes import BUFFER_BYTES, Nodes, connected
 
 TYPE_CHECKING = False
@@ -47,7 +48,11 @@ class JointCheckpoints:
             if event == "open":
                 if str(arguments[0]).endswith(SHARD_SUFFIX) and not arguments[2] & os.O_ACCMODE:
                     self._download_missing(arguments[0])
-            elif event in ("os.rename", "shutil.copytree") and self._saved:
+            elif (
+                event in ("os.rename", "shutil.copytree")
+                and self._saved
+                and not callers.is_unseen()
+            ):
                 self._gather(arguments[0])
 
         sys.addaudithook(on_event)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from distroml.runtime.script.inside.injected import streams
+from distroml.runtime.script.inside.injected.in_place import log_queues
 from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, moved_path
 from distroml.runtime.script.inside.injected.workdir.undo.tallies import key_of
 from distroml.runtime.script.inside.shared.logs import buffers, keeper
@@ -47,7 +48,7 @@ class RankLogs:
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder, self._opened = recorder, recorder.opened
-        self._queues, self._ends = buffers.Queues(), keeper.Ends()
+        self._queues, self._ends = log_queues.Queues(), keeper.Ends()
         self._consoles = streams.of_launcher()
         self._uncounted: dict[str, int | None] = {}
         """The bytes of each log that this process has not written, or None once that number has changed."""
@@ -57,7 +58,7 @@ class RankLogs:
         """Flush all output. Return the open logs, the paths of all logs, and whether the writer threads have caught up."""
         are_drained = self._queues.drain()
         handles = buffers.flush(self._opened.files())
-        events = (moved_path(path, self._opened.moved) for path in buffers.event_files())
+        events = (moved_path(path, self._opened.moved) for path in log_queues.event_files())
         paths = dict.fromkeys([*handles, *events, *reversed(self._opened.appended.copy())])
         return handles, list(filter(self._is_log, paths))[:MAX_LOGS], are_drained
 

@@ -12,6 +12,7 @@ import msgspec
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import streams
+from distroml.runtime.script.inside.injected.in_place.log_queues import Queues
 from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, OpenFiles
 from distroml.runtime.script.inside.shared.logs import buffers
 from distroml.runtime.script.inside.shared.logs.buffers import Handle
@@ -28,7 +29,7 @@ class Logs:
     def __init__(self, opened: OpenFiles, rank: int) -> None:
         self._opened, self._rank, self._pid = opened, rank, os.getpid()
         self._folder = os.path.realpath(opened.working_directory()) + os.sep
-        self._claims, self._queues = Claims(opened.claims, rank), buffers.Queues()
+        self._claims, self._queues = Claims(opened.claims, rank), Queues()
         self._run, self._top = os.urandom(8), 0
         self._ends: list[End] = []
         self._reader = Ends()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import os
+
+from ...imports import Builtin
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,26 +23,7 @@ def install(name: str) -> None:
         return _Entries(call(*arguments, **named), names)
 
     for around in (listdir, scandir):
-        function = getattr(os, around.__name__)
-        filtering = _Filtering(function, around)
-        if function in os.supports_fd:
-            os.supports_fd.add(filtering)
-        setattr(os, around.__name__, filtering)
-
-
-class _Filtering:
-    """A wrapper that, like a built-in, pickles by name and is never bound."""
-
-    def __init__(self, function: Callable[..., Any], around: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, function)
-        self.__module__ = "os"
-        self._function, self._around = function, around
-
-    def __reduce__(self) -> str:
-        return self._function.__name__
-
-    def __call__(self, *arguments: Any, **named: Any) -> Any:
-        return self._around(self._function, *arguments, **named)
+        setattr(os, around.__name__, Builtin(getattr(os, around.__name__), around))
 
 
 class _Entries:

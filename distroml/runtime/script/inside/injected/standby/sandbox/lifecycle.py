@@ -1,0 +1,304 @@
+"""Takes a process into the sandbox and out of it."""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import os
+import posix
+import sys
+
+from ... import callers, line, streams
+from ...in_place import log_queues
+from . import backstop, contacts, descriptors, family, release
+from .files import Files
+from .obstacles import Obstacles
+from .places import current_folder
+from .shadow import remove_tree, without_remark
+from .stay import Stay
+from .threads import MAX_WAIT_S, Handovers
+from .writers import Writers
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any, NoReturn
+
+    from ...imports import Imports
+    from .descriptors import Descriptor
+
+
+class Sandbox:
+    """The hooks under which a process writes no file, prints nothing and contacts no service.
+
+    Any thread may call ``enter`` and ``begin_steps``. The training thread calls ``leave``.
+
+    Args:
+        directory: the program directory.
+        refuse: ends the process before an effect that cannot be held back. It gets "reason; advice".
+        is_saving: returns whether a thread is writing a save in the background.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        imports: Imports,
+        refuse: Callable[[str], NoReturn],
+        is_saving: Callable[[], bool] = bool,
+    ) -> None:
+        self._directory, self._imports = os.path.realpath(directory), imports
+        self._stay, self._is_saving = Stay(self._directory, refuse), is_saving
+        self._files = Files(self._stay)
+        self._writers = Writers(self._stay, self._files)
+        self._backstop = backstop.Backstop(self._stay, self._writers.opening)
+        self._contacts = contacts.Contacts(self._stay)
+        self._muted, self._buffers = descriptors.Muted(self._stay), descriptors.Buffers()
+        self._handlers: dict[str, Callable[[str, tuple[Any, ...]], None]] = {}
+        """The handlers of the audit events that matter now."""
+        self._obstacles: Obstacles | None = None
+        self._parent: family.Parent | None = None
+        self._child: family.Child | None = None
+        self._setup: release.Setup | None = None
+        self._handovers: Handovers | None = None
+        self._has_hooks = False
+        self._stays, self._owner, self._began_in = 0, 0, os.sep
+        self.save = self._writers.save
+
+    @property
+    def is_active(self) -> bool:
+        if self._child is not None:
+            self._stay.holds()
+        return self._stay.is_active
+
+    def enter(self, *, may_use_device: bool) -> None:
+        """Hold back all effects from now on."""
+        stay = self._stay
+        stay.may_use_device = may_use_device
+        self._install_hooks()
+        with stay.lock, callers.Unseen(), self._refusing("entered"):
+            if stay.is_active:
+                return
+            self._stays, self._owner = self._stays + 1, os.getpid()
+            stay.use_shadow(os.path.join(self._directory, f"shadow-{self._owner}-{self._stays}"))
+            posix.mkdir(stay.shadow.top)
+            self._parent = family.Parent(stay.shadow.top)
+            self._activate()
+            outputs = self._muted.outputs()
+            self._flush(outputs)
+            self._muted.mute(outputs)
+            self._muted.bound_held()
+
+    def join(self) -> None:
+        """Enter the sandbox of the process that has spawned this one, and leave it with that process."""
+        owner, device, top = os.environ.pop(line.SANDBOX).split(" ", 2)
+        self._owner, self._stay.may_use_device = int(owner), device == "True"
+        self._install_hooks()
+        with self._stay.lock, callers.Unseen():
+            self._stay.use_shadow(top)
+            self._activate()
+            self._muted.bound_held()
+            self._become_child()
+        self._stay.holds()
+
+    def begin_steps(self) -> None:
+        """Discard what is written from now on, even at ``leave``."""
+        stay = self._stay
+        if not stay.is_active or stay.is_discarding or self._parent is None:
+            return
+        if not stay.shadow.is_empty:
+            log_queues.Queues().drain()
+        with stay.lock, callers.Unseen(), self._refusing("prepared for steps"):
+            self._backstop.check_locks()
+            if not stay.shadow.is_empty:
+                self._flush(self._diverted())
+            self._setup = release.Setup(stay.shadow)
+            self._handovers = Handovers(stay, self._is_saving)
+            stay.is_discarding = True
+            self._parent.announce(family.STEPS)
+
+    def leave(self, prepare: Callable[[], None] = lambda: None) -> None:
+        """Let effects through again, call ``prepare``, and then lead the files that are still open to their real places."""
+        stay = self._stay
+        if not stay.is_active or self._parent is None:
+            prepare()
+            return
+        self.begin_steps()
+        if self._handovers is not None and not self._handovers.wait():
+            stay.refuse(f"a thread has worked on a discarded step for more than {MAX_WAIT_S:.0f} s")
+        log_queues.Queues().drain()
+        event_files = list(log_queues.event_files())
+        with stay.lock:
+            diverted, folder = self._deactivate()
+            prepare()
+            with self._refusing("left"):
+                if self._setup is not None:
+                    self._setup.create()
+                release.note_appends(self._writers.appended)
+                for path in filter(self._has_only_shadow, map(os.path.dirname, event_files)):
+                    os.makedirs(
+                        path, exist_ok=True
+                    )  # TensorBoard makes a writer's folder only once
+                self._follow(diverted, folder)
+            parent, self._parent, self._setup, self._handovers = self._parent, None, None, None
+            with callers.Unseen(), contextlib.suppress(OSError):
+                parent.release()
+                remove_tree(stay.shadow.top)
+
+    def watch(self) -> None:
+        """Begin to note the contacts of a rank that trains, for ``obstacle``."""
+        if self._obstacles is None:
+            self._install_hooks()
+            self._obstacles = Obstacles(self._stay, self._imports)
+            self._contacts.on_talk = self._obstacles.talks
+            self._choose_handlers()
+
+    def obstacle(self) -> str:
+        """Return why ``enter`` could not hold back the effects of this rank's step, or an empty string."""
+        self.watch()
+        assert self._obstacles is not None
+        return "" if self._stay.is_active else self._obstacles.find()
+
+    def _install_hooks(self) -> None:
+        """Install the hooks that cannot be removed. Outside of the sandbox, each costs one lookup."""
+        if self._has_hooks:
+            return
+        self._has_hooks, handlers = True, self._handlers
+
+        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in handlers and (handler := handlers.get(event)):
+                handler(event, arguments)
+
+        sys.addaudithook(on_event)  # a bound method would cost twice as much
+        self._writers.watch_libraries(self._imports)
+        self._contacts.watch_libraries(self._imports)
+        os.register_at_fork(after_in_child=self._forked)
+
+    def _choose_handlers(self) -> None:
+        events = contacts.SENDING if self._obstacles is not None else set()
+        wanted = dict.fromkeys(events, self._on_talk)
+        if self._stay.is_active:
+            wanted = dict.fromkeys([*backstop.EVENTS, *contacts.EVENTS], self._on_event)
+        self._handlers.update(wanted)
+        for event in set(self._handlers) - set(wanted):
+            del self._handlers[event]
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if self._stay.holds():
+            (self._backstop if event in backstop.EVENTS else self._contacts).on_event(
+                event, arguments
+            )
+
+    def _on_talk(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if self._obstacles is not None:
+            self._obstacles.talks(arguments[0], arguments[1], event)
+
+    def _activate(self) -> None:
+        stay = self._stay
+        self._began_in = without_remark(current_folder())
+        stay.is_active = stay.has_patches = callers.is_sandboxed = True
+        stay.is_discarding = False
+        self._files.install()
+        self._writers.install()
+        self._contacts.install()
+        stay.patch_aliases()
+        self._choose_handlers()
+        # The script's copies of ``os.environ`` lack it, so only ``multiprocessing`` and plain children inherit it.
+        posix.putenv(line.SANDBOX, f"{self._owner} {stay.may_use_device} {stay.shadow.top}")
+
+    def _deactivate(self) -> tuple[list[Descriptor], str]:
+        """Let the calling thread's effects through. Return the descriptors to be led elsewhere, and the current directory."""
+        stay = self._stay
+        with callers.Unseen():
+            diverted = self._diverted()
+            held = [item for item in self._muted.current() if item.identity in self._muted.held]
+            self._flush([*diverted, *self._muted.current()])
+            self._muted.restore()
+            folder = without_remark(current_folder())
+            if stay.shadow.holds(folder):
+                with contextlib.suppress(OSError):  # the guards begin where the script began
+                    os.chdir(self._began_in)
+        posix.unsetenv(line.SANDBOX)
+        stay.is_active = stay.is_discarding = callers.is_sandboxed = False
+        self._choose_handlers()
+        return [*diverted, *held], folder
+
+    def _follow(self, diverted: list[Descriptor], folder: str) -> None:
+        """Lead the descriptors and the current directory out of the shadow, and remove the patches."""
+        shadow, held, opened = self._stay.shadow, self._muted.held, self._writers.opened()
+        for item in diverted:
+            is_duplicate = item.identity in held and item.number not in descriptors.STANDARD
+            if is_duplicate and descriptors.identity_of(item.number) == item.identity:
+                descriptors.point(item.number, held[item.identity])
+        release.lead(shadow, [item for item in diverted if item.identity not in held], opened)
+        if shadow.holds(folder):
+            os.makedirs(shadow.seen(folder), exist_ok=True)
+            os.chdir(shadow.seen(folder))
+        for file in self._buffers.last():
+            with contextlib.suppress(Exception):
+                getattr(
+                    file, "buffer", file
+                ).tell()  # a buffer trusts the position that it last knew
+        self._stay.unpatch()
+
+    def _diverted(self) -> list[Descriptor]:
+        writing = (item for item in descriptors.descriptors() if item.writes and item.is_named_file)
+        return [item for item in writing if self._stay.shadow.holds(item.place)]
+
+    def _has_only_shadow(self, path: str) -> bool:
+        return not os.path.lexists(path) and bool(self._stay.shadow.mode(path))
+
+    def _flush(self, wanted: list[Descriptor]) -> None:
+        opened = [file for file, *_ in self._writers.opened()]
+        descriptors.flush(self._buffers.of(wanted, opened))
+
+    @contextlib.contextmanager
+    def _refusing(self, verb: str) -> Any:
+        try:
+            yield
+        except OSError as error:
+            self._stay.refuse(f"the sandbox for its files could not be {verb}: {error}")
+
+    # --- child processes ---------------------------------------------------------------------------------------
+
+    def _forked(self) -> None:
+        self._stay.lock = _thread.RLock()
+        if not self._stay.is_active:
+            return
+        with callers.Unseen():
+            for tie in filter(None, (self._parent, self._child)):
+                tie.close()
+            self._parent = None
+            self._become_child()
+
+    def _become_child(self) -> None:
+        self._child = family.Child(self._stay.shadow.top)
+        self._stay.follow_parent = self._follow_parent
+        self._child.call_when_released(self._stay.holds)
+
+    def _follow_parent(self) -> None:
+        assert self._child is not None
+        stage = self._child.stage()
+        self._stay.is_discarding = stage == family.STEPS
+        if stage != family.LEFT:
+            return
+        child, self._child, self._stay.follow_parent = self._child, None, bool
+        diverted, folder = self._deactivate()
+        with callers.Unseen(), contextlib.suppress(OSError):
+            for number in descriptors.STANDARD:
+                if self._stay.places.is_in_program(descriptors.place_of(number)):
+                    self._take_stream(number)
+            if line.LAUNCHER in os.environ and not streams.log_descriptors:
+                streams.copy_to_log(self._directory)
+        with callers.Unseen(), contextlib.suppress(OSError):
+            self._follow(diverted, folder)
+        self._stay.unpatch()
+        child.close()
+
+    def _take_stream(self, number: int) -> None:
+        """Replace a standard descriptor that is never shown with that of the process which has left."""
+        flags = os.O_WRONLY | os.O_APPEND | os.O_NOCTTY | os.O_NONBLOCK
+        with contextlib.suppress(OSError):  # a socket cannot be opened again
+            stream = posix.open(f"/proc/{self._owner}/fd/{number}", flags)
+            os.set_blocking(stream, True)
+            descriptors.point(number, stream)
+            os.close(stream)

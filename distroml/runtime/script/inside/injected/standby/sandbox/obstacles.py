@@ -1,0 +1,165 @@
+"""Finds the ways by which a discarded step could reach a service or a file later, or unnoticed."""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import os
+import posix
+import stat
+import sys
+import threading
+
+from ... import callers
+from ...imports import wrap
+from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of
+from .descriptors import STANDARD, descriptors
+from .places import SHARED_MEMORY
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from ...imports import Imports
+    from .descriptors import Descriptor
+    from .stay import Stay
+
+_DATABASES = (b"SQLite format 3\0", b"\x89HDF")
+_HELPERS = (b".resource_tracker", b"compile_worker", b"torch_shm_manager", b"distroml.runtime.")
+"""Parts of the commands of child processes that get nothing of a step's results."""
+_LOADER_NAME = b"pt_data_worker"
+
+
+class Obstacles:
+    """The watch on a rank that trains."""
+
+    def __init__(self, stay: Stay, imports: Imports) -> None:
+        self._stay = stay
+        self._talkers: dict[threading.Thread, Any] = {}
+        """The threads in the background that have used a connection, each with the outside address, or None."""
+        self._harmless: set[int] = set()
+        """The pids of the child processes that are known to be no obstacle."""
+        imports.after(
+            "multiprocessing.process", lambda module: wrap(module.BaseProcess, "start", self._start)
+        )
+
+    def talks(self, connection: Any, address: Any = None, event: str = "socket.sendmsg") -> None:
+        """Note that the calling thread sends. The training thread is stopped when it does so in the sandbox."""
+        if _thread.get_ident() == threading.main_thread().ident:
+            return
+        thread = threading.current_thread()
+        if thread not in self._talkers and not callers.is_own_work():
+            if callers.is_runtime_thread(sys._getframe()):
+                self._talkers[thread] = None
+            elif not callers.is_runtime() and (
+                found := outside_address(event, connection, address)
+            ):
+                self._talkers[thread] = found
+
+    def find(self) -> str:
+        """Return the first obstacle as "reason; advice", or an empty string."""
+        with callers.Unseen():
+            writing = [item for item in descriptors() if item.writes]
+            return self._of_threads() or self._of_children(writing) or self._of_files(writing)
+
+    def _start(self, start: Callable[..., None], process: Any, /) -> None:
+        start(process)
+        loaders = ("/torch/utils/data/", "/torchdata/")
+        if callers.is_runtime() or any(
+            part in path for path in callers.files() for part in loaders
+        ):
+            self._harmless.add(process.pid)
+
+    def _of_threads(self) -> str:
+        frames = sys._current_frames()
+        del frames[_thread.get_ident()]  # it would keep all others alive in a reference cycle
+        frames.pop(threading.main_thread().ident or 0, None)
+        packages = {name for frame in frames.values() for name in packages_on(frame)}
+        # An idle thread of a tracker may show nothing but an event loop or a pool.
+        packages.update(
+            type(thread).__module__.partition(".")[0] for thread in threading.enumerate()
+        )
+        if getattr(getattr(sys.modules.get("wandb"), "run", None), "disabled", True) is False:
+            packages.add("wandb")
+        for name in sorted(packages.intersection(TRACKERS)):
+            return (
+                f"the script uses {TRACKERS[name]}, which would get a false step; {TRACKER_ADVICE}"
+            )
+        for thread, address in self._talkers.copy().items():
+            if not thread.is_alive():
+                del self._talkers[thread]
+            elif address:
+                shown = (
+                    f"{address[0]}:{address[1]}" if isinstance(address, tuple) else ascii(address)
+                )
+                return f"the script's thread '{thread.name}' talks to {shown}, and could send it a false step"
+        return ""
+
+    def _of_children(self, writing: list[Descriptor]) -> str:
+        standard = {item.place for item in writing if item.number in STANDARD}
+        pipes = {item.place for item in writing if stat.S_ISFIFO(item.status.st_mode)} - standard
+        known = self._harmless.copy()
+        children = _children(os.getpid()) if pipes else []
+        for pid in children:
+            if pid in self._harmless:
+                continue
+            with contextlib.suppress(OSError):  # it has ended
+                command, name = _read(f"/proc/{pid}/cmdline"), _read(f"/proc/{pid}/comm").strip()
+                command = b"" if command == _read("/proc/self/cmdline") else command  # a fork
+                if b"multiprocessing.forkserver" in command and parent_of(pid) == os.getpid():
+                    children += _children(pid)
+                elif name == _LOADER_NAME or any(part in command for part in _HELPERS):
+                    self._harmless.add(pid)
+                elif _reads(pid, pipes):
+                    return (
+                        f"the script feeds a process of its own ({os.fsdecode(name)}), "
+                        "which could write or send a false step"
+                    )
+        self._harmless -= known - set(children)
+        return ""
+
+    def _of_files(self, writing: list[Descriptor]) -> str:
+        for item in writing:
+            if not (item.is_named_file and item.flags & os.O_RDWR):
+                continue
+            if item.place.startswith(SHARED_MEMORY + os.sep) or self._stay.passes(item.place):
+                continue
+            with contextlib.suppress(OSError):
+                if posix.pread(item.number, 16, 0).startswith(_DATABASES):
+                    return f"the script keeps the database {item.place} open for writing; close it between its uses"
+                if _is_mapped(item.place):
+                    return f"the script has mapped {item.place} for writing; if it only reads, open it with mode 'r'"
+        return ""
+
+
+def _children(pid: int) -> list[int]:
+    tasks = f"/proc/{pid}/task"
+    if not os.path.exists(f"{tasks}/{pid}/children"):  # not every kernel has the list
+        pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+        return [other for other in pids if parent_of(other) == pid]
+    found: list[int] = []
+    for task in os.listdir(tasks):
+        with contextlib.suppress(OSError):
+            found += map(int, _read(f"{tasks}/{task}/children").split())
+    return found
+
+
+def _reads(pid: int, pipes: set[str]) -> bool:
+    """Return whether a process has the reading end of one of these pipes."""
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(OSError):
+            link = f"/proc/{pid}/fd/{name}"
+            if os.readlink(link) in pipes and os.lstat(link).st_mode & stat.S_IRUSR:
+                return True
+    return False
+
+
+def _is_mapped(path: str) -> bool:
+    lines = _read("/proc/self/maps").splitlines()
+    return any(b" rw-s " in line and line.endswith(os.fsencode(path)) for line in lines)
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:
+        return file.read()

@@ -1,0 +1,247 @@
+"""Leads ``open`` and the native writers of libraries to the shadow, and keeps large saves from filling the disk."""
+
+from __future__ import annotations
+
+import _thread
+import builtins
+import contextlib
+import functools
+import io
+import os
+import posix
+import shutil
+from weakref import ref
+
+from ... import callers
+from .. import natives
+from .files import is_path
+from .shadow import mode_of, place_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from ...imports import Imports
+    from .files import Files
+    from .stay import Stay
+
+    Function = Callable[..., Any]
+
+MAX_SHADOW_BYTES = 2**30
+MAX_KEPT_BYTES = 16 * 2**20
+"""How much of a binary file is kept once the steps have begun. A script may read a small one back."""
+MAX_APPENDED = 256
+_OPENER = 5
+"""The position of ``opener`` among the arguments of ``open`` that follow the mode."""
+_SAVE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+
+
+class Writers:
+    """The hooks on file objects and on libraries, and what they have noted during the present stay."""
+
+    def __init__(self, stay: Stay, files: Files) -> None:
+        self._stay, self._files = stay, files
+        self.opening: set[int] = set()
+        """The threads whose next audit event of ``open`` names a file that will be diverted."""
+        self.appended: dict[str, None] = {}
+        """The seen paths that the setup has opened for appending."""
+        self._opened: dict[int, tuple[ref[Any], str, int]] = {}
+        self._written_bytes = 0
+
+    def watch_libraries(self, imports: Imports) -> None:
+        """Install the hooks that stay, since libraries bind their functions by name."""
+
+        def watch(module: str, name: str, around: Function, *leading: Any) -> None:
+            held = functools.partial(self._if_held, functools.partial(around, *leading))
+            imports.after(module, functools.partial(natives.wrap_all, [name], held))
+
+        for table, around in ((natives.READERS, self._reads), (natives.WRITERS, self._writes)):
+            for module, functions in table.items():
+                for name, where in functions.items():
+                    watch(module, name, around, where)
+        for module, positions in natives.DATABASES.items():
+            for name, position in positions.items():
+                watch(module, name, self._opens_database, position)
+        for module in natives.SERIALIZERS:
+            watch(module, "serialize_file", self.save)
+        for module in ("numpy.lib.format", "numpy.lib._format_impl"):
+            watch(module, "write_array", self._write_array)
+
+    def install(self) -> None:
+        stay, plain = self._stay, io.open
+        self.appended, self._written_bytes = {}, 0
+        stay.patch(io, "open", self._open)
+        if builtins.open is plain:
+            stay.replace(builtins, "open", io.open)
+        else:
+            stay.patch(builtins, "open", self._open)
+        stay.patch(shutil, "copyfile", self._copyfile)
+
+    def opened(self) -> list[tuple[Any, str, int]]:
+        """Return the file objects that were opened for writing in the sandbox, each with its module and its thread."""
+        entries = [(weak(), *more) for weak, *more in self._opened.copy().values()]
+        return [entry for entry in entries if entry[0] is not None]  # type: ignore[misc]
+
+    def save(self, save: Function, /, *arguments: Any, **named: Any) -> Any:
+        """Call a function like ``torch.save``. Once the steps have begun, it leaves an empty file."""
+        if not self._stay.holds():
+            return save(*arguments, **named)
+        where = 1, "f" if "f" in named else "filename"
+        target = _argument(where, arguments, named)
+        place = self._writable(target) if is_path(target) else self._place_of(target)
+        if self._stay.is_discarding and self._stay.shadow.holds(place):
+            if is_path(target):
+                posix.close(posix.open(place, _SAVE, 0o666))
+            return None
+        if not is_path(target):
+            return save(*arguments, **named)
+        result = _call_with(save, where, place, arguments, named)
+        if self._stay.shadow.holds(place) and mode_of(place):
+            self._count(posix.stat(place).st_size)
+        return result
+
+    def _if_held(self, around: Function, function: Function, /, *given: Any, **named: Any) -> Any:
+        return (
+            around(function, *given, **named) if self._stay.holds() else function(*given, **named)
+        )
+
+    def _open(
+        self, function: Function, /, file: Any, mode: Any = "r", *more: Any, **named: Any
+    ) -> Any:
+        is_writing = isinstance(mode, str) and bool(set(mode) & set("wax+"))
+        if is_path(file):
+            own = more[_OPENER] if len(more) > _OPENER else named.get("opener")
+            more, named["opener"] = more[:_OPENER], own or self._opener
+            if is_writing:
+                self.opening.add(_thread.get_ident())
+        try:
+            opened = function(file, mode, *more, **named)
+        finally:
+            self.opening.discard(_thread.get_ident())
+        if is_writing:
+            self._note(opened, mode)
+        return opened
+
+    def _opener(self, path: Any, flags: int) -> int:
+        return int(self._files.call(self._files.open, posix.open, path, flags, 0o666))
+
+    def _note(self, file: Any, mode: str) -> None:
+        key, opened, stay = id(file), self._opened, self._stay
+        module = os.path.splitext(os.path.basename(next(callers.files(), "")))[0]
+        opened[key] = ref(file, lambda _: opened.pop(key, None)), module, _thread.get_ident()
+        if not stay.shadow.holds(place := self._place_of(file)):
+            return
+        if "a" in mode and not stay.is_discarding and len(self.appended) < MAX_APPENDED:
+            self.appended[stay.shadow.seen(place)] = None
+        with contextlib.suppress(AttributeError):  # another library's kind of file
+            self._meter(raw_of(file), is_binary="b" in mode)
+
+    def _meter(self, raw: Any, *, is_binary: bool) -> None:
+        """Count what is written to a file in the shadow, and skip the rest of a large one once the steps have begun."""
+        weak, write_to, descriptor = ref(raw), type(raw).write, raw.fileno()
+        stay, shadow, seek, write_unowned = self._stay, self._stay.shadow, os.lseek, posix.write
+
+        def write(data: Any) -> Any:
+            if stay.is_active and stay.shadow is shadow:
+                size = memoryview(data).nbytes
+                may_skip = is_binary and stay.is_discarding
+                if may_skip and seek(descriptor, 0, os.SEEK_CUR) + size > MAX_KEPT_BYTES:
+                    seek(descriptor, size, os.SEEK_CUR)
+                    return size
+                self._count(size)
+            # The collector clears weak references before the last flush.
+            return write_unowned(descriptor, data) if weak() is None else write_to(weak(), data)
+
+        raw.write = write
+
+    def _count(self, size_bytes: int) -> None:
+        self._written_bytes += size_bytes
+        if self._written_bytes > MAX_SHADOW_BYTES:
+            self._stay.refuse(
+                f"the script writes more than {MAX_SHADOW_BYTES >> 20} MiB each time it starts; "
+                "let it skip the files that are already there"
+            )
+
+    def _copyfile(self, function: Function, /, src: Any, dst: Any, **named: Any) -> Any:
+        stay = self._stay
+        size = os.path.getsize(src) if os.path.isfile(src) else 0
+        if size > MAX_KEPT_BYTES and stay.shadow.holds(place := self._writable(dst)):
+            if stay.is_discarding:
+                posix.close(posix.open(place, _SAVE, 0o666))
+                return dst
+            self._count(size)
+        return function(src, dst, **named)
+
+    def _write_array(
+        self, write: Function, /, fp: Any, array: Any, *more: Any, **named: Any
+    ) -> Any:
+        if array.nbytes > MAX_KEPT_BYTES and self._stay.shadow.holds(self._place_of(fp)):
+            if self._stay.is_discarding:
+                return None
+            self._count(array.nbytes)
+        return write(fp, array, *more, **named)
+
+    def _reads(self, where: tuple[int, str], read: Function, /, *given: Any, **named: Any) -> Any:
+        path = _argument(where, given, named)
+        return _call_with(read, where, self._files.readable(path), given, named)
+
+    def _writes(self, where: tuple[int, str], write: Function, /, *given: Any, **named: Any) -> Any:
+        if not is_path(path := _argument(where, given, named)):
+            return write(*given, **named)
+        if "://" in os.fsdecode(path):
+            self._stay.refuse(
+                f"the script writes to {os.fsdecode(path)}, which is not a local file"
+            )
+        return _call_with(write, where, self._writable(path), given, named)
+
+    def _opens_database(self, position: int, opens: Function, /, *given: Any, **named: Any) -> Any:
+        name = _argument((position, "name"), given, named)
+        mode = _argument((position + 1, "mode"), given, named)
+        if (
+            is_path(name)
+            and mode not in ("r", "rb")
+            and not self._stay.passes(self._files.resolve(name))
+        ):
+            library = opens.__module__.partition(".")[0]
+            self._stay.refuse(
+                f"the script opens {os.fsdecode(name)} for writing with {library}, which cannot be held back; "
+                "if it only reads, open it with mode 'r'"
+            )
+        return opens(*given, **named)
+
+    def _writable(self, given: Any) -> str:
+        with self._stay.lock:
+            return str(
+                self._files.call(lambda _, path: self._files.writable(path, _SAVE), open, given)
+            )
+
+    def _place_of(self, file: Any) -> str:
+        try:
+            return place_of(file.fileno())
+        except (AttributeError, OSError, TypeError, ValueError):  # it is in memory
+            return ""
+
+
+def raw_of(file: Any) -> Any:
+    """Return the unbuffered file below a file object."""
+    binary = getattr(file, "buffer", file)
+    return getattr(binary, "raw", binary)
+
+
+def _argument(where: tuple[int, str], arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    return arguments[where[0]] if len(arguments) > where[0] else named.get(where[1])
+
+
+def _call_with(
+    function: Function,
+    where: tuple[int, str],
+    value: Any,
+    given: tuple[Any, ...],
+    named: dict[str, Any],
+) -> Any:
+    """Call a function with another value for one of its arguments."""
+    position, name = where
+    if len(given) > position:
+        return function(*given[:position], value, *given[position + 1 :], **named)
+    return function(*given, **({**named, name: value} if name in named else named))

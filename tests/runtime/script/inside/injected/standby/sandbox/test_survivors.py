@@ -1,0 +1,80 @@
+"""A rank that enters the sandbox in the middle of its work leaves no trace of it in what it had open."""
+
+import json
+
+import pytest
+
+from distroml.runtime.script.inside.injected import line
+from tests.runtime.script.inside.injected.standby.sandbox.scripts import FILES, Run
+
+pytestmark = pytest.mark.integration
+
+
+def test_open_files_and_streams_are_muted_each_time(run: Run) -> None:
+    log = run.top / "job.log"
+    identities = []
+    for path in (run.top / line.HELD_OUTPUT, run.top / line.HELD_ERRORS, log):
+        path.touch()
+        identities.append([path.stat().st_dev, path.stat().st_ino])
+    orders = {"log": str(log), "identities": identities[:2]}
+    (run.program / line.STREAMS).write_text(json.dumps(orders))
+    output = run.succeed(
+        """
+        import builtins, ctypes, io
+        files = [open("log.txt", "a"), open("table.csv", "w+"), sys.stdout]
+        opener = threading.Thread(target=lambda: files.append(open("thread.log", "w")))
+        opener.start(); opener.join()
+        functions = lambda: (builtins.open, io.open, os.stat, len(os.supports_fd), os.listdir("/proc/self/fd"))
+        before = functions()
+        for step in "ab":
+            for file in files: file.write(step)
+            listener = threading.Thread(target=discard)
+            listener.start(); listener.join()
+            for file in files: file.write("garbage"); file.flush(); os.fsync(file.fileno()); file.write("more")
+            os.write(1, b"garbage"); ctypes.CDLL(None).printf(b"garbage"); subprocess.run(["echo", "garbage"])
+            sandbox.leave()
+        assert functions() == before and files[1].tell() == 2
+        """,
+        **{line.LAUNCHER: str(run.top / "launcher")},
+    )
+    assert output == log.read_text() == "ab"
+    assert run.texts() == FILES | {"log.txt": "1\n2\nab", "table.csv": "ab", "thread.log": "ab"}
+
+
+def test_a_log_that_a_discarded_step_opens_continues_in_its_real_file(run: Run) -> None:
+    run.succeed("""
+        discard()
+        os.mkdir("eval")
+        files = [open("log.txt", "w"), open("eval/log.txt", "a")]
+        for file in files: file.write("garbage")
+        sandbox.leave()
+        for file in files: file.write("real")
+    """)
+    assert run.texts() == FILES | {"log.txt": "1\n2\nreal", "eval/log.txt": "real"}
+
+
+@pytest.mark.parametrize("start", ["threading.Thread(target=save).start()", "pool.submit(save)"])
+def test_a_save_in_the_background_ends_inside_the_sandbox(run: Run, start: str) -> None:
+    before = run.state()
+    run.succeed(
+        """
+        import time
+        from concurrent.futures import ThreadPoolExecutor
+        (pool := ThreadPoolExecutor(1)).submit(int).result()
+        def save():
+            time.sleep(0.1)
+            Path("out/checkpoint-8/model.pt").write_text("garbage")
+        discard()
+        """,
+        start,
+        "sandbox.leave()",
+    )
+    assert run.state() == before
+
+
+def test_the_unseen_output_of_a_rehearsal_is_bounded_and_keeps_its_traceback(run: Run) -> None:
+    outcome = run.execute(
+        "enter()\nfor _ in range(40): print('x' * 10**5, file=sys.stderr)\n1 / 0", is_held=True
+    )
+    assert len(outcome.errors) < 2**21
+    assert "ZeroDivisionError" in outcome.errors
