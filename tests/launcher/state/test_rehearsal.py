@@ -84,7 +84,7 @@ def test_a_rehearsal_that_fails_leaves_the_recovery_to_a_new_process(launch):
 
 @pytest.mark.slow
 def test_a_warm_process_that_differs_steps_aside_and_uses_up_no_restart(launch):
-    run = Run(launch, "trainer", [6, 14], HABIT="deletes an attribute")
+    run = Run(launch, "trainer", [6, 11], HABIT="hidden state")
     run.kill_after(WARM)
-    run.kill_after(f"{NONE}the last one could not take over: 'trainer.model.passes' still has")
+    run.kill_after(f"{NONE}the last one could not take over: after step 5 the new process")
     run.ends_like_torchrun()

@@ -3,6 +3,7 @@
 ``HABIT`` names something that a rehearsal cannot cope with.
 """
 
+import functools
 import os
 
 import torch
@@ -17,16 +18,18 @@ class Habits(TrainerCallback):
     def on_train_begin(self, args, state, control, model, **more):
         model.scale = 1.0
 
-    def on_log(self, args, state, control, model, **more):
-        vars(model).pop("passes", None)
+    def on_log(self, args, state, control, **more):
+        hidden.cache_clear()
+
+
+hidden = functools.cache(float)
 
 
 def with_habit(model, arguments, outputs):
     if os.environ["HABIT"] == "needs a callback":
         outputs.loss = outputs.loss * model.scale
-    else:  # deletes an attribute
-        model.passes = getattr(model, "passes", 0) + 1
-        outputs.loss = outputs.loss * (1 + model.passes / 10)
+    else:  # nothing restores the count of the cache's hits, but after a log a new process has the right one
+        outputs.loss = outputs.loss * hidden(1) * (1 + hidden.cache_info().hits / 10)
 
 
 ranks, width = int(os.environ["WORLD_SIZE"]), int(os.environ.get("WIDTH", "8"))

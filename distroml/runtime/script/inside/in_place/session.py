@@ -104,7 +104,7 @@ class Session:
         self.loop.is_steered = True
         rehearsal.begin_steps()
         for data in self.loop.recorder.inputs:
-            if not rehearsal.is_needed():
+            if not rehearsal.skips_steps():
                 yield pickling.loads(data)
 
     def _begin(self, member: Member) -> Loop:

@@ -69,8 +69,6 @@ class ProcessManager:
         """The local rank that the script was started with."""
         self.has_fallen_back = False
         """Whether the worker's last script could not recover in place, although the job requests that."""
-        self.why_unrehearsed = ""
-        """Why the recordings of the worker's later scripts are not used, or an empty string."""
         self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
         self._kept_saves: KeptSaves | None = None
         if self.launcher is not None and isinstance(self.folder, ExternalFolder):
@@ -171,7 +169,6 @@ class ProcessManager:
             description = shlex.join(added) or "nothing, since the job's folder has no save for it"
             say(f"distroml: on_restart adds {description}")
         self.program = prepared or Program(launch, self._root)
-        self.program.why_unrehearsed = self.why_unrehearsed
         own = {line.JOINS: str(time.time_ns())} if joins else {}
         if self._kept_saves is not None:
             self.program.pipe.listener = self._kept_saves.hear

@@ -141,8 +141,6 @@ class Program:
         """Whether the process waits at a step boundary for a generation, after a rehearsal or a discarded step."""
         self.refusal = ""
         """Why the process has ended its rehearsal, or its discarded step."""
-        self.why_unrehearsed = ""
-        """The reason that ``take_recording`` returns in place of a recording, or an empty string."""
         self.can_stay = self.prefers_save = self.has_saved_since_snapshot = False
         os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
         self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
@@ -323,8 +321,8 @@ class Program:
     def take_recording(self) -> Recording | str | None:
         """Return the script's new recording, or why it has none, or None if it has said nothing since the last call."""
         recorded, self._recorded = self._recorded, None
-        if recorded is None or recorded.obstacle or self.why_unrehearsed:
-            return recorded and (recorded.obstacle or self.why_unrehearsed)
+        if recorded is None or recorded.obstacle:
+            return recorded and recorded.obstacle
         try:
             return Recording(self.file(line.RECORDING).read_bytes(), self._late)
         except OSError as error:

@@ -124,7 +124,7 @@ class Survival:
         if not (self.is_newcomer and program is not None and program.refusal):
             return ""
         manager.standby.rehearsal.forget()
-        manager.why_unrehearsed = f"the last one could not take over: {program.refusal}"
+        manager.standby.rehearsal.bar(f"the last one could not take over: {program.refusal}")
         return program.refusal
 
     def risk(self, *, has_ended: bool) -> Risk | None:

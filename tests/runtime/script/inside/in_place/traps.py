@@ -76,7 +76,7 @@ def _rehearse(recording: Path) -> None:
         decline=lambda reason: recording.unlink(missing_ok=True),
         is_rehearsing=lambda: bool(held),
         recording=recording.read_bytes,
-        is_needed=lambda: print(DRY_STEP),
+        skips_steps=lambda: print(DRY_STEP),
         await_release=held.clear,
         refuse=refuse,
     )

@@ -181,7 +181,7 @@ class Restoration:
             and "pid" in str(path[-1]).lower()
         ):
             value = os.getpid()  # or the script would conclude that it was forked, and reseed
-        elif entry.origin == "top" and live is not MISSING:
+        elif entry.origin == "top" and live is not MISSING and not self._is_from_step(path):
             if (value := process.chosen(path[-1], live, value, self._processes)) is live:
                 if not str(path[-1]).startswith("_"):  # a library's bookkeeping would be noise
                     self.differing.append(path)
@@ -192,6 +192,11 @@ class Restoration:
             type(live) is type(value) and self._claim(path, live) and _fill(live, value, entry)
         ):
             self.assign(path, value)
+
+    def _is_from_step(self, path: Path) -> bool:
+        """Return whether a step of this process has changed a variable, which is thus no fact about the process."""
+        own = self._watch.table.entries.get(path)
+        return own is not None and own.origin == "training"
 
     def _revised(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
         """Return ``saved``, which a subclass may have changed, or ``live`` to leave the variable alone."""

@@ -18,9 +18,7 @@ from distroml.runtime.script.inside.shared.variables.carried import (
     NotCarried,
     Variables,
 )
-from distroml.runtime.script.inside.shared.variables.entries import entries_in
 from distroml.runtime.script.inside.shared.variables.frames import Callers
-from distroml.runtime.training.state.values.variables.search import Path, spelled
 
 _CARRIED_APART = frozenset(
     ("optimizer", "lr_scheduler", "model_wrapped", "gather_function", "_eval_dataloaders")
@@ -42,17 +40,15 @@ class TrainerRankState:
         self._variables = Variables(
             self._roots, self._apart, self._ignores, lambda: int(trainer.state.epoch or 0)
         )
-        self._rehearsed: set[Path] = set()
-        """The variables that dry steps have made or changed."""
 
     @contextmanager
     def rehearsing(self) -> Iterator[None]:
-        """Note what the dry steps in the block do to the variables, so that none keeps a trace of them."""
+        """Note what the dry steps in the block do to the variables, so that the restoration undoes it."""
         variables = self._variables
-        mark, variables.is_training = variables.mark(), True
+        variables.scan(is_thorough=False)
         yield
         variables.scan(is_thorough=True)
-        self._rehearsed, variables.is_training = variables.changed_since(mark), False
+        variables.is_training, variables.is_used = False, True
 
     def state(self) -> steps.State:
         """Return the trainer's complete ``steps.State``. The optimizer and scheduler must already exist."""
@@ -104,21 +100,6 @@ class TrainerRankState:
             self._variables.load_state_dict(saved["variables"])
         except NotCarried as error:
             steps.restart(str(error))
-        if self._rehearsed:
-            self._check_rehearsed(saved["variables"])
-
-    def _check_rehearsed(self, saved: dict[str, Any]) -> None:
-        """Give up if the restoration has left a variable as the dry steps had.
-
-        It keeps an attribute that the lost process had deleted, and an initial value that seems to belong to a process.
-        """
-        lost = entries_in(saved["table"])
-        own = entries_in(steps.ByteLog("", self._variables.mark()))
-        for path in self._rehearsed & own.keys():
-            entry = lost.get(path)
-            is_initial = entry is not None and (entry.form, entry.origin) == ("value", "top")
-            if entry is None or (is_initial and entry.digest != own[path].digest):
-                steps.restart(f"'{spelled(path)}' still has its value from a dry step")
 
     def _forwarded_methods(self) -> list[str]:
         """Return the model's methods that were copied to its DDP wrapper, as Sentence Transformers does in the first step."""
