@@ -192,12 +192,9 @@ def refused_restart(
     if any(end and end.error == REFUSES for end in ends):
         return REFUSES
     if policy is RestartPolicy.COUNTED:
-        # The restart that follows a recovery which has given up is the one that torchrun would have made.
-        causes = (verdict.cause, *(incident.cause for incident in job.incidents))
-        restarts = job.restarts - sum((cause.error or "").startswith(GIVEN_UP) for cause in causes)
-        if restarts < job.spec.max_restarts:
+        if job.restarts < job.spec.max_restarts:
             return None
-        return f"{verdict.reason} (after {restarts} of {job.spec.max_restarts} restarts)"
+        return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
     is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
     is_excused = verdict.cause.error != LEFT_EARLY and _is_infrastructure(evidence)
     return verdict.reason if is_own and not is_excused else None

@@ -618,13 +618,13 @@ class Membership:
         if self._witness is not None:
             end = replace(end, ending=self._witness.ending(end, self._join.rank, output, native))
         self._poll(observer)
-        if refusal := self._survival.give_up_rehearsals():  # the script is not at fault
-            end, exit_code = replace(end, error=STEPS_ASIDE + refusal), 0
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
-        reason = self._survival.kill_if_restart_needed(error)
-        if not reason and self.progress.stepped_s is None:
-            reason = self._context.warm.give_up_if_failed(program, exit_code, error)
-        if reason:
+        refusal = self._survival.give_up_rehearsals()
+        if not refusal and self.progress.stepped_s is None:
+            refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
+        if refusal:  # the script is not at fault
+            end, exit_code, error = replace(end, error=STEPS_ASIDE + refusal), 0, ""
+        if reason := self._survival.kill_if_restart_needed(error):
             end = replace(end, error=_given_up(reason).error)
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES)
