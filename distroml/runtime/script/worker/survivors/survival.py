@@ -123,7 +123,6 @@ class Survival:
         manager, program = self._manager, self._manager.program
         if not (self.is_newcomer and program is not None and program.refusal):
             return ""
-        manager.standby.rehearsal.forget()
         manager.standby.rehearsal.bar(f"the last one could not take over: {program.refusal}")
         return program.refusal
 

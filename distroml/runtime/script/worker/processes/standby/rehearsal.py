@@ -68,8 +68,8 @@ class RehearsalSlot:
         if (news := running.take_recording()) is not None:
             self.forget()
             self._trains_since_s = self._trains_since_s or time.monotonic()
-            if self._bar or isinstance(news, str):
-                self._give_up(self._bar or str(news))
+            if isinstance(news, str):
+                self._give_up(news)
             else:
                 self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
                 self._starts, self.why_none = 0, ""
@@ -86,6 +86,9 @@ class RehearsalSlot:
 
     def start(self, launch: Launch, recording: Recording, *, has_device: bool = False) -> None:
         """Begin a rehearsal if the host has the memory. With ``has_device``, it stands in for no rank of this host."""
+        if self._bar:
+            self._give_up(self._bar)
+            return
         self._starts += 1
         limits, environment = capacity(), launch.environment
         ranks = 0 if has_device else int(environment.get("LOCAL_WORLD_SIZE", 1))
@@ -133,7 +136,8 @@ class RehearsalSlot:
         self.recording = None
 
     def bar(self, reason: str) -> None:
-        """Start no rehearsal for the rest of the run."""
+        """End the present rehearsal, and start no other for the rest of the run."""
+        self.forget()
         self._bar = reason
 
     def is_due(self, launch: Launch) -> bool:
