@@ -30,7 +30,7 @@ from bench.processes import Broken
 from bench.table import Report, environment, show, write_json
 
 BENCHMARKS = {
-    "real": "a pretrained 135 M model: a kill, memory and goodput, beside torchrun and torchft; a step, beside SFTTrainer and Trainer; a slow link, beside DDP and FSDP2",
+    "real": "a pretrained 135 M model: a kill, a lost host, a move, memory and goodput, beside torchrun, ft_launcher and torchft; a step, beside SFTTrainer and Trainer; a slow link, beside DDP and FSDP2",
     "spine": "start, submit, steps per second and acknowledged writes, beside plain torchrun",
     "heartbeats": "1,000 workers on 125 agents that report to one leader: cost of a report, and the rate held",
     "barrier": "100 and 1,000 workers that meet in the control plane, beside bare asyncio",

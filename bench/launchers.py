@@ -30,6 +30,8 @@ OUTCOME_POLL_S = 5.0
 """The interval for polling whether a job has finished. More frequent polls would disturb the measurement."""
 LOOK_S = 0.1
 """The interval for polling the stamp file. It does not affect accuracy, since the ranks record the times."""
+NO_REHEARSAL = {"DISTROML_REHEARSE_AFTER": "never"}
+"""The variables of a job whose measurement a rehearsal would disturb."""
 
 
 class Stamp(NamedTuple):
@@ -166,6 +168,8 @@ def submitted(
     arguments: Sequence[str],
     ranks: int,
     place: Path,
+    *,
+    spares: int = 0,
     **fields: object,
 ) -> AbstractAsyncContextManager[Submitted]:
     """Return a context that submits a single script file as a job, and cancels the job on exit."""
@@ -173,9 +177,8 @@ def submitted(
     code.mkdir()
     shutil.copy(script, code)
     command = shlex.join(["python", script.name, *arguments])
-    return submitted_spec(
-        cluster, fields | {"script": command, "resources": {"workers": ranks}}, code
-    )
+    resources = {"workers": ranks, "spares": spares}
+    return submitted_spec(cluster, fields | {"script": command, "resources": resources}, code)
 
 
 @asynccontextmanager

@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from bench.launchers import (
+    NO_REHEARSAL,
     Stamp,
     restarted_by_torchrun,
     stamps_in,
@@ -88,7 +89,7 @@ async def by_us(
 ) -> AsyncIterator[Launch]:
     """Run the script as a DistroML job. With ``standby``, wait for the standby processes before yielding."""
     launch = Launch(place)
-    fields = {"env": OFFLINE, "in_place": in_place, "standby": standby}
+    fields = {"env": OFFLINE | NO_REHEARSAL, "in_place": in_place, "standby": standby}
     async with submitted(
         cluster, SCRIPT, [f"--stamps={launch.stamps}"], RANKS, place, **fields
     ) as job:

@@ -13,7 +13,13 @@ from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 from bench import ours, torchft
-from bench.launchers import Submitted, restarted_by_torchrun, submitted, submitted_spec
+from bench.launchers import (
+    NO_REHEARSAL,
+    Submitted,
+    restarted_by_torchrun,
+    submitted,
+    submitted_spec,
+)
 from bench.processes import Broken
 from bench.real.timing import TIMEOUT_S, Run
 from distroml.local_cluster import LocalCluster
@@ -32,10 +38,7 @@ class Finetune:
     def __init__(self, cluster: LocalCluster, folder: Path, layers: int) -> None:
         self._cluster, self._folder, self._runs = cluster, folder, 0
         self._model = str(model_folder(layers, folder / "model"))
-        self._data, draw = folder / "tokens.jsonl", random.Random(0)
-        rows = (draw.choices(range(WORDS), k=TOKENS) for _ in range(SAMPLES))
-        lines = (json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows)
-        self._data.write_text("".join(lines))
+        self._data = tokens_file(folder)
 
     @asynccontextmanager
     async def torchrun(self, save_every: int = 0) -> AsyncIterator[Run]:
@@ -56,7 +59,7 @@ class Finetune:
     async def in_place(self) -> AsyncIterator[Run]:
         run, arguments = self._begin()
         async with submitted(
-            self._cluster, SCRIPT, arguments, RANKS, run.folder, in_place=True
+            self._cluster, SCRIPT, arguments, RANKS, run.folder, in_place=True, env=NO_REHEARSAL
         ) as job:
             await job.await_standbys()
             yield run
@@ -93,6 +96,14 @@ class Finetune:
         self._runs += 1
         run = Run(self._folder / f"run-{self._runs}")
         return run, [f"--model={self._model}", f"--data={self._data}", f"--stamps={run.stamps}"]
+
+
+def tokens_file(folder: Path) -> Path:
+    """Write the fine-tune's random samples into a folder, and return their file."""
+    file, draw = folder / "tokens.jsonl", random.Random(0)
+    rows = (draw.choices(range(WORDS), k=TOKENS) for _ in range(SAMPLES))
+    file.write_text("".join(json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows))
+    return file
 
 
 def model_folder(layers: int, folder: Path) -> Path:

@@ -6,14 +6,13 @@ from collections import defaultdict
 from functools import partial
 from pathlib import Path
 
-from msgspec import Struct
-
 from bench import torchft
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
-from bench.real import link, trainers
-from bench.real.finetunes import ALL_LAYERS, Finetune
+from bench.real import link, recoveries, trainers
+from bench.real.finetunes import Finetune
+from bench.real.scale import FULL, QUICK, Scale
 from bench.strategies.workload import in_turn
 from bench.table import Aim, Better, Row, compare
 
@@ -30,24 +29,6 @@ LINK_AIMS = {
     ("fsdp", "FSDP2"): 1.0,
 }
 """The target for DistroML's step time, as a multiple of the baseline's."""
-
-
-class Scale(Struct, frozen=True, kw_only=True):
-    """The sizes and repetitions of this benchmark."""
-
-    rounds: int
-    layers: int
-    """How many of the pretrained model's layers are trained."""
-    steps: int
-    kill_every_s: float
-    link_width: int
-    link_steps: int
-
-
-FULL = Scale(
-    rounds=3, layers=ALL_LAYERS, steps=7, kill_every_s=120, link_width=link.FULL_WIDTH, link_steps=3
-)
-QUICK = Scale(rounds=1, layers=4, steps=3, kill_every_s=30, link_width=768, link_steps=3)
 
 
 class Series:
@@ -71,7 +52,7 @@ class Series:
 
 
 async def kill(bench: Bench[Scale]) -> list[Row]:
-    """Measure step time, memory and the cost of a kill. Nothing is saved, so torchrun pays only its cold start."""
+    """Measure step time, memory and the cost of a kill without a rehearsal. Nothing is saved, so torchrun pays only its cold start."""
     step = Series(bench.say, "a calm step", "s")
     memory = Series(bench.say, "peak memory before the kill", "GiB")
     lost = Series(bench.say, "time lost to a kill, beyond the step", "s")
@@ -89,7 +70,7 @@ async def kill(bench: Bench[Scale]) -> list[Row]:
                     memory.add(way, run.peak_gib)
                     lost.add(way, await run.kill_to_step_s(must_be_new=way != TORCHRUN) - step_s)
     return [
-        lost.row(IN_PLACE, TORCHRUN, 1 / 5),
+        lost.row(IN_PLACE, TORCHRUN),
         lost.row(HUGGINGFACE, TORCHRUN, 1 / 10),
         memory.row(IN_PLACE, TORCHRUN, 1.4),
         memory.row(HUGGINGFACE, TORCHRUN),
@@ -152,6 +133,15 @@ async def slow_link(bench: Bench[Scale]) -> list[Row]:
 
 OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
+    "trainer": partial(recoveries.killed_rank, recoveries.TRAINER),
+    "ddp": partial(recoveries.killed_rank, recoveries.DDP),
+    "fsdp2": partial(recoveries.killed_rank, recoveries.FSDP2),
+    "trainer-compiled": partial(recoveries.killed_rank, recoveries.TRAINER.compiled()),
+    "ddp-compiled": partial(recoveries.killed_rank, recoveries.DDP.compiled()),
+    "fsdp2-compiled": partial(recoveries.killed_rank, recoveries.FSDP2.compiled()),
+    "host": recoveries.lost_host,
+    "move": recoveries.planned_move,
+    "slowdown": recoveries.slowdown,
     "kill": kill,
     "goodput": goodput,
     "sft": partial(like_trainer, "causal_lm", "SmolLM2", "SFTTrainer"),
@@ -164,5 +154,5 @@ async def run(
     quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """Run all parts or those named, and return their rows and a line for each that failed."""
-    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds", "kills")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -38,6 +38,10 @@ class Run:
         """Whether one process has been rank 0 throughout."""
         return len({stamp.pid for stamp in stamps_in(self.stamps) if stamp.rank == 0}) == 1
 
+    def pause_file(self, pid: int) -> Path:
+        """Return the file during whose existence a process of ``programs`` waits at the end of its step."""
+        return Path(f"{self.stamps}-pause-{pid}")
+
     async def step_s(self, steps: int) -> float:
         """Return the median time of the next steps."""
         first = (await self.until(lambda stamp: stamp.step >= WARM_UP_STEPS))[-1].step
@@ -59,6 +63,13 @@ class Run:
         stamps = await self.until(counts)
         return next(filter(counts, stamps[stamps.index(victim) :])).at_s - killed_s
 
+    async def restart_s(self) -> float:
+        """Kill a rank at once, and return the time until its replacement has completed any step."""
+        victim, killed_s = (await self.until(lambda _: True))[-1], time.monotonic()
+        os.kill(victim.pid, signal.SIGKILL)
+        stamps = await self.until(lambda stamp: stamp.pid != victim.pid)
+        return next(stamp for stamp in stamps if stamp.pid == stamps[-1].pid).at_s - killed_s
+
     async def goodput(self, window_s: float, save_every: int) -> float:
         """Kill a rank and return the new steps per minute over the following ``window_s``.
 
@@ -69,23 +80,24 @@ class Run:
         await self.until(lambda stamp: stamp.step >= halfway - 1)
         victim = await self._kill()
         await asyncio.sleep(window_s)
-        last = await self._next()
+        last = await self.next()
         return 60 * (last.step - victim.step) / (last.at_s - victim.at_s)
 
-    async def until(self, fits: Callable[[Stamp], bool]) -> list[Stamp]:
-        """Wait until the victim rank's newest stamp satisfies ``fits`` and return its stamps, tracking peak memory."""
+    async def until(self, fits: Callable[[Stamp], bool], rank: int = VICTIM_RANK) -> list[Stamp]:
+        """Wait until a rank's newest stamp satisfies ``fits`` and return its stamps, tracking peak memory."""
 
         def look(stamp: Stamp) -> bool:
             self._least_free_bytes = min(self._least_free_bytes, meminfo()["MemAvailable"])
             return fits(stamp)
 
-        return await stamps_until(self.stamps, VICTIM_RANK, "the program's steps", look, TIMEOUT_S)
+        return await stamps_until(self.stamps, rank, "the program's steps", look, TIMEOUT_S)
 
-    async def _next(self) -> Stamp:
+    async def next(self) -> Stamp:
+        """Wait for the next step, and return its stamp."""
         newest = (await self.until(lambda _: True))[-1]
         return (await self.until(lambda stamp: stamp != newest))[-1]
 
     async def _kill(self) -> Stamp:
-        victim = await self._next()
+        victim = await self.next()
         os.kill(victim.pid, signal.SIGKILL)
         return victim

@@ -1,4 +1,4 @@
-"""Runs ``fsdp_script`` and ``epochs_script`` on two ranks under torchrun and DistroML, and compares the recorded timestamps."""
+"""Runs ``real.programs.loop`` and ``epochs_script`` on two ranks under torchrun and DistroML, and compares the recorded timestamps."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from bench import torchrun
-from bench.launchers import restarted_by_torchrun, stamps_in, submitted
+from bench.launchers import NO_REHEARSAL, restarted_by_torchrun, stamps_in, submitted
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
@@ -23,7 +23,7 @@ from bench.steps import state
 from bench.table import Aim, Row, alone, compare
 from distroml.local_cluster import LocalCluster
 
-SCRIPT = Path(__file__).with_name("fsdp_script.py")
+SCRIPT = Path(__file__).parent.parent / "real/programs/loop.py"
 RANKS = 2
 WARM_UP_STEPS = 4
 """The untimed initial steps. The job chooses its memory snapshot interval at the third snapshot."""
@@ -180,7 +180,8 @@ async def _pace(launcher: str, place: Path, epochs: int) -> Pace:
     options = ("--standalone", "--nproc-per-node", str(RANKS))
     script = (f"{__package__}.epochs_script", *launch.arguments, f"--batches={BATCHES}")
     with tempfile.TemporaryDirectory() as temporary:  # it is killed before it can clean up
-        async with torchrun.launched(options, script, place, {"TMPDIR": temporary}, launcher):
+        environ = {"TMPDIR": temporary, **NO_REHEARSAL}
+        async with torchrun.launched(options, script, place, environ, launcher):
             share = await launch.share_between_steps(last - first, first)
     ends = {
         stamp.step: stamp.at_s for stamp in stamps_in(launch.stamps) if stamp.rank == VICTIM_RANK
@@ -192,7 +193,7 @@ async def _pace(launcher: str, place: Path, epochs: int) -> Pace:
 async def _by_torchrun(place: Path, save_every: int) -> AsyncIterator[Launch]:
     launch = Launch(place)
     saves = (f"--saves={place}/saves", f"--save-every={save_every}")
-    script = (f"{__package__}.{SCRIPT.stem}", *launch.arguments, *saves)
+    script = ("bench.real.programs.loop", *launch.arguments, *saves)
     async with restarted_by_torchrun(script, RANKS, place):
         yield launch
 

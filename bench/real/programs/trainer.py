@@ -21,6 +21,7 @@ def main() -> None:
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--output", default="out")
     parser.add_argument("--save-every", type=int, default=0)
+    parser.add_argument("--compile", action="store_true")
     options = parser.parse_args()
 
     class Stamps(TrainerCallback):  # type: ignore[misc]
@@ -28,6 +29,8 @@ def main() -> None:
             stamp = [args.process_index, os.getpid(), state.global_step, time.monotonic()]
             with options.stamps.open("a") as file:
                 file.write(f"{stamp}\n")
+            while os.path.exists(f"{options.stamps}-pause-{os.getpid()}"):
+                time.sleep(0.02)
 
     torch.set_num_threads(1)
     set_seed(0)
@@ -41,6 +44,7 @@ def main() -> None:
         use_cpu=True,
         disable_tqdm=True,
         ddp_find_unused_parameters=False,
+        torch_compile=options.compile,
         report_to="none",
     )
     model = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)

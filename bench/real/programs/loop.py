@@ -1,7 +1,7 @@
-"""Fine-tunes SmolLM2-135M with FSDP2, protected by ``distroml.steps``, by ``async_save``, or not at all.
+"""Fine-tunes SmolLM2-135M with FSDP2 or DDP, protected by ``distroml.steps``, by ``async_save``, or not at all.
 
 The file is submitted on its own, so it imports nothing from ``bench``. Each rank records the start of a step in
-``--begins`` and its end in ``--stamps``.
+``--begins`` and its end in ``--stamps``. It then waits while the benchmark asks it to.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 from transformers import AutoModelForCausalLM
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -29,17 +30,18 @@ def main() -> None:
     """Train until the process is killed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--stamps", type=Path, required=True)
-    parser.add_argument("--begins", type=Path, required=True)
+    parser.add_argument("--begins", type=Path)
+    parser.add_argument("--model", default=MODEL)
+    parser.add_argument("--tokens", type=int, default=TOKENS)
+    parser.add_argument("--ddp", action="store_true")
+    parser.add_argument("--compile", action="store_true")
     parser.add_argument("--saves", type=Path)
     parser.add_argument("--save-every", type=int)
     parser.add_argument("--steps", action="store_true")
     args = parser.parse_args()
     dist.init_process_group("gloo")
     group = dist.new_group(backend="gloo")
-    model: Any = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-    for module in (*model.train().model.layers, model):
-        fully_shard(module, mesh=mesh)
+    model = _model(args.model, is_sharded=not args.ddp, is_compiled=args.compile)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
     first = _resume(args.saves, model, optimizer) if args.saves else 0
     numbers: Iterable[int] = range(first, STEPS)
@@ -49,8 +51,11 @@ def main() -> None:
         numbers = distroml.steps(first, STEPS, model=model, optimizer=optimizer)
     saving: Any = None
     for step in numbers:
-        _note(args.begins, step + 1)
-        tokens = torch.randint(40_000, (1, TOKENS), generator=torch.Generator().manual_seed(step))
+        if args.begins:
+            _note(args.begins, step + 1)
+        tokens = torch.randint(
+            40_000, (1, args.tokens), generator=torch.Generator().manual_seed(step)
+        )
         model(tokens, labels=tokens).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -62,6 +67,22 @@ def main() -> None:
                 _state(model, optimizer), checkpoint_id=folder, process_group=group
             )
         _note(args.stamps, step + 1)
+        while os.path.exists(f"{args.stamps}-pause-{os.getpid()}"):
+            time.sleep(0.02)
+
+
+def _model(name: str, *, is_sharded: bool, is_compiled: bool) -> Any:
+    model: Any = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).train()
+    model.config.use_cache = False
+    if not is_sharded:
+        model = DistributedDataParallel(model)
+        return torch.compile(model) if is_compiled else model
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    for layer in model.model.layers:
+        if is_compiled:  # layer by layer, as is usual with FSDP2
+            layer.compile()
+        fully_shard(layer, mesh=mesh)
+    return fully_shard(model, mesh=mesh)
 
 
 def _state(model: Any, optimizer: Any) -> dict[str, Any]:
