@@ -9,6 +9,7 @@ import pytest
 from bench import launchers
 from bench.real import parts
 from bench.real.timing import VICTIM_RANK, Run
+from bench.real.warm_job import time_beyond_steps_s
 
 MINUTE_S, NEW_PID = 60, 2**30
 
@@ -46,6 +47,23 @@ async def test_a_repeated_step_ends_only_a_cold_start(run, must_be_new, minutes)
 async def test_goodput_counts_new_steps_from_a_kill_halfway_between_two_saves(run):
     measuring = run.goodput(window_s=0, save_every=4)
     assert await measured(run, measuring, killed_after=6, then=(9,)) == pytest.approx(3)
+
+
+@pytest.mark.parametrize(
+    ("steps", "at_s", "lost_s"), [((8, 9), 21, 5), ((7, 8, 9), 21, 5), ((8, 9), None, 6)]
+)
+def test_neither_a_repeated_nor_a_later_step_counts_as_time_lost(steps, at_s, lost_s):
+    before = [launchers.Stamp(1, 1, 6, 16), launchers.Stamp(1, 1, 7, 20)]
+    after = [launchers.Stamp(1, 2, step, 30 + 4 * at) for at, step in enumerate(steps)]
+    assert time_beyond_steps_s(before + after, 1, at_s, step_s=4) == lost_s
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
+@pytest.mark.timeout(1800)
+async def test_a_killed_rank_of_a_loop_is_replaced_by_its_warm_process(tmp_path):
+    rows, failures = await parts.run(True, tmp_path, print, only=("ddp",))
+    assert (len(rows), failures) == (2, [])
 
 
 @pytest.mark.slow

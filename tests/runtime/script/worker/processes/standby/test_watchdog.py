@@ -66,7 +66,7 @@ def test_a_rehearsal_that_holds_a_lock_is_ended_rather_than_stopped(start, monke
 
 
 def test_a_rehearsal_that_never_ends_is_ended(start, monkeypatch):
-    monkeypatch.setattr(pacing, "delay_s", lambda *_: 0.0)
+    monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
     monkeypatch.setattr(watchdog, "MAX_RUN_S", 0.3)
     slot, is_warm = start(SPINS)
     until(lambda: is_warm() or slot.why_none)
@@ -76,7 +76,7 @@ def test_a_rehearsal_that_never_ends_is_ended(start, monkeypatch):
 def test_a_warm_process_is_gone_when_a_snapshot_has_asked_for_its_memory(
     start, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(pacing, "delay_s", lambda *_: 0.0)
+    monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
     slot, is_warm = start(WARMS)
     until(is_warm)
     claims.revoke_all(tmp_path / "programs")
@@ -91,3 +91,21 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
     assert first.program is not None
     assert second.program is None
     assert "its host can spare" in second.why_none
+
+
+def test_a_killed_rehearsal_leaves_no_lock_of_torchs_extension_builder(
+    start, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
+    (cache := tmp_path / "torch_extensions").mkdir()
+    slot, is_warm = start(f"""
+from torch.utils.file_baton import FileBaton
+held, released = FileBaton("{cache}/lock"), FileBaton("{cache}/anothers")
+assert held.try_acquire() and released.try_acquire()
+released.release()
+{WARMS}""")
+    until(lambda: is_warm() or slot.why_none)
+    assert (cache / "lock").exists(), slot.why_none
+    (cache / "anothers").touch()
+    slot.dismiss()
+    assert os.listdir(cache) == ["anothers"]
