@@ -32,6 +32,9 @@ _classifying: list[int] = []
 """The threads that are in ``is_library``."""
 _unseen: set[int] = set()
 """The threads that are in an ``Unseen`` block."""
+os.register_at_fork(  # a child's new threads may get the ids of its parent's
+    after_in_child=lambda: _unseen.intersection_update([_thread.get_ident()])
+)
 is_sandboxed = False
 """Whether the process is in the sandbox, where the script changes no real file."""
 

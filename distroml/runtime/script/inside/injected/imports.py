@@ -12,6 +12,7 @@ import functools
 import gc
 import importlib
 import importlib.util
+import operator
 import os
 import sys
 
@@ -240,8 +241,11 @@ class Builtin:
             if function in supported:
                 supported.add(self)
 
-    def __reduce__(self) -> str:
-        return self._function.__name__
+    def __reduce__(self) -> Any:
+        name = self._function.__name__
+        present = getattr(sys.modules[self.__module__], name, self)
+        # A script may have bound this replacement before it was removed.
+        return name if present is self else (operator.getitem, ((present,), 0))
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         return self._around(self._function, *arguments, **named)

@@ -14,7 +14,6 @@ from ... import callers
 from ...workdir.save_files import absolute, unfollowed
 from ..natives import WRITING
 from .descriptors import descriptors, identity_of
-from .places import SHARED_MEMORY
 from .shadow import mode_of, place_of
 
 TYPE_CHECKING = False
@@ -119,12 +118,11 @@ class Backstop:
             if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
                 return
             path = self._stay.shadow.seen(place_of(descriptor))
-            if self._is_in_shadow(descriptor) and posix.fstat(descriptor).st_nlink:
+            is_diverted = self._is_in_shadow(descriptor) and posix.fstat(descriptor).st_nlink
+            if is_diverted or self._real_file(descriptor):
                 self._stay.refuse(
                     f"the script maps {path} for writing; if it only reads, open it with mode 'r'"
                 )
-            if self._real_file(descriptor) and not path.startswith(SHARED_MEMORY):
-                self._stay.refuse(f"the script maps {path} for writing")
 
     def _is_in_shadow(self, descriptor: int) -> bool:
         try:

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import os
 import socket
-import subprocess
 import sys
 import threading
 
@@ -18,7 +17,7 @@ from .shadow import copy, mode_of, remove_tree
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
     from typing import Any
 
     from ...imports import Imports
@@ -39,7 +38,7 @@ TRACKERS = {
     "wandb": "wandb",
 }
 """The names of experiment trackers, by package."""
-TRACKER_ADVICE = "log to TensorBoard or to a file instead, or accept the slower restart"
+TRACKER_ADVICE = "for faster recoveries, log to TensorBoard or to files"
 _HUB_ADVICE = "set HF_HUB_OFFLINE=1 once the files are downloaded, or load them from a local folder"
 # Audit events: https://docs.python.org/3/library/audit_events.html
 SENDING = {"socket.connect", "socket.sendmsg", "socket.sendto"}
@@ -48,7 +47,11 @@ EVENTS = {
     *(*SENDING, *_STARTS, "socket.bind", "socket.getaddrinfo"),
     *("os.exec", "os.kill", "os.killpg", "syslog.syslog"),
 }
-_STORES = ("TCPStore.__init__", "FileStore.__init__")
+_SENDS = {
+    "socket": ("socket.send", "socket.sendall", "socket.sendfile"),
+    "ssl": ("SSLSocket.send", "SSLSocket.write"),
+}
+"""The methods that send without an audit event, by module."""
 
 
 class Contacts:
@@ -63,25 +66,23 @@ class Contacts:
         """Gets the address to which the script sends outside of the sandbox."""
 
     def watch_libraries(self, imports: Imports) -> None:
-        """Install the hooks that stay."""
+        """Install the hooks on sending, which stay, and prepare the others."""
 
-        def watch(around: Function, names: Iterable[str], module: Any) -> None:
-            natives.wrap_all(names, around, module)
-
-        sends = ("socket.send", "socket.sendall", "socket.sendfile")
-        for module, around, names in (
-            ("socket", self._send, sends),
-            ("socket", self._listen, ("socket.listen",)),
-            ("ssl", self._send, ("SSLSocket.send", "SSLSocket.write")),
-            ("torch.distributed", self._open_store, _STORES),
-            ("multiprocessing.shared_memory", self._share, ("SharedMemory.__init__",)),
+        for module, names in _SENDS.items():
+            imports.after(module, functools.partial(natives.wrap_all, names, self._send))
+        for module, name, around in (
+            ("socket", "socket.listen", self._listen),
+            ("subprocess", "Popen.__init__", self._start),
+            ("torch.distributed", "TCPStore.__init__", self._open_store),
+            ("torch.distributed", "FileStore.__init__", self._open_store),
+            ("multiprocessing.shared_memory", "SharedMemory.__init__", self._share),
         ):
-            imports.after(module, functools.partial(watch, around, names))
-        if not self._stay.may_use_device:
-            natives.watch_devices(imports, functools.partial(watch, self._use_device))
+            self._stay.patch_library(imports, module, name, around)
 
-    def install(self) -> None:
-        self._stay.patch(subprocess.Popen, "__init__", self._start)
+    def watch_devices(self, imports: Imports) -> None:
+        natives.watch_devices(
+            imports, lambda names, module: natives.wrap_all(names, self._use_device, module)
+        )
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "socket.getaddrinfo":
@@ -90,12 +91,13 @@ class Contacts:
             return
         elif event in SENDING:
             if address := outside_address(event, *arguments[:2]):
-                self._refuse(f"contacts {self._shown(address)}")
+                name = getattr(self._looked_up, "host", "") if event == "socket.connect" else ""
+                self._refuse(f"contacts {shown(address, name)}")
         elif event == "socket.bind":
             # Only a server that listens is a contact. Scripts and libraries bind port 0 to probe.
             is_probe = isinstance(arguments[1], tuple) and arguments[1][1:2] == (0,)
             if not is_probe and not _is_private(arguments[1]):
-                self._refuse(f"opens a server at {self._shown(arguments[1])}")
+                self._refuse(f"opens a server at {shown(arguments[1])}")
         elif event in _STARTS:
             self._runs(programs.commands_of(arguments[_STARTS[event]]))
         elif event in ("os.kill", "os.killpg"):
@@ -110,9 +112,9 @@ class Contacts:
             if not (
                 programs.only_reports(words, has_own_index=has_own_index) or programs.is_probing()
             ):
-                shown = " ".join([os.path.basename(words[0]), *words[1:3]]).strip()[:80]
+                command = " ".join([os.path.basename(words[0]), *words[1:3]]).strip()[:80]
                 self._refuse(
-                    f"runs '{shown}', whose effects cannot be held back",
+                    f"runs '{command}', whose effects cannot be held back",
                     "do that in Python, or before the launch",
                 )
 
@@ -149,19 +151,23 @@ class Contacts:
         return send(connection, *more, **named)
 
     def _listen(self, listen: Function, connection: Any, /, *more: Any) -> Any:
-        if self._is_held() and not _is_private(address := connection.getsockname()):
-            self._refuse(f"opens a server at {self._shown(address)}")
+        if not callers.is_runtime() and not _is_private(address := connection.getsockname()):
+            self._refuse(f"opens a server at {shown(address)}")
         return listen(connection, *more)
 
     def _open_store(self, construct: Function, store: Any, /, *more: Any, **named: Any) -> Any:
-        if self._is_held():
+        if not callers.is_runtime():
             self._refuse(f"opens a {type(store).__name__} of its own")
         return construct(store, *more, **named)
 
     def _share(
         self, construct: Function, memory: Any, /, name: Any = None, *more: Any, **named: Any
     ) -> Any:
-        if name is not None and not str(name).startswith(("psm_", "/psm_")) and self._is_held():
+        if (
+            name is not None
+            and not str(name).startswith(("psm_", "/psm_"))
+            and not callers.is_runtime()
+        ):
             self._refuse(f"uses the shared memory '{name}', which the running ranks may use too")
         return construct(memory, name, *more, **named)
 
@@ -171,14 +177,6 @@ class Contacts:
                 "the script uses an accelerator, and this host has none to spare; a spare host can rehearse"
             )
         return function(*arguments, **named)
-
-    def _is_held(self) -> bool:
-        return self._stay.holds() and not callers.is_runtime()
-
-    def _shown(self, address: Any) -> str:
-        if isinstance(address, tuple):
-            return f"{getattr(self._looked_up, 'host', None) or address[0]}:{address[1]}"
-        return ascii(address)
 
     def _refuse(self, action: str, advice: str = "") -> None:
         packages = packages_on(sys._getframe())
@@ -199,6 +197,10 @@ def outside_address(event: str, connection: Any, address: Any) -> Any:
         with contextlib.suppress(OSError):  # the send will fail too
             address = connection.getpeername() or connection.getsockname()
     return None if not address or _is_private(address) else address
+
+
+def shown(address: Any, host: str = "") -> str:
+    return f"{host or address[0]}:{address[1]}" if isinstance(address, tuple) else ascii(address)
 
 
 def packages_on(frame: Any) -> list[str]:

@@ -127,8 +127,8 @@ class Muted:
         self._bounded: list[Any] = []
 
     def outputs(self) -> list[Descriptor]:
-        """Return the descriptors through which the script could reach a reader, other than connections and pipes."""
-        found = [item for item in descriptors() if item.writes]
+        """Return the descriptors through which the script could reach a reader, other than connections and nameless pipes."""
+        found = [item for item in descriptors() if item.writes and item.number]
         standard = [item for item in found if item.number in STANDARD]
         shown = {item.identity for item in standard if not self._is_held(item)}
         return [
@@ -193,7 +193,9 @@ class Muted:
 
     def _is_output(self, item: Descriptor) -> bool:
         is_memory = item.place.startswith(SHARED_MEMORY + os.sep) and item.flags & os.O_RDWR
-        return item.is_named_file and not is_memory and not self._stay.passes(item.place)
+        is_named_pipe = stat.S_ISFIFO(item.status.st_mode) and item.place.startswith(os.sep)
+        is_named = item.is_named_file or is_named_pipe
+        return is_named and not is_memory and not self._stay.passes(item.place)
 
     def _nameless(self, item: Descriptor, original: int) -> int:
         """Return a file that stands in for an open one. Unlike ``/dev/null``, it can be synchronized, and has a position."""

@@ -107,7 +107,9 @@ class Files:
                 if stay.passes(path) or stay.places.is_temporary(path + "/")
                 else stay.shadow.top
             )
-        if self._passes(path, is_new=bool(flags & os.O_EXCL)):
+        # The lock of torch's extensions is a file's existence. After a kill, every later start would wait for it.
+        is_baton = flags & os.O_EXCL and os.path.basename(path) == "lock"
+        if not is_baton and self._passes(path, is_new=bool(flags & os.O_EXCL)):
             return path
         if path.startswith(("/proc/", "/sys/")):
             raise CannotDivert(f"the script changes the system's setting {path}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import contextlib
 import os
 import posix
@@ -75,6 +74,12 @@ class Sandbox:
         stay = self._stay
         stay.may_use_device = may_use_device
         self._install_hooks()
+        if self.is_active:
+            return
+        with (
+            callers.Unseen()
+        ):  # without the lock, for which a thread may wait in the middle of a write
+            self._flush(self._muted.outputs())
         with stay.lock, callers.Unseen(), self._refusing("entered"):
             if stay.is_active:
                 return
@@ -83,9 +88,7 @@ class Sandbox:
             posix.mkdir(stay.shadow.top)
             self._parent = family.Parent(stay.shadow.top)
             self._activate()
-            outputs = self._muted.outputs()
-            self._flush(outputs)
-            self._muted.mute(outputs)
+            self._muted.mute(self._muted.outputs())
             self._muted.bound_held()
 
     def join(self) -> None:
@@ -171,7 +174,11 @@ class Sandbox:
         sys.addaudithook(on_event)  # a bound method would cost twice as much
         self._writers.watch_libraries(self._imports)
         self._contacts.watch_libraries(self._imports)
-        os.register_at_fork(after_in_child=self._forked)
+        # The child's other hooks run first, and must not find the lock held by a thread that is gone.
+        lock = self._stay.lock
+        os.register_at_fork(
+            before=lock.acquire, after_in_parent=lock.release, after_in_child=self._forked
+        )
 
     def _choose_handlers(self) -> None:
         events = contacts.SENDING if self._obstacles is not None else set()
@@ -195,13 +202,17 @@ class Sandbox:
     def _activate(self) -> None:
         stay = self._stay
         self._began_in = without_remark(current_folder())
-        stay.is_active = stay.has_patches = callers.is_sandboxed = True
+        stay.is_active = stay.has_patches = True
         stay.is_discarding = False
         self._files.install()
         self._writers.install()
-        self._contacts.install()
-        stay.patch_aliases()
+        stay.patch_modules()
+        if not stay.may_use_device:  # only in a rehearsal, which enters once
+            self._contacts.watch_devices(self._imports)
         self._choose_handlers()
+        callers.is_sandboxed = (
+            True  # last, since the undo log must see each write that is still real
+        )
         # The script's copies of ``os.environ`` lack it, so only ``multiprocessing`` and plain children inherit it.
         posix.putenv(line.SANDBOX, f"{self._owner} {stay.may_use_device} {stay.shadow.top}")
 
@@ -261,7 +272,8 @@ class Sandbox:
     # --- child processes ---------------------------------------------------------------------------------------
 
     def _forked(self) -> None:
-        self._stay.lock = _thread.RLock()
+        self._stay.lock.release()
+        self._writers.opening.clear()
         if not self._stay.is_active:
             return
         with callers.Unseen():

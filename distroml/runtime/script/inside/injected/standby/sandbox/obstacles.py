@@ -12,7 +12,7 @@ import threading
 
 from ... import callers
 from ...imports import wrap
-from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of
+from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of, shown
 from .descriptors import STANDARD, descriptors
 from .places import SHARED_MEMORY
 
@@ -40,6 +40,7 @@ class Obstacles:
         """The threads in the background that have used a connection, each with the outside address, or None."""
         self._harmless: set[int] = set()
         """The pids of the child processes that are known to be no obstacle."""
+        self._harmless_pipes: set[str] = set()
         imports.after(
             "multiprocessing.process", lambda module: wrap(module.BaseProcess, "start", self._start)
         )
@@ -90,17 +91,15 @@ class Obstacles:
             if not thread.is_alive():
                 del self._talkers[thread]
             elif address:
-                shown = (
-                    f"{address[0]}:{address[1]}" if isinstance(address, tuple) else ascii(address)
-                )
-                return f"the script's thread '{thread.name}' talks to {shown}, and could send it a false step"
+                return f"the script's thread '{thread.name}' talks to {shown(address)}, and could send it a false step"
         return ""
 
     def _of_children(self, writing: list[Descriptor]) -> str:
         standard = {item.place for item in writing if item.number in STANDARD}
         pipes = {item.place for item in writing if stat.S_ISFIFO(item.status.st_mode)} - standard
-        known = self._harmless.copy()
-        children = _children(os.getpid()) if pipes else []
+        if pipes == self._harmless_pipes:  # the search reads a file for each thread
+            return ""
+        known, children = self._harmless.copy(), _children(os.getpid())
         for pid in children:
             if pid in self._harmless:
                 continue
@@ -117,6 +116,7 @@ class Obstacles:
                         "which could write or send a false step"
                     )
         self._harmless -= known - set(children)
+        self._harmless_pipes = pipes
         return ""
 
     def _of_files(self, writing: list[Descriptor]) -> str:

@@ -11,7 +11,7 @@ from ... import callers, line
 SHARED_MEMORY = "/dev/shm"
 _HARMLESS = re.compile(
     r"/dev/(null|zero|stdout|stderr|fd/\d+)$|/proc/(thread-)?self/(fd/\d+|\w+)$"
-    r"|.*/pymp-[^/]+(/|$)"  # the sockets of multiprocessing
+    r"|.*/pymp-[^/]+(/|$)|/dev/shm/psm_\w+$"  # what multiprocessing names at random
 )
 _CACHES = re.compile(r"/(__pycache__|torchinductor_[^/]*|\.triton|torch_extensions)(/|$)")
 _CACHE_VARIABLES = (

@@ -16,7 +16,7 @@ from ...in_place.originals import MAX_COPIED_BYTES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from typing import Any
 
 MAX_LINKS = 40
@@ -55,9 +55,14 @@ class Marks:
 
 
 class Shadow:
-    """The layer in the folder ``top``. It never changes a real file."""
+    """The layer in the folder ``top``. It never changes a real file.
 
-    def __init__(self, top: str) -> None:
+    Args:
+        count: gets the size of each real file before it is copied.
+    """
+
+    def __init__(self, top: str, count: Callable[[int], None]) -> None:
+        self._count = count
         self.top, self.files = top, os.path.join(top, "files")
         self._removed = Marks(os.path.join(top, "removed"))
 
@@ -148,6 +153,7 @@ class Shadow:
             posix.close(posix.open(own, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(mode) | 0o600))
             posix.truncate(own, 0 if flags & os.O_TRUNC else status.st_size)
         else:
+            self._count(status.st_size)
             copy(place, own)
         return own
 

@@ -16,8 +16,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
 
+    from ...imports import Imports
+
+    Function = Callable[..., Any]
+
+MAX_SHADOW_BYTES = 2**30
 _INHERITED = object()
-_PACKAGE = callers.__name__.rpartition(".")[0]
 _WITH_ALIASES = ("bz2", "tarfile", "tokenize")
 """The modules of Python that bind ``open`` by name."""
 
@@ -35,10 +39,23 @@ class Stay:
         self.follow_parent: Callable[[], object] = bool
         """Brings a child process to the stage at which its parent is."""
         self._patches: list[tuple[Any, str, Any, Any]] = []
+        self._of_libraries: list[tuple[str, Callable[[Any], None]]] = []
         self.use_shadow(os.path.join(directory, "shadow"))
 
     def use_shadow(self, top: str) -> None:
-        self.shadow, self.fresh = Shadow(top), Marks(os.path.join(top, "fresh"))
+        self.shadow, self.fresh = Shadow(top, self.count), Marks(os.path.join(top, "fresh"))
+        self._written_bytes = 0
+
+    def count(self, size_bytes: int) -> None:
+        """Count bytes that the shadow takes, and refuse beyond its limit."""
+        self._written_bytes += size_bytes
+        if self._written_bytes > MAX_SHADOW_BYTES:
+            amount = f"more than {MAX_SHADOW_BYTES >> 20} MiB"
+            self.refuse(
+                f"the script's steps write {amount} besides their saves"
+                if self.is_discarding
+                else f"the script's setup writes {amount}; let it skip the files that are already there"
+            )
 
     def holds(self) -> bool:
         """Return whether the calling thread's effects are held back. While the process enters or leaves, this waits."""
@@ -52,13 +69,13 @@ class Stay:
         """Return whether a seen path may really be changed."""
         return self.places.is_lasting(path) or self.fresh.include(path)
 
-    def patch(self, owner: Any, name: str, around: Callable[..., Any]) -> None:
+    def patch(self, owner: Any, name: str, around: Function) -> None:
         """Until ``unpatch``, have the calls of a function that are held back go to ``around(function, *arguments)``."""
         function = getattr(owner, name, None)
-        if function is None:
+        if owner is None or function is None:
             return
 
-        def call(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        def call(function: Function, /, *arguments: Any, **named: Any) -> Any:
             if self.holds():
                 return around(function, *arguments, **named)
             return function(*arguments, **named)
@@ -73,19 +90,36 @@ class Stay:
         self._patches.append((owner, name, vars(owner).get(name, _INHERITED), value))
         setattr(owner, name, value)
 
-    def patch_aliases(self) -> None:
-        """Also replace the patched functions where modules have bound them by name, apart from those of libraries."""
-        patched = {
-            _plain(value): value for *_, value in self._patches if isinstance(value, Builtin)
-        }
+    def patch_library(self, imports: Imports, module: str, dotted: str, around: Function) -> None:
+        """Arrange to patch a module's function or method in each stay, also if the module is imported during one.
+
+        A lasting wrapper would break the pickling of the function wherever the script has already bound it.
+        """
+        kind, _, name = dotted.rpartition(".")
+
+        def patch(found: Any) -> None:
+            if self.is_active:
+                self.patch(getattr(found, kind, None) if kind else found, name, around)
+
+        self._of_libraries.append((module, patch))
+        imports.after(module, patch)
+
+    def patch_modules(self) -> None:
+        """Patch the libraries that are imported, and then the names to which the user's modules have bound patched functions."""
+        for name, patch in self._of_libraries:
+            patch(sys.modules.get(name))
+        patched = {}
+        for *_, value in self._patches:
+            layer = value if isinstance(value, Builtin) else None
+            while layer := getattr(layer, "__wrapped__", None):
+                patched[id(layer)] = value
         for name, module in list(sys.modules.items()):
             names = vars(module) if type(module) is type(sys) else {}
             path = names.get("__file__")
             if name in _WITH_ALIASES or (isinstance(path, str) and not callers.is_library(path)):
                 for alias, value in list(names.items()):
-                    is_function = type(value) in (type(len), Builtin) or "open" in alias
-                    if is_function and (patch := patched.get(_plain(value), value)) is not value:
-                        self.replace(module, alias, patch)
+                    if id(value) in patched:
+                        self.replace(module, alias, patched[id(value)])
 
     def unpatch(self) -> None:
         """Put the functions back. One that has been wrapped again stays, and passes its calls on."""
@@ -100,10 +134,3 @@ class Stay:
                 setattr(owner, name, before)
             if isinstance(value, Builtin):
                 value.retire()
-
-
-def _plain(function: Any) -> int:
-    """Return the id of the function below all of DistroML's wrappers."""
-    while type(function).__module__.startswith(_PACKAGE) and hasattr(function, "__wrapped__"):
-        function = function.__wrapped__
-    return id(function)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import builtins
 import contextlib
+import fcntl
 import functools
 import io
 import os
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
     Function = Callable[..., Any]
 
-MAX_SHADOW_BYTES = 2**30
 MAX_KEPT_BYTES = 16 * 2**20
 """How much of a binary file is kept once the steps have begun. A script may read a small one back."""
 MAX_APPENDED = 256
@@ -47,14 +47,12 @@ class Writers:
         self.appended: dict[str, None] = {}
         """The seen paths that the setup has opened for appending."""
         self._opened: dict[int, tuple[ref[Any], str, int]] = {}
-        self._written_bytes = 0
+        self._batons: dict[int, int] = {}
+        """The descriptor of the locked build folder, by the id of each ``FileBaton`` that is held."""
 
     def watch_libraries(self, imports: Imports) -> None:
-        """Install the hooks that stay, since libraries bind their functions by name."""
-
         def watch(module: str, name: str, around: Function, *leading: Any) -> None:
-            held = functools.partial(self._if_held, functools.partial(around, *leading))
-            imports.after(module, functools.partial(natives.wrap_all, [name], held))
+            self._stay.patch_library(imports, module, name, functools.partial(around, *leading))
 
         for table, around in ((natives.READERS, self._reads), (natives.WRITERS, self._writes)):
             for module, functions in table.items():
@@ -67,10 +65,12 @@ class Writers:
             watch(module, "serialize_file", self.save)
         for module in ("numpy.lib.format", "numpy.lib._format_impl"):
             watch(module, "write_array", self._write_array)
+        watch("torch.utils.file_baton", "FileBaton.try_acquire", self._take_baton)
+        watch("torch.utils.file_baton", "FileBaton.release", self._release_baton)
 
     def install(self) -> None:
         stay, plain = self._stay, io.open
-        self.appended, self._written_bytes = {}, 0
+        self.appended = {}
         stay.patch(io, "open", self._open)
         if builtins.open is plain:
             stay.replace(builtins, "open", io.open)
@@ -97,14 +97,9 @@ class Writers:
         if not is_path(target):
             return save(*arguments, **named)
         result = _call_with(save, where, place, arguments, named)
-        if self._stay.shadow.holds(place) and mode_of(place):
-            self._count(posix.stat(place).st_size)
+        if self._stay.shadow.holds(place) and mode_of(place) and place != target:
+            self._stay.count(posix.stat(place).st_size)
         return result
-
-    def _if_held(self, around: Function, function: Function, /, *given: Any, **named: Any) -> Any:
-        return (
-            around(function, *given, **named) if self._stay.holds() else function(*given, **named)
-        )
 
     def _open(
         self, function: Function, /, file: Any, mode: Any = "r", *more: Any, **named: Any
@@ -149,19 +144,11 @@ class Writers:
                 if may_skip and seek(descriptor, 0, os.SEEK_CUR) + size > MAX_KEPT_BYTES:
                     seek(descriptor, size, os.SEEK_CUR)
                     return size
-                self._count(size)
+                self._stay.count(size)
             # The collector clears weak references before the last flush.
             return write_unowned(descriptor, data) if weak() is None else write_to(weak(), data)
 
         raw.write = write
-
-    def _count(self, size_bytes: int) -> None:
-        self._written_bytes += size_bytes
-        if self._written_bytes > MAX_SHADOW_BYTES:
-            self._stay.refuse(
-                f"the script writes more than {MAX_SHADOW_BYTES >> 20} MiB each time it starts; "
-                "let it skip the files that are already there"
-            )
 
     def _copyfile(self, function: Function, /, src: Any, dst: Any, **named: Any) -> Any:
         stay = self._stay
@@ -170,7 +157,7 @@ class Writers:
             if stay.is_discarding:
                 posix.close(posix.open(place, _SAVE, 0o666))
                 return dst
-            self._count(size)
+            self._stay.count(size)
         return function(src, dst, **named)
 
     def _write_array(
@@ -179,7 +166,7 @@ class Writers:
         if array.nbytes > MAX_KEPT_BYTES and self._stay.shadow.holds(self._place_of(fp)):
             if self._stay.is_discarding:
                 return None
-            self._count(array.nbytes)
+            self._stay.count(array.nbytes)
         return write(fp, array, *more, **named)
 
     def _reads(self, where: tuple[int, str], read: Function, /, *given: Any, **named: Any) -> Any:
@@ -209,6 +196,24 @@ class Writers:
                 "if it only reads, open it with mode 'r'"
             )
         return opens(*given, **named)
+
+    def _take_baton(self, try_acquire: Function, baton: Any, /) -> bool:
+        """Take turns with other rehearsals at building an extension, through a lock that ends with its process."""
+        with callers.Unseen(), contextlib.suppress(OSError):
+            folder = os.open(os.path.dirname(baton.lock_file_path), os.O_RDONLY)
+            self._batons[id(baton)] = folder
+            fcntl.flock(folder, fcntl.LOCK_EX)
+        if not (is_taken := bool(try_acquire(baton))):
+            self._unlock(baton)
+        return is_taken
+
+    def _release_baton(self, release: Function, baton: Any, /) -> None:
+        release(baton)
+        self._unlock(baton)
+
+    def _unlock(self, baton: Any) -> None:
+        if (folder := self._batons.pop(id(baton), None)) is not None:
+            os.close(folder)
 
     def _writable(self, given: Any) -> str:
         with self._stay.lock:

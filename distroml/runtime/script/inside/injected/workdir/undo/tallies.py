@@ -9,6 +9,8 @@ import struct
 import zlib
 from weakref import ref
 
+from ... import callers
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
@@ -50,8 +52,9 @@ class Tally:
         write_unowned = os.write
 
         def write(data: Any) -> Any:
-            try:  # noqa: SIM105  # this may run after the modules are gone
-                self.add(key, memoryview(data).nbytes)
+            try:  # this may run after the modules are gone
+                if not callers.is_sandboxed:
+                    self.add(key, memoryview(data).nbytes)
             except Exception:
                 pass
             # The collector clears weak references before the last flush.

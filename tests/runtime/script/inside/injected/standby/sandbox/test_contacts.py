@@ -132,6 +132,24 @@ def test_a_pool_shares_the_shadow_and_leaves_with_its_parent(run: Run, method: s
 
 
 @pytest.mark.integration
+def test_a_fork_works_while_another_thread_writes(run: Run) -> None:
+    """TensorBoard's thread writes while a loader starts its workers."""
+    before = run.state()
+    run.succeed("""
+        def write():
+            while True: open("log.txt", "w").close()
+        discard()
+        threading.Thread(target=write, daemon=True).start()
+        for _ in range(20):
+            if not (pid := os.fork()):
+                (thread := threading.Thread(target=Path("made").touch)).start(); thread.join()
+                os._exit(0)
+            os.waitpid(pid, 0)
+    """)
+    assert run.state() == before
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_the_worker_hears_the_refusal_of_a_child(run: Run, method: str) -> None:
     outcome = run.execute(f"""
@@ -153,7 +171,7 @@ def test_the_worker_hears_the_refusal_of_a_child(run: Run, method: str) -> None:
             "",
         ),
         ("child = subprocess.Popen(['sleep', '1'], stdout=subprocess.PIPE)", ""),
-        ("child = subprocess.Popen(['tee', 'copy'], stdin=subprocess.PIPE)", "of its own (tee)"),
+        ("child = subprocess.Popen(['tee', 'copy'], stdin=subprocess.PIPE)", "of its own"),
         (
             "import multiprocessing; pool = multiprocessing.get_context('fork').Pool(1)",
             "of its own",

@@ -120,6 +120,7 @@ def test_the_guards_of_a_restart_see_only_what_leaving_creates(run: Run) -> None
         shutil.rmtree("out"); open("step.log", "a").close()
         noted = [*recorder.made, *recorder.opened.appended, *recorder.roots, *recorder.opened.files()]
         sandbox.leave()
+        discard(); print("garbage", file=log); sandbox.leave()
         assert not noted and [file for file, _ in recorder.opened.files()] == [log]
         print("four", file=log, flush=True)
         print(*map(os.path.relpath, [*recorder.made, *recorder.opened.appended]), *recorder.tally.counts.values())
@@ -172,7 +173,7 @@ def test_caches_and_fresh_temporary_files_are_real(run: Run) -> None:
 
 def test_large_saves_are_dropped_in_steps_and_limited_in_the_setup(run: Run) -> None:
     writes = """
-        sys.modules[type(sandbox).__module__.replace("lifecycle", "writers")].MAX_SHADOW_BYTES = 2**24
+        sys.modules[type(sandbox).__module__.replace("lifecycle", "stay")].MAX_SHADOW_BYTES = 2**24
         with open("model.pt", "wb") as file:
             file.write(bytes(2**24 + 1))
             assert file.tell() == 2**24 + 1

@@ -78,3 +78,23 @@ def test_the_unseen_output_of_a_rehearsal_is_bounded_and_keeps_its_traceback(run
     )
     assert len(outcome.errors) < 2**21
     assert "ZeroDivisionError" in outcome.errors
+
+
+def test_a_thread_that_only_waits_does_not_keep_a_rank_inside(run: Run) -> None:
+    run.succeed("""
+        discard()
+        threading.Thread(target=lambda: os.read(os.pipe()[0], 1), daemon=True).start()
+        sandbox.leave()
+    """)
+
+
+def test_functions_that_a_script_has_bound_still_pickle(run: Run) -> None:
+    run.succeed("""
+        import pickle
+        sys.modules["cv2"] = cv2 = type(sys)("cv2"); exec("def imread(filename): pass", vars(cv2))
+        bound = [cv2.imread, os.remove, open]
+        sandbox.watch(); discard()
+        bound += [cv2.imread, os.remove, open]
+        sandbox.leave()
+        assert pickle.loads(pickle.dumps(bound)) == [cv2.imread, os.remove, open] * 2
+    """)
