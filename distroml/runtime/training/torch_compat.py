@@ -591,6 +591,10 @@ NEW_GROUP: Final = _attribute(
     Part.IN_PLACE, "distributed_c10d._new_process_group_helper", lambda: resolve_name(_C10D)
 )
 """The name of the function that creates the groups for ``init_process_group`` and ``new_group``."""
+BROADCAST_COALESCED: Final = _attribute(
+    Part.IN_PLACE, "distributed._broadcast_coalesced", lambda: torch.distributed
+)
+"""The name of the function with which DDP, FSDP and ``set_model_state_dict`` send a model's tensors."""
 known_groups = _object(Part.IN_PLACE, f"{_C10D}:_world")
 register_group = _object(Part.IN_PLACE, f"{_C10D}:_register_process_group")
 unregister_group = _object(Part.IN_PLACE, f"{_C10D}:_unregister_process_group")

@@ -27,6 +27,8 @@ from distroml.runtime.script.inside.warm.rejoined import Rejoined, restart
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S
 from distroml.runtime.training.state.values.stateful import parameters_of
+from distroml.runtime.training.state.values.torch_calls import tensors_among
+from distroml.runtime.training.state.values.variables.native import is_sharded
 
 RECORDED_STEPS: Final = 3
 REHEARSED_STEPS: Final = 2
@@ -80,10 +82,13 @@ class WarmLoop:
         self._is_armed = self._stays = False
         self._steps = self._recoveries = 0
         self._looked_s = 0.0
+        self._may_step = recorded is not None and not recorded.collectives.has_early_call
+        """Whether steps on stand-ins can leave nothing wrong behind that a restart would get right."""
         self._hooks: list[Any] = []
         self._hidden: dict[Tensor, Tensor | None] = {}
         link.is_recording &= self._is_wanted
         link.recording.begin_steps()
+        link.taint.stop()
         rehearsal.begin_steps()
         if self._is_wanted:
             rehearsal.watch_contacts()
@@ -105,7 +110,8 @@ class WarmLoop:
 
     def wants_dry_step(self, done: int) -> bool:
         """Return whether a rehearsal that has made ``done`` steps should make another."""
-        return self.is_rehearsing and done < REHEARSED_STEPS and not rehearsal.skips_steps()
+        is_allowed = self.is_rehearsing and self._may_step
+        return is_allowed and done < REHEARSED_STEPS and not rehearsal.skips_steps()
 
     def set_interval(self, every: int) -> None:
         self._every = every
@@ -116,6 +122,7 @@ class WarmLoop:
         """Set the objects that snapshots contain."""
         self._objects, self._state = objects, State(objects.modules, objects.optimizers, objects)
         if self._training is None:
+            self._check_setup(objects)
             end_setup(self._state)
         else:
             self._training.hold(self._state)
@@ -125,6 +132,7 @@ class WarmLoop:
         if not self._is_wanted or self.is_dry:
             return
         self._steps += 1
+        link.recording.end_step()
         if link.is_recording and self._steps >= RECORDED_STEPS:
             self._offer()
         if self._orders is not None and self._stays and self._orders.await_discard():
@@ -177,6 +185,16 @@ class WarmLoop:
         if self._is_wanted or self._recorded is not None:
             rehearsal.decline(reason)
         self._is_wanted, self._recorded, link.is_recording = False, None, False
+
+    def _check_setup(self, objects: ScriptObjects) -> None:
+        """End a rehearsal that keeps stand-ins, and leave out its steps if they could cache what frozen weights give."""
+        modules = objects.modules.values()
+        parameters = [parameter for module in modules for parameter in module.parameters()]
+        frozen = [parameter for parameter in parameters if not parameter.requires_grad]
+        self._may_step &= not (link.taint.touches(frozen) or any(map(is_sharded, frozen)))
+        buffers = [buffer for module in modules for buffer in module.buffers()]
+        slots = tensors_among([optimizer.state for optimizer in self._state.optimizers])
+        link.taint.check([*parameters, *buffers, *slots, *parameters_of(*self._state.optimizers)])
 
     # --- while it trains ---
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
 
+from distroml.runtime.script.inside.shared.snapshots.digests import digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
+from distroml.runtime.training.state.values.torch_calls import tensors_among
 
 MESSAGES: Final = ("send", "recv")
 IN_PLACE: Final = ("allreduce", "allreduce_coalesced", "broadcast", "reduce")
@@ -40,7 +42,7 @@ class Call(NamedTuple):
 
     @property
     def outputs(self) -> list[Tensor]:
-        return [] if self.name == "send" else list(_tensors_in(self.arguments[:1]))
+        return [] if self.name == "send" else tensors_among(self.arguments[:1])
 
     @property
     def signature(self) -> Signature:
@@ -49,7 +51,7 @@ class Call(NamedTuple):
 
     @property
     def is_on_cpu(self) -> bool:
-        return all(tensor.is_cpu for tensor in _tensors_in(self.arguments[:2]))
+        return all(tensor.is_cpu for tensor in tensors_among(self.arguments[:2]))
 
     @property
     def needs_no_result(self) -> bool:
@@ -71,11 +73,16 @@ class Call(NamedTuple):
             return None
         return [output.detach().to("cpu", copy=True) for output in outputs]
 
+    def digests(self) -> list[bytes] | None:
+        """Return the digests of the outputs, or None if they are no plain tensors."""
+        outputs = self.outputs
+        return None if any(map(why_not_storable, outputs)) else digests_of(outputs)
+
     def fill(self, result: Sequence[Tensor] | None) -> None:
         """Write a recorded result to the outputs, or without one act as if all ranks had sent the same."""
         if result is None and self.name in IN_PLACE:
             return
-        inputs = list(_tensors_in(self.arguments[1:2]))
+        inputs = tensors_among(self.arguments[1:2])
         for index, output in enumerate(self.outputs):
             # Like torch's backends, write past autograd, which may have saved the tensor.
             with torch.inference_mode(output.is_inference()):
@@ -99,11 +106,3 @@ class Call(NamedTuple):
 
 def _overlap(first: Tensor, second: Tensor) -> bool:
     return first.untyped_storage().data_ptr() == second.untyped_storage().data_ptr()
-
-
-def _tensors_in(values: Sequence[Any]) -> Iterator[Tensor]:
-    for value in values:
-        if isinstance(value, Tensor):
-            yield value
-        elif isinstance(value, list | tuple):
-            yield from _tensors_in(value)

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
-from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.injected import line
@@ -54,7 +53,7 @@ def _is_wanted() -> bool:
 def _install() -> None:
     recorded.replay_if_rehearsing()
     wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
-    wrap(DistributedDataParallel, "__init__", _construct)
+    wrap(c10d, torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
     if torch_compat.set_timeout is not None:
         wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
     wrap(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
@@ -111,12 +110,16 @@ def _why_plain(backend: str) -> str:
     return ""
 
 
-def _construct(construct: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    link.sends_weights = True
+def _broadcast_coalesced(
+    send: Callable[..., None], /, process_group: Any, tensors: Any, *more: Any, **named: Any
+) -> None:
+    link.sends_weights, known = True, link.taint.count
     try:
-        construct(*arguments, **named)
+        send(process_group, tensors, *more, **named)
     finally:
         link.sends_weights = False
+    if link.taint.count > known:  # native code has copied the stand-ins there
+        link.taint.add(tensors)
 
 
 def _set_timeout(

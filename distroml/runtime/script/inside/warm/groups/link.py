@@ -16,6 +16,7 @@ from distroml.runtime.script.inside.shared import group_tables
 from distroml.runtime.script.inside.warm.groups.calls import MESSAGES, Call
 from distroml.runtime.script.inside.warm.groups.group import DetachableGroup
 from distroml.runtime.script.inside.warm.groups.recording import NotRecorded, Recording
+from distroml.runtime.script.inside.warm.groups.taint import Taint
 from distroml.runtime.script.inside.warm.groups.work import Work
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
@@ -34,10 +35,11 @@ class Link:
 
     def __init__(self) -> None:
         self.recording = Recording()
+        self.taint = Taint()
         self.is_recording = True
         self.is_dry = False
         self.sends_weights = False
-        """Whether DDP is broadcasting its initial weights."""
+        """Whether torch is broadcasting a model's tensors, as DDP does at its start."""
         self.obstacle = ""
         """Why the groups cannot detach, as "reason; advice"."""
         self.on_error: Callable[[Exception], bool] | None = None
@@ -121,11 +123,13 @@ class Link:
 
     def stand_in(self, call: Call) -> None:
         try:
-            call.fill(self.recording.stand_in(call))
+            is_right = self.recording.answer(call)
         except NotRecorded as error:
             rehearsal.refuse(
                 f"its setup now calls {error} of torch.distributed, which it did not at the start, perhaps to load a save"
             )
+        if self.recording.is_setting_up and not is_right:
+            self.taint.add(call.outputs)
 
     def needs_others(self, what: str) -> None:
         """Note that the script uses something that has no stand-in."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import random
 import threading
-from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,6 +25,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.state.values.torch_calls import (
+    TO_PYTHON,
+    name_of,
+    tensors_among,
+    written_by,
+)
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
     UpdatesBy,
     refusal,
@@ -33,11 +38,7 @@ from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
 )
 from distroml.runtime.training.torch_compat import FOR_MANY_TENSORS, has_storage, tree_leaves
 
-_TO_PYTHON = frozenset(
-    ("item", "tolist", "numpy", "equal", "allclose", "is_nonzero", "__array__", "__bool__", "__float__", "__int__", "__index__")
-)  # fmt: skip
 _OVERWRITING = frozenset(("copy_", "zero_", "fill_", "data="))
-_IN_PLACE = frozenset(("__setitem__", "data=", "__ipow__", "__iand__", "__ior__", "__ixor__", "__ifloordiv__"))  # fmt: skip
 _BY_ELEMENT = frozenset(
     (
         "absolute", "adagrad", "adam", "adamw", "and", "bfloat16", "bool", "contiguous", "copy", "cpu", "cuda", "data", "data=",
@@ -105,7 +106,7 @@ class DataFlow(TorchFunctionMode):
         sources, step = frozenset((share,)), self._step + 1
         self._memories[parameter] = _Provenance(sources, step, share)
         self._has_slices |= share.slice_of is not None
-        for tensor in _tensors((parameter.grad, slots)):
+        for tensor in tensors_among((parameter.grad, slots)):
             # Torch's own code reads the counts of steps for all parameters at once.
             may_count = tensor.numel() == 1 and tensor is not parameter.grad
             self._memories[tensor] = _Provenance(
@@ -136,7 +137,7 @@ class DataFlow(TorchFunctionMode):
 
     def check_common(self, common: object) -> None:
         """Raise ``DistroMLError`` if state that is saved as common to all ranks derives from this rank's parameters."""
-        for share in self._sources(_tensors(common)):
+        for share in self._sources(tensors_among(common)):
             raise self.keeps_outside(share.name)
 
     def keeps_outside(self, name: str) -> DistroMLError:
@@ -161,7 +162,7 @@ class DataFlow(TorchFunctionMode):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = _name_of(func), kwargs or {}
+        name, kwargs = name_of(func), kwargs or {}
         if self._has_slices and name in _SIZES and (whole := self._whole_shape(args[0])):
             reported = func(torch.empty(whole, device="meta"), *args[1:], **kwargs)
             if isinstance(reported, torch.Size):
@@ -186,17 +187,16 @@ class DataFlow(TorchFunctionMode):
         return result
 
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
-        is_in_place = name in _IN_PLACE or (name.endswith("_") and not name.endswith("__"))
-        written = _tensors(kwargs.get("out", args[:1] if is_in_place else ()))
-        created = [tensor for tensor in _tensors(result) if tensor not in self._memories]
-        if not (written or created or name in _TO_PYTHON):
+        written = written_by(name, args, kwargs)
+        created = [tensor for tensor in tensors_among(result) if tensor not in self._memories]
+        if not (written or created or name in TO_PYTHON):
             return
         options = [value for key, value in kwargs.items() if key != "out"]
-        read = _tensors((args[1:] if name in _OVERWRITING else args, options))
+        read = tensors_among((args[1:] if name in _OVERWRITING else args, options))
         sources, outside = self._note_read(read)
         if self._has_slices:
             self._check_slices(name, args, read, [*written, *created])
-        if name in _TO_PYTHON and sources:
+        if name in TO_PYTHON and sources:
             self._has_read = True
             self._read = dict.fromkeys(sources) | self._read
         entries = self._entries(name, args, read, [*written, *created])
@@ -324,14 +324,6 @@ def _kept_outside(name: str) -> str:
     )
 
 
-def _name_of(func: Any) -> str:
-    """Return the name of a torch function or property, with ``=`` appended for an assignment."""
-    name = getattr(func, "__name__", "")
-    if name in ("__get__", "__set__"):
-        return getattr(func.__self__, "__name__", "") + "=" * (name == "__set__")
-    return name
-
-
 @cache
 def _has_tag(name: str, tag: torch.Tag) -> bool:
     operator: Any = getattr(torch.ops.aten, name, None)
@@ -348,16 +340,6 @@ def _is_by_element(name: str) -> bool:
 def _at(argument: Any, place: int) -> Any:
     """Return the part of a foreach or fused call's argument that applies to the tensor at index ``place``."""
     return argument[place : place + 1] if isinstance(argument, list | tuple) else argument
-
-
-def _tensors(values: Any) -> list[Tensor]:
-    """Return all tensors in nested containers, several times faster than ``tree_leaves``."""
-    if isinstance(values, Tensor):
-        return [values]
-    if isinstance(values, dict):
-        values = list(values.values())
-    is_nested = isinstance(values, list | tuple | deque)
-    return [tensor for value in values for tensor in _tensors(value)] if is_nested else []
 
 
 def _is_view(tensor: Tensor, other: Tensor) -> bool:
