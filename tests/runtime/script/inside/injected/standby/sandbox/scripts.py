@@ -59,7 +59,7 @@ class Run:
             output.open("ab") as stdout,
             errors.open("ab") as stderr,
         ):
-            command = [os.environ.get("SANDBOX_PYTHON", sys.executable), script]
+            command = [sys.executable, script]
             process = subprocess.run(
                 command,
                 cwd=self.folder,

@@ -26,7 +26,7 @@ def library(name: str, source: str) -> str:
     return f"sys.modules['{name}'] = {name} = type(sys)('{name}'); exec({source!r}, vars({name}))"
 
 
-@pytest.mark.integration
+@pytest.mark.integration("connect")
 @pytest.mark.parametrize(
     ("contact", "reason"),
     [
@@ -34,7 +34,7 @@ def library(name: str, source: str) -> str:
         ("socket.create_server(('127.0.0.1', 0))", "opens a server"),
         ("os.system('touch made')", "runs 'touch made'"),
         ("subprocess.run(['rm', '-r', 'out'])", "runs 'rm -r out'"),
-        ("os.kill(other.pid, 15)", ""),
+        ("os.kill(other.pid, 15)", "sends a signal"),
         (
             "from multiprocessing.shared_memory import *; SharedMemory('of-this-test')",
             "shared memory",
@@ -42,6 +42,7 @@ def library(name: str, source: str) -> str:
         ("huggingface_hub.get(socket, address)", "HF_HUB_OFFLINE=1"),
         ("wandb.get(socket, address)", "uses wandb"),
     ],
+    ids=["connect", "listen", "system", "subprocess", "signal", "memory", "hub", "wandb"],
 )
 def test_a_contact_refuses_before_it_happens(
     run: Run, service: socket.socket, contact: str, reason: str
@@ -112,7 +113,7 @@ def test_which_programs_only_report(command: object, only_reports: bool) -> None
     )
 
 
-@pytest.mark.integration
+@pytest.mark.integration("spawn")
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_a_pool_shares_the_shadow_and_leaves_with_its_parent(run: Run, method: str) -> None:
     output = run.succeed(f"""
@@ -149,7 +150,7 @@ def test_a_fork_works_while_another_thread_writes(run: Run) -> None:
     assert run.state() == before
 
 
-@pytest.mark.integration
+@pytest.mark.integration("fork")
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_the_worker_hears_the_refusal_of_a_child(run: Run, method: str) -> None:
     outcome = run.execute(f"""
@@ -162,7 +163,7 @@ def test_the_worker_hears_the_refusal_of_a_child(run: Run, method: str) -> None:
     assert (len(outcome.refusals), run.texts()) == (1, FILES)
 
 
-@pytest.mark.integration
+@pytest.mark.integration("sends")
 @pytest.mark.parametrize(
     ("setup", "reason"),
     [
@@ -194,6 +195,7 @@ def test_the_worker_hears_the_refusal_of_a_child(run: Run, method: str) -> None:
             "has mapped",
         ),
     ],
+    ids=["idle", "child", "pipe", "pool", "connects", "sends", "tracker", "database", "mapping"],
 )
 def test_an_obstacle_is_a_way_around_the_sandbox(
     run: Run, service: socket.socket, setup: str, reason: str

@@ -128,6 +128,7 @@ def test_the_guards_of_a_restart_see_only_what_leaving_creates(run: Run) -> None
     assert output == "dated dated/train.log dated/train.log 5\n"
 
 
+@pytest.mark.integration("open")
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -142,6 +143,7 @@ def test_the_guards_of_a_restart_see_only_what_leaving_creates(run: Run) -> None
         ),
         ("mmap.mmap((file := open('log.txt', 'r+')).fileno(), 0)", "maps"),
     ],
+    ids=["remove", "open", "chmod", "database", "lock", "kept-lock", "mapping"],
 )
 def test_what_cannot_be_diverted_refuses_before_it_happens(
     run: Run, change: str, reason: str

@@ -23,6 +23,7 @@ SAVES = """
 """
 
 
+@pytest.mark.frameworks
 @pytest.mark.slow
 def test_a_setup_reads_its_saves_back_and_refuses_a_device(run: Run) -> None:
     before = run.state()
@@ -44,7 +45,7 @@ def test_a_setup_reads_its_saves_back_and_refuses_a_device(run: Run) -> None:
     assert not list((run.top / "torch_extensions/op").iterdir())
 
 
-@pytest.mark.integration
+@pytest.mark.frameworks
 def test_a_rank_discards_its_saves_and_events_and_keeps_its_loaders(run: Run) -> None:
     outcome = run.execute(
         IMPORTS,

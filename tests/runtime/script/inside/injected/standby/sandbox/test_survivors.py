@@ -53,7 +53,12 @@ def test_a_log_that_a_discarded_step_opens_continues_in_its_real_file(run: Run) 
     assert run.texts() == FILES | {"log.txt": "1\n2\nreal", "eval/log.txt": "real"}
 
 
-@pytest.mark.parametrize("start", ["threading.Thread(target=save).start()", "pool.submit(save)"])
+@pytest.mark.integration("thread")
+@pytest.mark.parametrize(
+    "start",
+    ["threading.Thread(target=save).start()", "pool.submit(save)"],
+    ids=["thread", "executor"],
+)
 def test_a_save_in_the_background_ends_inside_the_sandbox(run: Run, start: str) -> None:
     before = run.state()
     run.succeed(
