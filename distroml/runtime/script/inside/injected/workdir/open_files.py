@@ -113,6 +113,13 @@ def moved_path(path: str, moved: Mapping[str, str]) -> str:
     return path
 
 
+def _stays(path: str, moved: Mapping[str, str]) -> bool:
+    """Return whether a path in what has moved exists, or its folder has been left where it is, as a cache is."""
+    folder = os.path.dirname(path)
+    is_left = path not in moved and folder not in moved and os.path.isdir(folder)
+    return is_left or os.path.lexists(path)
+
+
 class _Recording:
     """A recording replacement for ``open``. Like the built-in, it pickles by name and is never bound."""
 
@@ -129,7 +136,7 @@ class _Recording:
         if record.moved:
             with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
                 if path := record.in_moved(file):
-                    file = file if os.path.lexists(path) else moved_path(path, record.moved)
+                    file = file if _stays(path, record.moved) else moved_path(path, record.moved)
         if not isinstance(mode, str) or "r" in mode or callers.is_unseen():
             return self._function(file, mode, *more, **named)
         scratch, appended = None, ""

@@ -216,6 +216,17 @@ def test_a_new_folder_with_a_file_of_unknown_origin_stays(tmp_path):
     assert "results/001-model stays beside results/000-model" in run.said
 
 
+def test_a_cache_in_a_new_folder_keeps_working(tmp_path):
+    def script(start):
+        folder = start.variables.folder = f"results/{start.generation:03d}-model"
+        os.makedirs(cache := f"{folder}/torchinductor_user")
+        for step in start.steps(STEPS):
+            Path(cache, "draft").write_text(100 * "x")
+            os.rename(f"{cache}/draft", f"{cache}/{step}")
+
+    assert "results/002-model/torchinductor_user/7" in Run(tmp_path, script).finish("step 5")
+
+
 def test_flags_and_the_caches_of_a_setup_stay(tmp_path):
     def script(start):
         Path("starts").write_text(str(start.generation))
