@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside.injected.compiled.copies import HEADERS
 from distroml.runtime.script.worker.compiled import transfer
 from distroml.runtime.script.worker.compiled.adding import adding
 from distroml.runtime.script.worker.processes.addresses import Offer
@@ -75,15 +76,27 @@ class Carrier:
     def carry(self, notes: Path, end: int, real_path: Callable[[str], Path]) -> None:
         """Copy the files that are newly noted before the offset ``end``, and send the next node what it lacks."""
         try:
-            if noted := self._take(notes, end):
+            noted = self._take(notes, end)
+            # A precompiled header is larger than all the rest, which should not wait for it.
+            headers = {entry: noted.pop(entry) for entry in list(noted) if HEADERS in entry}
+            for part in filter(None, (noted, headers)):
                 self._owes_next = bool(self._next)
-                self._collect(noted, real_path)
-            if self._owes_next and time.monotonic() >= self._retry_at_s:
+                self._collect(part, real_path)
+                self._send()
+            self._send()
+        except OSError as error:
+            self._warn(str(error))
+
+    def _send(self) -> None:
+        if self._owes_next and time.monotonic() >= self._retry_at_s:
+            try:
                 transfer.send(self._run, self._next, self._rank)
                 self._owes_next = False
-        except (OSError, ValueError) as error:
-            self._retry_at_s = time.monotonic() + RETRY_S
-            self._warn(str(error))
+            except (OSError, ValueError) as error:
+                # A node that does not answer is usually lost, and the next generation has another one.
+                if self._retry_at_s or not isinstance(error, (ConnectionError, TimeoutError)):
+                    self._warn(str(error))
+                self._retry_at_s = time.monotonic() + RETRY_S
 
     def _take(self, notes: Path, end: int) -> dict[str, str]:
         """Return the paths of the new notes, by entry."""

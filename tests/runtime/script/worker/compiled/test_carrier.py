@@ -1,19 +1,21 @@
 """What a rank has compiled reaches the cache of the node that takes it over, whole or not at all."""
 
+import math
 import os
 import socket
 import struct
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.barriers import NotMet
-from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected import callers, line
 from distroml.runtime.script.inside.injected.compiled.cache import ROOT, Cache
 from distroml.runtime.script.inside.injected.compiled.copies import Copies, entries_in
 from distroml.runtime.script.inside.injected.compiled.fingerprint import cpu_types
-from distroml.runtime.script.worker.compiled import adding, transfer
+from distroml.runtime.script.worker.compiled import adding, carrier, transfer
 from distroml.runtime.script.worker.compiled.carrier import Carrier
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer
 from distroml.runtime.script.worker.processes.file_server import FileServer
@@ -151,6 +153,29 @@ def test_another_platform_and_a_disabled_cache_get_nothing(nodes, difference):
     nodes[1].compile(BUILT)
     vars(spare := replace_the_second(nodes)).update(difference)
     assert spare.look_up() == {}
+
+
+def test_a_rehearsal_fills_a_cache_that_lies_behind_a_link(nodes, monkeypatch):
+    nodes[1].compile(BUILT)
+    spare = replace_the_second(nodes)
+    (real := spare.program / "real").mkdir()
+    spare.root.symlink_to(real)
+    monkeypatch.setattr(callers, "is_unseen", lambda: True)  # as in the sandbox
+    spare.audit("os.mkdir", str(real))
+    assert (real / GRAPH).read_bytes() == b"graph"
+
+
+def test_a_node_that_was_silent_once_gets_the_files_later_without_a_warning(
+    nodes, monkeypatch, capfd
+):
+    first, second, _ = nodes
+    with monkeypatch.context() as patched:
+        patched.setattr(transfer, "connected", Mock(side_effect=ConnectionRefusedError))
+        second.compile(BUILT)
+    assert "".join(capfd.readouterr()) == ""
+    monkeypatch.setattr(carrier, "time", Mock(monotonic=lambda: math.inf))
+    second.carry()
+    assert len(first.copies.entries(1)) == len(BUILT)
 
 
 def test_a_file_of_the_nodes_own_cache_stays(nodes):

@@ -8,6 +8,7 @@ ours would take entries away from the script's own.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -88,9 +89,11 @@ class Cache:
             used = arguments[_PATH_AT[event]]
             if event == "subprocess.Popen":
                 used = next(iter(_PROBE.findall(str(used[-1]))), None)
-            if not isinstance(used, str) or callers.is_unseen() or ROOT not in os.environ:
+            if not isinstance(used, str) or callers.is_own_work() or ROOT not in os.environ:
                 return
             root = os.environ[ROOT]
+            if event == "os.mkdir" and not self._is_off() and used == _real(root):
+                used = root  # the sandbox has resolved its links
             if used.startswith((root, self._headers)) and not self._is_off():
                 with callers.Unseen():
                     self._on_use(event, used, root.rstrip(os.sep))
@@ -155,3 +158,9 @@ class Cache:
     def _own_fingerprint(self) -> str:
         self._fingerprint = self._fingerprint or self._find_fingerprint()
         return self._fingerprint
+
+
+@functools.lru_cache(4)
+def _real(folder: str) -> str:
+    with callers.Unseen():
+        return os.path.realpath(folder)
