@@ -96,8 +96,7 @@ def watch_contacts() -> None:
 
 def discard_step() -> None:
     """Hold back all effects of this rank until ``resume_after``. Any thread may call this."""
-    _rank().sandbox.enter(may_use_device=True)
-    _rank().sandbox.begin_steps()
+    _rank().sandbox.enter(may_use_device=True, is_training=True)
 
 
 def resume_after(await_release: Callable[[], dict[str, str]]) -> None:

@@ -91,17 +91,19 @@ class Buffers:
         known = {*map(number_of, candidates), *STANDARD, *streams.log_descriptors}
         if any(key[0] not in known for key in keys - self._searched):  # the search is slow
             candidates += [item for item in gc.get_objects() if type(item) in _BUFFERED]
-        self._searched = keys
+        self._searched = keys or self._searched
         numbers = {item.number for item in wanted}
         files = {
             id(file): file for file in candidates if _is_plain(file) and number_of(file) in numbers
         }
         self._found = WeakSet(files.values())
-        return self.last()
+        return list(files.values())
 
-    def last(self) -> list[Any]:
-        """Return what ``of`` last returned, as far as it still exists."""
-        return list(self._found)
+    def forget_positions(self) -> None:
+        """Have the files that ``of`` last returned ask for their positions, since a buffer trusts the one that it last knew."""
+        for file in list(self._found):
+            with contextlib.suppress(Exception):  # it may be closed, or a pipe
+                getattr(file, "buffer", file).tell()
 
 
 def flush(files: Iterable[Any]) -> None:
@@ -122,6 +124,8 @@ class Muted:
         self._stay = stay
         self._originals: dict[tuple[int, int], int] = {}
         """A duplicate of each muted descriptor, by the identity of the file that has taken its place."""
+        self._nameless_files: list[int] = []
+        """The stand-ins stay open, or a new file could get the identity of one that the script has closed."""
         self.held: dict[tuple[int, int], int] = {}
         """The standard descriptors that lead to files which are never shown, by the identities of those."""
         self._bounded: list[Any] = []
@@ -144,7 +148,7 @@ class Muted:
             with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
                 # Another thread may have closed it.
                 opened.callback(os.close, original := os.dup(item.number))
-                opened.callback(os.close, nameless := self._nameless(item, original))
+                self._nameless_files.append(nameless := self._nameless(item, original))
                 if identity_of(item.number) == identity_of(original) == item.identity:
                     self._originals[identity_of(nameless)] = os.dup(original)
                     point(item.number, nameless)
@@ -173,9 +177,9 @@ class Muted:
         for item in self.current():
             if item.identity in self._originals:
                 point(item.number, self._originals[item.identity])
-        for original in self._originals.values():
-            os.close(original)
-        self._originals, self._bounded = {}, []
+        for number in (*self._originals.values(), *self._nameless_files):
+            os.close(number)
+        self._originals, self._nameless_files, self._bounded = {}, [], []
 
     def _bounding(self, write: Any, number: int) -> Any:
         held = self.held

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import errno
 import functools
 import os
@@ -113,6 +114,7 @@ class Files:
             return path
         if path.startswith(("/proc/", "/sys/")):
             raise CannotDivert(f"the script changes the system's setting {path}")
+        stay.writing_threads.add(_thread.get_ident())
         return stay.shadow.writable(path, flags)
 
     def open(

@@ -20,7 +20,7 @@ from .writers import Writers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from typing import Any, NoReturn
 
     from ...imports import Imports
@@ -69,16 +69,15 @@ class Sandbox:
             self._stay.holds()
         return self._stay.is_active
 
-    def enter(self, *, may_use_device: bool) -> None:
-        """Hold back all effects from now on."""
+    def enter(self, *, may_use_device: bool, is_training: bool = False) -> None:
+        """Hold back all effects from now on. With ``is_training``, no other thread gets in before ``begin_steps``."""
         stay = self._stay
         stay.may_use_device = may_use_device
         self._install_hooks()
         if self.is_active:
             return
-        with (
-            callers.Unseen()
-        ):  # without the lock, for which a thread may wait in the middle of a write
+        # Without the lock, for which a thread may wait in the middle of a write.
+        with callers.Unseen():
             self._flush(self._muted.outputs())
         with stay.lock, callers.Unseen(), self._refusing("entered"):
             if stay.is_active:
@@ -90,6 +89,8 @@ class Sandbox:
             self._activate()
             self._muted.mute(self._muted.outputs())
             self._muted.bound_held()
+            if is_training:
+                self.begin_steps()
 
     def join(self) -> None:
         """Enter the sandbox of the process that has spawned this one, and leave it with that process."""
@@ -137,10 +138,9 @@ class Sandbox:
                 if self._setup is not None:
                     self._setup.create()
                 release.note_appends(self._writers.appended)
+                # TensorBoard makes a writer's folder only once.
                 for path in filter(self._has_only_shadow, map(os.path.dirname, event_files)):
-                    os.makedirs(
-                        path, exist_ok=True
-                    )  # TensorBoard makes a writer's folder only once
+                    os.makedirs(path, exist_ok=True)
                 self._follow(diverted, folder)
             parent, self._parent, self._setup, self._handovers = self._parent, None, None, None
             with callers.Unseen(), contextlib.suppress(OSError):
@@ -191,9 +191,8 @@ class Sandbox:
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._stay.holds():
-            (self._backstop if event in backstop.EVENTS else self._contacts).on_event(
-                event, arguments
-            )
+            handler = self._backstop if event in backstop.EVENTS else self._contacts
+            handler.on_event(event, arguments)
 
     def _on_talk(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._obstacles is not None:
@@ -210,9 +209,8 @@ class Sandbox:
         if not stay.may_use_device:  # only in a rehearsal, which enters once
             self._contacts.watch_devices(self._imports)
         self._choose_handlers()
-        callers.is_sandboxed = (
-            True  # last, since the undo log must see each write that is still real
-        )
+        # Last, since the undo log must see each write that is still real.
+        callers.is_sandboxed = True
         # The script's copies of ``os.environ`` lack it, so only ``multiprocessing`` and plain children inherit it.
         posix.putenv(line.SANDBOX, f"{self._owner} {stay.may_use_device} {stay.shadow.top}")
 
@@ -244,11 +242,7 @@ class Sandbox:
         if shadow.holds(folder):
             os.makedirs(shadow.seen(folder), exist_ok=True)
             os.chdir(shadow.seen(folder))
-        for file in self._buffers.last():
-            with contextlib.suppress(Exception):
-                getattr(
-                    file, "buffer", file
-                ).tell()  # a buffer trusts the position that it last knew
+        self._buffers.forget_positions()
         self._stay.unpatch()
 
     def _diverted(self) -> list[Descriptor]:
@@ -263,7 +257,7 @@ class Sandbox:
         descriptors.flush(self._buffers.of(wanted, opened))
 
     @contextlib.contextmanager
-    def _refusing(self, verb: str) -> Any:
+    def _refusing(self, verb: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:

@@ -15,6 +15,7 @@ from ...imports import wrap
 from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of, shown
 from .descriptors import STANDARD, descriptors
 from .places import SHARED_MEMORY
+from .threads import other_frames
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -73,8 +74,7 @@ class Obstacles:
             self._harmless.add(process.pid)
 
     def _of_threads(self) -> str:
-        frames = sys._current_frames()
-        del frames[_thread.get_ident()]  # it would keep all others alive in a reference cycle
+        frames = other_frames()
         frames.pop(threading.main_thread().ident or 0, None)
         packages = {name for frame in frames.values() for name in packages_on(frame)}
         # An idle thread of a tracker may show nothing but an event loop or a pool.

@@ -20,7 +20,7 @@ from .shadow import copy, copy_contents, make_folders, mode_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Container, Iterable
     from typing import Any
 
     from .descriptors import Descriptor
@@ -77,7 +77,7 @@ def lead(shadow: Shadow, diverted: list[Descriptor], opened: list[tuple[Any, str
     Args:
         opened: file objects, each with the module and the thread that opened it.
     """
-    record, paths = open_files.current, {}
+    paths: dict[int, tuple[str, int]] = {}
     targets: dict[tuple[tuple[int, int], int], int] = {}
     with contextlib.ExitStack() as temporary:
         for item in diverted:
@@ -90,15 +90,23 @@ def lead(shadow: Shadow, diverted: list[Descriptor], opened: list[tuple[Any, str
                 targets[item.identity, flags] = _open_at_end(*path)
                 temporary.callback(os.close, targets[item.identity, flags])
             point(item.number, targets[item.identity, flags])
+    if open_files.current is not None:
+        _tell(open_files.current, paths, opened)
+
+
+def _tell(
+    record: open_files.OpenFiles,
+    paths: dict[int, tuple[str, int]],
+    opened: list[tuple[Any, str, int]],
+) -> None:
     files = [entry for entry in opened if number_of(entry[0]) in paths]
-    for file, module, thread in files if record is not None else ():
-        assert record is not None
+    for file, module, thread in files:
         if thread == threading.main_thread().ident:
             record.add(file, module)
         path, flags = paths[number_of(file)]
         if flags & os.O_APPEND:
             record.after_append(file, path)
-    if record is not None and any(module == "gzip" for _, module, _ in files):
+    if any(module == "gzip" for _, module, _ in files):
         for file in _compressors(paths):
             record.add(file, "gzip")
 
@@ -112,18 +120,17 @@ def note_appends(paths: Iterable[str]) -> None:
 
 def _open_at_end(path: str, flags: int) -> int:
     os.makedirs(os.path.dirname(path), exist_ok=True)
-    appends, record = bool(flags & os.O_APPEND), open_files.current
-    if record is not None and appends:
-        record.appends_to(path)
-    may_share = record is not None and not flags & os.O_RDWR
-    if record and may_share and (scratch := record.shared.divert(path, appends=appends)):
-        return scratch
+    if (record := open_files.current) is not None:
+        if appends := bool(flags & os.O_APPEND):
+            record.appends_to(path)
+        if not flags & os.O_RDWR and (scratch := record.shared.divert(path, appends=appends)):
+            return scratch
     descriptor = os.open(path, flags | os.O_CREAT, 0o666)
     os.lseek(descriptor, 0, os.SEEK_END)
     return descriptor
 
 
-def _compressors(numbers: Iterable[int]) -> list[Any]:
+def _compressors(numbers: Container[int]) -> list[Any]:
     """Return the gzip files on these descriptors, and then the text files on those."""
     files = [item for item in gc.get_objects() if type(item) in (gzip.GzipFile, io.TextIOWrapper)]
     files = [file for file in files if number_of(file) in numbers]

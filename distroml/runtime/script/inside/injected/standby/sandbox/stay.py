@@ -45,6 +45,8 @@ class Stay:
     def use_shadow(self, top: str) -> None:
         self.shadow, self.fresh = Shadow(top, self.count), Marks(os.path.join(top, "fresh"))
         self._written_bytes = 0
+        self.writing_threads: set[int] = set()
+        """The ids of the threads that have opened a file in the shadow for writing."""
 
     def count(self, size_bytes: int) -> None:
         """Count bytes that the shadow takes, and refuse beyond its limit."""

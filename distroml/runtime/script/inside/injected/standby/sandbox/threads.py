@@ -24,7 +24,9 @@ _WAITING = ("threading.", "queue.", "selectors.", "multiprocessing.", "concurren
 
 
 class Handovers:
-    """The threads and the tasks of executors that the steps of one stay have begun.
+    """The threads and the tasks of executors to which the steps of one stay have given work.
+
+    A thread counts if it is new, if it was waiting when the steps began, or if it writes a file.
 
     Args:
         is_saving: returns whether a thread is in a save that it began before the stay.
@@ -32,6 +34,8 @@ class Handovers:
 
     def __init__(self, stay: Stay, is_saving: Callable[[], bool]) -> None:
         self._is_saving, self._earlier = is_saving, set(threading.enumerate())
+        self._writing, frames = stay.writing_threads, other_frames()
+        self._occupied = {ident for ident, frame in frames.items() if not _waits(frame)}
         self._tasks: set[Any] = set()
         self._activity: dict[threading.Thread, list[bytes]] = {}
         for module, kind in (("thread", "ThreadPoolExecutor"), ("process", "ProcessPoolExecutor")):
@@ -42,23 +46,25 @@ class Handovers:
         """Return whether all have ended or become idle within the time limit."""
         deadline_s, quiet_looks = time.monotonic() + MAX_WAIT_S, 0
         while time.monotonic() < deadline_s:
-            new = set(threading.enumerate()) - self._earlier - {threading.current_thread()}
-            frames = sys._current_frames()
-            working = [self._works(thread, frames.get(thread.ident or 0)) for thread in new]
-            del frames  # with this thread's own, which would be in a reference cycle
+            frames, occupied = other_frames(), self._occupied - self._writing
+            threads = [
+                thread
+                for thread in threading.enumerate()
+                if thread.ident in frames
+                and not (thread in self._earlier and thread.ident in occupied)
+            ]
+            working = [self._works(thread, frames[thread.ident or 0]) for thread in threads]
             quiet_looks = 0 if any(working) or self._tasks or self._is_saving() else quiet_looks + 1
-            if quiet_looks > bool(new):  # one that has just been woken still looks idle
+            if quiet_looks > bool(threads):  # one that has just been woken still looks idle
                 return True
             time.sleep(POLL_S)
         return False
 
-    def _works(self, thread: threading.Thread, frame: FrameType | None) -> bool:
-        """Return whether a thread has work. A daemon may also sleep, or be blocked in a read, for ever."""
-        if frame is None or callers.is_runtime_thread(frame):
+    def _works(self, thread: threading.Thread, frame: FrameType) -> bool:
+        """Return whether a thread has work. A daemon or an older thread may also sleep, or be blocked in a read, for ever."""
+        if _waits(frame) or callers.is_runtime_thread(frame):
             return False
-        if f"{frame.f_globals.get('__name__')}.".startswith(_WAITING):
-            return False
-        if not thread.daemon:
+        if not thread.daemon and thread not in self._earlier:
             return True
         before, self._activity[thread] = self._activity.get(thread), _activity_of(thread)
         has_run = self._activity[thread] != before or not before or before[0] != b"S"
@@ -70,6 +76,17 @@ class Handovers:
             self._tasks.add(future)
             future.add_done_callback(self._tasks.discard)
         return future
+
+
+def other_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each other thread. This one's would keep them all alive in a reference cycle."""
+    frames = sys._current_frames()
+    del frames[threading.get_ident()]
+    return frames
+
+
+def _waits(frame: FrameType) -> bool:
+    return f"{frame.f_globals.get('__name__')}.".startswith(_WAITING)
 
 
 def _activity_of(thread: threading.Thread) -> list[bytes]:

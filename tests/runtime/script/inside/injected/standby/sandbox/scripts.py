@@ -17,7 +17,7 @@ from pathlib import Path
 rank = sys.modules["_distroml_inside.rank"].current
 sandbox = rank.sandbox
 def enter(): sandbox.enter(may_use_device=False)
-def discard(): enter(); sandbox.begin_steps()
+def discard(): sandbox.enter(may_use_device=True, is_training=True)
 """
 
 

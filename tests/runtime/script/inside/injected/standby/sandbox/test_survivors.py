@@ -43,36 +43,46 @@ def test_open_files_and_streams_are_muted_each_time(run: Run) -> None:
 
 def test_a_log_that_a_discarded_step_opens_continues_in_its_real_file(run: Run) -> None:
     run.succeed("""
+        earlier = open("earlier.log", "w")
         discard()
-        os.mkdir("eval")
+        os.mkdir("eval"); earlier.close()
         files = [open("log.txt", "w"), open("eval/log.txt", "a")]
         for file in files: file.write("garbage")
         sandbox.leave()
         for file in files: file.write("real")
     """)
-    assert run.texts() == FILES | {"log.txt": "1\n2\nreal", "eval/log.txt": "real"}
+    assert run.texts() == FILES | {
+        "log.txt": "1\n2\nreal",
+        "eval/log.txt": "real",
+        "earlier.log": "",
+    }
 
 
 @pytest.mark.integration("thread")
 @pytest.mark.parametrize(
     "start",
-    ["threading.Thread(target=save).start()", "pool.submit(save)"],
-    ids=["thread", "executor"],
+    ["threading.Thread(target=save).start()", "pool.submit(save)", "tasks.put(save)"],
+    ids=["thread", "executor", "queue"],
 )
 def test_a_save_in_the_background_ends_inside_the_sandbox(run: Run, start: str) -> None:
     before = run.state()
     run.succeed(
         """
-        import time
+        import queue, time
         from concurrent.futures import ThreadPoolExecutor
         (pool := ThreadPoolExecutor(1)).submit(int).result()
         def save():
-            time.sleep(0.1)
+            sum(range(10**7))
             Path("out/checkpoint-8/model.pt").write_text("garbage")
+        def serve():
+            while True: tasks.get()(); tasks.task_done()
+        tasks = queue.Queue()
+        threading.Thread(target=serve, daemon=True).start()
+        while not tasks.not_empty._waiters: time.sleep(0.001)
         discard()
         """,
         start,
-        "sandbox.leave()",
+        "sandbox.leave(); tasks.join()",
     )
     assert run.state() == before
 
