@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.launcher.launches import OURS, TORCHRUN, until
+from tests.launcher.launches import OURS, TORCHRUN, Launch, until
 
 SHAPES = Path(__file__).with_name("shapes.py")
 
@@ -12,6 +12,16 @@ class Outcome(NamedTuple):
     notes: list[tuple[int, int, str]]
     """The rank, the number of restarts before, and the text of each note."""
     said: str
+    launch: Launch
+    excuses: str = ""
+    """The reasons that the workers have given for having no warm process."""
+
+    @property
+    def starts(self):
+        """The number of processes that have had to start after a failure. A rehearsal's notes are held back."""
+        return len(
+            {(rank, start) for rank, start, text in self.notes if text == "begins" and start}
+        )
 
     @property
     def results(self):
@@ -32,19 +42,22 @@ class Outcome(NamedTuple):
         return next(index for index, text in enumerate(texts) if text.startswith("update"))
 
 
-def run(launch, tmp_path, shape, kills="", *, by=OURS, warm=False, **variables):
+def run(launch, tmp_path, shape, kills="", *, by=OURS, warm=False, ranks=2, code=0, **variables):
     """With ``warm``, each kill waits until the standby processes have rehearsed, or have given that up."""
     notes = tmp_path / f"notes of {by}"
     environment = {"NOTES": str(notes), "KILLS": kills, "DISTROML_SNAPSHOT_EVERY": "1", **variables}
     options = "--standalone" if by == TORCHRUN else "--max-restarts 6 --no-standby"
     if warm:
-        options, environment["DISTROML_REHEARSE_AFTER"] = "--max-restarts 6", "0"
-    one = launch(f"--nproc-per-node 2 {options} {SHAPES} {shape}", "", by=by, env=environment)
-    for start in range(len(kills.split()) * warm):
-        _allow_kill(one, notes, start)
-    one.exits(0)
+        options, environment["DISTROML_REHEARSE_AFTER"] = (
+            f"--max-restarts {len(kills.split())}",
+            "0",
+        )
+    one = launch(f"--nproc-per-node {ranks} {options} {SHAPES} {shape}", "", by=by, env=environment)
+    excuses = [_allow_kill(one, notes, start) for start in range(len(kills.split()) * warm)]
+    one.exits(code)
     rows = (line.split(" ", 2) for line in notes.read_text().splitlines())
-    return Outcome([(int(rank), int(start), text) for rank, start, text in rows], one.err)
+    notes = [(int(rank), int(start), text) for rank, start, text in rows]
+    return Outcome(notes, one.err, one, "".join(excuses))
 
 
 def _allow_kill(one, notes, start):
@@ -54,7 +67,9 @@ def _allow_kill(one, notes, start):
         return text.count("awaits its kill") > start and has_rehearsed(one)
 
     until(is_due, 600)
+    excuses = [worker["standby"].get("why_no_rehearsal") or "" for worker in one.job()["workers"]]
     Path(f"{notes} {start}").touch()
+    return "".join(excuses)
 
 
 def has_rehearsed(one):
@@ -63,11 +78,11 @@ def has_rehearsed(one):
     return all(standby.get("is_warm") or standby.get("why_no_rehearsal") for standby in standbys)
 
 
-def compare(launch, tmp_path, shape, kills, *, warm=False, **variables):
+def compare(launch, tmp_path, shape, kills, *, warm=False, restarts=None, **variables):
     """Return the outcome of a run with these kills, after checking that it ends as under torchrun."""
     expected = run(launch, tmp_path, shape, by=TORCHRUN, **variables)
     outcome = run(launch, tmp_path, shape, kills, warm=warm, **variables)
-    assert len(expected.results) == 2
-    assert outcome.restarts == len(kills.split()), outcome.said
+    assert len(expected.results) == variables.get("ranks", 2)
+    assert outcome.restarts == (restarts or len(kills.split())), outcome.said
     assert outcome.results == expected.results, outcome.said
     return outcome

@@ -441,10 +441,9 @@ def main():
     torch.manual_seed(dist.get_rank())
     random.seed(dist.get_rank())
     np.random.seed(dist.get_rank())
-    note(f"pid {os.getpid()}")
+    note("begins")
     trainer = globals()[sys.argv[1]]()
     weights = [tensor.tolist() for tensor in trainer.model.state_dict().values()]
-    note(f"pid {os.getpid()}")
     note(f"result {trainer.step} {weights} {trainer.results} {torch.rand(1).item()}")
     dist.destroy_process_group()
 

@@ -28,7 +28,7 @@ class _Entry:
     signature: Signature
     result: list[Tensor] | None = None
     digests: list[bytes] | None = None
-    """Those of a result of the setup that is too large to record."""
+    """The digests of a result of the setup that is too large to record."""
 
 
 class Recording:

@@ -104,3 +104,17 @@ def test_the_items_after_a_replay_are_the_same(wrapper):
         loads = len(loaded)
         assert steps(current) == expected[done:]
     assert (loads <= 3) == WRAPPERS[wrapper][1]
+
+
+@pytest.mark.parametrize("wrapper", ["none", "prefetcher"])
+def test_a_used_cursor_goes_back_only_if_its_iterable_can_begin_again(wrapper):
+    expected, current = steps(begin(wrapper)), begin(wrapper)
+    steps(current, 5)
+    place, generators = pickling.dumps(current.place()), Randomness({}).state_dict()
+    steps(current, 3)
+    assert current.can_go_back == (wrapper == "none")
+    if current.can_go_back:
+        current.rewind()
+        current.replay(pickling.loads(place))
+        Randomness({}).load_state_dict(generators)
+        assert steps(current) == expected[5:]

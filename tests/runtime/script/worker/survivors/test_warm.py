@@ -1,0 +1,47 @@
+"""A loop recovers warm only if every rank can, and if a restart would do no better."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from distroml.runtime.script.worker.processes.addresses import LastStart, Offer
+from distroml.runtime.script.worker.progress.tracker import Saves
+from distroml.runtime.script.worker.survivors.warm import objection_of, why_restart
+
+
+def offer(last_start=None, **fields):
+    return Offer("", "", Saves(), False, last_start or LastStart(), **{"is_warm": True} | fields)
+
+
+@pytest.mark.parametrize(
+    ("other", "reason"),
+    [
+        (offer(), ""),
+        (offer(LastStart(error="OSError", has_raised=True)), ""),
+        (offer(is_warm=False), "rank 1 has no warm process"),
+        (offer(objection="its save is newer"), "its save is newer"),
+        (offer(LastStart(is_again=True)), "the script has failed with the same error again"),
+    ],
+)
+def test_one_rank_can_make_all_restart(other, reason):
+    assert why_restart([offer(), other, offer()]) == reason
+
+
+@pytest.mark.parametrize(
+    ("facts", "objects"),
+    [
+        ({}, False),
+        ({"has_saved_since_snapshot": True}, False),
+        ({"prefers_save": True}, False),
+        ({"prefers_save": True, "has_saved_since_snapshot": True}, True),
+        ({"risk": "a variable cannot be copied"}, True),
+    ],
+)
+def test_a_script_objects_if_its_own_save_may_be_newer_than_the_snapshot(facts, objects):
+    usual = {
+        "snapshot_interval": 1,
+        "risk": None,
+        "prefers_save": False,
+        "has_saved_since_snapshot": False,
+    }
+    assert bool(objection_of(SimpleNamespace(**usual | facts))) == objects
