@@ -39,6 +39,7 @@ def test_a_setup_reads_its_saves_back_and_refuses_a_device(run: Run) -> None:
         assert FileBaton("../torch_extensions/op/lock").try_acquire()
         torch.accelerator.set_device_index(0)
         """,
+        is_held=True,
     )
     assert ["accelerator" in refusal for refusal in outcome.refusals] == [True], outcome
     assert run.state() == before
@@ -80,6 +81,7 @@ def test_torch_compiles_into_its_real_cache(run: Run) -> None:
     run.succeed(
         "enter(); import torch; assert torch.compile(lambda x: x + 1)(torch.ones(8)).sum() == 16",
         "sandbox.leave()",
+        is_held=True,
         TORCHINDUCTOR_CACHE_DIR=str(cache),
     )
     assert list(cache.rglob("*.so"))
