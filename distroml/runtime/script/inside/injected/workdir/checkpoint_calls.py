@@ -83,6 +83,7 @@ class CheckpointCalls:
 
     def _save(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         if self._line.is_dry():  # the ranks' plans for a save have no stand-in
+            _make_folder(arguments, named)
             return None
         writer, folder = _target_of(arguments, named)
         options = {**dict(zip(_POSITIONAL, arguments[2:])), **named}
@@ -103,6 +104,7 @@ class CheckpointCalls:
     def _async_save(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Track an ``async_save`` until its future completes. Its background writer goes through ``save``."""
         if self._line.is_dry():
+            _make_folder(arguments, named)
             return _finished_save(named)
         with self._saving(_target_of(arguments, named)[1], named) as end:
             response = save(*arguments, **named)
@@ -188,6 +190,12 @@ class CheckpointCalls:
     def _tell(self, kind: str, folder: str, *fields: object) -> None:
         with contextlib.suppress(OSError, ValueError):  # only the coordinator's node has it
             self._line.tell(kind, os.stat(os.path.join(folder, ".metadata")).st_mtime_ns, *fields)
+
+
+def _make_folder(arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+    """Make the folder of a discarded save, since the script may add to it or rename it. The sandbox diverts that."""
+    if (folder := _target_of(arguments, named)[1]) is not None:
+        os.makedirs(folder, exist_ok=True)
 
 
 def _finished_save(named: dict[str, Any]) -> Any:

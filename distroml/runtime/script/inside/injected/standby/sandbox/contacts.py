@@ -17,7 +17,7 @@ from .shadow import copy, mode_of, remove_tree
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from typing import Any
 
     from ...imports import Imports
@@ -80,9 +80,11 @@ class Contacts:
             self._stay.patch_library(imports, module, name, around)
 
     def watch_devices(self, imports: Imports) -> None:
-        natives.watch_devices(
-            imports, lambda names, module: natives.wrap_all(names, self._use_device, module)
-        )
+        def watch(names: Iterable[str], module: Any) -> None:
+            is_torch = module.__name__ == "torch" or module.__name__.startswith("torch.")
+            natives.wrap_all(names, functools.partial(self._use_device, is_torch), module)
+
+        natives.watch_devices(imports, watch)
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "socket.getaddrinfo":
@@ -171,8 +173,12 @@ class Contacts:
             self._refuse(f"uses the shared memory '{name}', which the running ranks may use too")
         return construct(memory, name, *more, **named)
 
-    def _use_device(self, function: Function, /, *arguments: Any, **named: Any) -> Any:
-        if not self._stay.may_use_device and self._stay.is_active and self._stay.holds():
+    def _use_device(
+        self, is_torch: bool, function: Function, /, *arguments: Any, **named: Any
+    ) -> Any:
+        is_held = not self._stay.may_use_device and self._stay.is_active and self._stay.holds()
+        # Inductor tries CUDA on any machine, and catches the error.
+        if is_held and (not is_torch or sys.modules["torch"].accelerator.is_available()):
             self._stay.refuse(
                 "the script uses an accelerator, and this host has none to spare; a spare host can rehearse"
             )

@@ -20,6 +20,7 @@ SAVES = """
     torch.jit.script(torch.nn.Linear(1, 1)).save("out/script.pt")
     pyarrow.parquet.write_table(pyarrow.table({"a": [1]}), "out/table.parquet")
     dcp.save(state, checkpoint_id="out/sharded", no_dist=True)
+    os.rename("out/sharded", "out/complete")
 """
 
 
@@ -32,11 +33,11 @@ def test_a_setup_reads_its_saves_back_and_refuses_a_device(run: Run) -> None:
         IMPORTS,
         SAVES,
         """
-        dcp.load(loaded := {"weight": torch.zeros(2)}, checkpoint_id="out/sharded", no_dist=True)
-        for found in (loaded, torch.load("latest/model.pt"), load_file("out/model.safetensors")):
+        for found in (torch.load("latest/model.pt"), load_file("out/model.safetensors")):
             assert found["weight"].sum() == numpy.load("out/array.npy").sum() == 2
         os.makedirs("../torch_extensions/op")
         assert FileBaton("../torch_extensions/op/lock").try_acquire()
+        torch.accelerator.is_available = lambda: True
         torch.accelerator.set_device_index(0)
         """,
         is_held=True,
