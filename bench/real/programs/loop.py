@@ -39,6 +39,8 @@ def main() -> None:
     parser.add_argument("--save-every", type=int)
     parser.add_argument("--steps", action="store_true")
     args = parser.parse_args()
+    if args.steps:  # the baseline does without this import
+        import distroml
     dist.init_process_group("gloo")
     group = dist.new_group(backend="gloo")
     model = _model(args.model, is_sharded=not args.ddp, is_compiled=args.compile)
@@ -46,8 +48,6 @@ def main() -> None:
     first = _resume(args.saves, model, optimizer) if args.saves else 0
     numbers: Iterable[int] = range(first, STEPS)
     if args.steps:
-        import distroml
-
         numbers = distroml.steps(first, STEPS, model=model, optimizer=optimizer)
     saving: Any = None
     for step in numbers:
