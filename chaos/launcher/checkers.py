@@ -26,7 +26,9 @@ from chaos.launcher.records import (
     Stepped,
     Struck,
     finishers,
+    is_warm,
     only,
+    starts,
 )
 from chaos.launcher.schedule import (
     AMPLE_RESTARTS,
@@ -90,7 +92,7 @@ def last_words(run: Run) -> set[OfRank]:
     """Return what ranks did in the step in which their paused host woke up, if others had replaced them."""
     excused: set[OfRank] = set()
     for _, strike in run.struck(Kind.PAUSE):
-        if not any(strike.at_s < s.at_s < run.healed_s(strike) for s in only(Started, run.history)):
+        if not any(strike.at_s < s.at_s < run.healed_s(strike) for s in starts(run.history)):
             continue
         paused = [
             record for record in only(OfRank, run.history) if record.machine in strike.machines
@@ -242,7 +244,7 @@ def patience(run: Run) -> Iterator[str]:
             continue
         later_s = (other.at_s for other in only(Struck, run.history) if other.at_s > strike.at_s)
         next_s = min(later_s, default=math.inf)
-        for start in only(Started, run.history):
+        for start in starts(run.history):
             if strike.at_s < start.at_s < next_s:
                 yield f"the {fault.kind} of {fault.lasts_s} s restarted rank {start.rank}, although no host could be spared"
 
@@ -302,6 +304,8 @@ def counts(run: Run) -> Iterator[str]:
         yield "no fault struck a script that trained"
     elif run.has_finished and len(struck) < len(run.schedule.faults):
         yield f"only {len(struck)} of {len(run.schedule.faults)} faults struck"
+    elif run.schedule.rehearses and not is_warm(run.history):
+        yield "no standby process became warm"
     elif run.schedule.keeps_state:
         return
     elif not (run.has_finished or has_lost_its_majority(run) or only(Stepped, run.torchrun or ())):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import resource
 import signal
 import sys
@@ -24,11 +25,12 @@ from chaos.launcher.records import (
     Healed,
     Left,
     OfRank,
-    Started,
     Stepped,
     Struck,
     finishers,
+    is_warm,
     only,
+    starts,
 )
 from chaos.launcher.schedule import ENDINGS, LOSSES, OURS, STEPS_PER_FAULT, Fault, Kind, Successor
 from chaos.launcher.scripts import rank
@@ -42,7 +44,7 @@ LEEWAY_STEPS = 4
 """How far training may run past a fault's step before the fault has struck."""
 JOIN_S, CALM_S = 30.0, 4.0
 """The longest wait for new launchers to join before the next fault, and the time for a returned host to be noticed."""
-CLEANUP_S = 10.0
+CLEANUP_S, WARM_S = 10.0, 120.0
 MAX_WAITS = 3
 """The length of a play after its last fault, in longest waits. This ends a run that restarts for ever."""
 
@@ -107,6 +109,8 @@ class Play:
         for index, (fault, end) in enumerate(zip(self._schedule.faults, ends, strict=True)):
             if fault.step:
                 await self._until_joined(fault.step)
+                if self._schedule.rehearses and site.program == OURS:
+                    await self._until(lambda: is_warm(site.history), WARM_S)
                 self._hold(fault.step + LEEWAY_STEPS, STEP_MS)
                 await self._witnessed(Stepped, fault.step, len(site.history))
             self._is_faulty, before = True, len(site.history)
@@ -119,7 +123,7 @@ class Play:
                 await asyncio.sleep(CALM_S)
             self._is_faulty = False
             if fault.twice:
-                await self._kill_rank(index, await self._witnessed(Started, 0, before), 0)
+                await self._kill_rank(index, await self._next_start(before), 0)
                 site.history.append(Healed(at_s=site.now(), fault=index))
         await self._until_joined(self._schedule.steps)
         self._hold(self._schedule.steps + 1, STEP_MS)
@@ -249,10 +253,19 @@ class Play:
             seen = len(history)
             await asyncio.sleep(POLL_S)
 
-    async def _until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+    async def _next_start(self, seen: int) -> OfRank:
+        """Wait for the first testimony of a process that has none among the first ``seen`` records."""
+        history = self._site.history
+        count = len(starts(history[:seen]))
+        await self._until(lambda: len(starts(history)) > count, math.inf, POLL_S)
+        return starts(history)[count]
+
+    async def _until(
+        self, condition: Callable[[], bool], timeout_s: float, poll_s: float = 4 * POLL_S
+    ) -> None:
         deadline_s = self._site.now() + timeout_s
         while not condition() and self._site.now() < deadline_s:  # noqa: ASYNC110
-            await asyncio.sleep(4 * POLL_S)
+            await asyncio.sleep(poll_s)
 
 
 async def play(folder: Path, program: str) -> None:

@@ -121,6 +121,19 @@ def only(kind: type[_E], history: Sequence[Event]) -> list[_E]:
     return [record for record in history if isinstance(record, kind)]
 
 
+def starts(history: Sequence[Event]) -> list[OfRank]:
+    """Return the first testimony of each process. That of a warm one is a step, since its start was held back."""
+    firsts: dict[tuple[str, int], OfRank] = {}
+    for record in only(OfRank, history):
+        firsts.setdefault(record.process, record)
+    return list(firsts.values())
+
+
+def is_warm(history: Sequence[Event]) -> bool:
+    """Return whether a launcher has said that standby processes have rehearsed."""
+    return any("standby processes are warm" in said.text for said in only(Said, history))
+
+
 def finishers(history: Sequence[Event]) -> list[Finished]:
     """Return the last ranks to reach the script's end if they are a whole world, or else nothing."""
     ends = only(Finished, history)

@@ -15,7 +15,7 @@ from msgspec import Struct
 import distroml
 from chaos import leftovers, network
 from chaos.launcher import checkers, folders
-from chaos.launcher.records import Struck, finishers, only
+from chaos.launcher.records import Started, Struck, finishers, only, starts
 from chaos.launcher.schedule import OURS, TORCHRUN, Schedule
 from chaos.processes import ROOT
 from chaos.records import Violation
@@ -126,6 +126,7 @@ def summary(verdicts: Sequence[Verdict | None]) -> str:
         "schedules": [verdict.word.lower() if verdict else "not run" for verdict in verdicts],
         "modes": [run.schedule.mode for run in runs],
         "faults": [run.schedule.faults[s.fault].kind for run in runs for s in only(Struck, run.history)],
+        "processes": ["started" if isinstance(first, Started) else "warm" for run in runs if run.schedule.rehearses for first in starts(run.history)],
         "finished": [OURS for run in runs if run.has_finished]
         + [TORCHRUN for run in runs if finishers(run.torchrun or ())],
         "played": [TORCHRUN for run in runs if run.torchrun is not None],

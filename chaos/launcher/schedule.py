@@ -157,6 +157,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
     """Whether a collective times out before a silent host counts as lost."""
     loads_own_save: bool = True
     """Whether a script with ``--state-dir`` also has checkpoint code."""
+    rehearses: bool = False
+    """Whether standby processes rehearse at once, and the first fault waits until they are warm."""
     faults: tuple[Fault, ...]
 
     @property
@@ -213,6 +215,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         home = "a shared home" if self.shared_home else "no shared home"
         head = f"seed {self.seed}: {self.mode}, {self.hosts} host{'s' * (self.hosts > 1)}, {home}"
+        head += ", with rehearsals" * self.rehearses
         return "\n  ".join([head, " ".join(self.command(OURS, "N")), *map(str, self.faults)])
 
 
@@ -227,7 +230,8 @@ def draw(seed: int) -> Schedule:
     for number in range(count):
         step = number * STEPS_PER_FAULT + rng.randrange(12, 24)
         faults.append(_draw_fault(rng, replace(line, faults=tuple(faults)), step, number == count - 1))  # fmt: skip
-    return replace(line, faults=tuple(faults))
+    rehearses = line.mode.uses_torch and line.max_restarts != 0 and rng.random() < 0.7
+    return replace(line, faults=tuple(faults), rehearses=rehearses)
 
 
 def draw_endings(seed: int) -> Schedule:

@@ -89,6 +89,8 @@ class Site:
         self.state_folder = Path(os.path.normpath(self._work / STATE_DIR))
         self.state_disk = Disk(f"chaos-{network.mark}-state", self.state_folder.parent, 12 * BALLAST_MIB)  # fmt: skip
         self._listed = Listed(at_s=0, whole=())
+        if schedule.rehearses:
+            self._environ["DISTROML_REHEARSE_AFTER"] = "0"
         if schedule.keeps_state:
             self._environ["DISTROML_DEADLINE_FILE"] = str(self.control / rank.DEADLINE)
         self.history: list[Record] = []

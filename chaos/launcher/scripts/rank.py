@@ -7,7 +7,6 @@ of files, because DistroML watches which files a script opens.
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
 import sys
@@ -58,8 +57,9 @@ def witness(what: str, step: int, **more: int) -> None:
         "step": step,
     }
     # A file from open() would count as a log of the script, which a resume from memory rewinds.
-    with io.FileIO(_control(TESTIMONY), "a") as file:
-        file.write(json.dumps(record | more).encode() + b"\n")
+    descriptor = os.open(_control(TESTIMONY), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+    os.write(descriptor, json.dumps(record | more).encode() + b"\n")
+    os.close(descriptor)
 
 
 def load(resume: bool) -> tuple[int, int]:
