@@ -1321,6 +1321,15 @@ class DiskFact(TypedDict):
     trouble: NotRequired[str]
 
 
+Readiness = Literal["cold", "rehearsing", "warm"]
+
+
+class SpareFact(TypedDict):
+    generation: int
+    rank: int
+    readiness: Readiness
+
+
 class ClusterWorker(TypedDict):
     job_id: str
     job_name: str | None
@@ -1337,6 +1346,7 @@ class ClusterWorker(TypedDict):
     epoch: int
     started_at: str | None
     timing: StepTiming | None
+    spare: NotRequired[SpareFact | None]
 
 
 class NodeIncident(TypedDict):

@@ -111,6 +111,10 @@ class Cluster:
     def signalled(self, number: signal.Signals) -> None:
         """Tell the other hosts of a signal, before this host's ranks get it."""
 
+    def awaits_spares(self, client: Client) -> bool:
+        """Return whether this host's ranks should train on after SIGTERM, because spares are not yet warm for them."""
+        return False
+
     def leave(self, client: Client, job: JobView | None, exit_code: int) -> None:
         """Block until this host's node can safely be killed. ``job`` is ``None`` if the job has not finished."""
 

@@ -27,7 +27,7 @@ from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
 from distroml.launcher.story.recorder import Recorder
 from distroml.launcher.story.teller import Teller
-from distroml.runtime.script.inside.injected.line import SILENCE
+from distroml.runtime.script.inside.injected.line import LEAVING, SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ CALL_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.5
 URGENT_POLL_S, URGENT_S = 0.05, 1.0
 """How often and for how long the job is polled after a script has ended."""
+GRACE_SHARE: Final = 1 / 3
+"""How long SIGTERM may wait for spares, as a share of ``--shutdown-timeout``, which is taken for the scheduler's grace."""
 
 
 class Run:
@@ -88,6 +90,8 @@ class Run:
                 self._teller.note_signal(self._client)
             with contextlib.suppress(Signalled):
                 self._cluster.signalled(number)
+                if number == signal.SIGTERM:
+                    self._await_spares(number)
         except Ended as end:
             number = end.number
             raise
@@ -159,6 +163,25 @@ class Run:
                 self._ranks.has_news.clear()
                 urgent_until_s = time.monotonic() + URGENT_S
         return job
+
+    def _await_spares(self, number: signal.Signals) -> None:
+        """Let this host's ranks train on while spares rehearse as them. Another signal ends the wait."""
+        limit_s = GRACE_SHARE * options.shutdown_timeout_s(self._line)
+        if self._state is not None:
+            limit_s = min(limit_s, self._state.slack_s)
+        ends_s, pids = time.monotonic() + limit_s, self._ranks.running()
+        self._ranks.hold(number)  # a scheduler may have signalled the ranks too
+        if not (limit_s > 0 and pids and self._cluster.awaits_spares(self._client)):
+            return
+        say(
+            f"the ranks first train on for up to {limit_s:.0f} s, while a spare host rehearses as them"
+        )
+        with contextlib.suppress(OSError):
+            (self._host.directory / LEAVING).touch()
+            while time.monotonic() < ends_s and self._ranks.running() == pids:
+                time.sleep(2 * URGENT_POLL_S)
+                if not self._cluster.awaits_spares(self._client):
+                    return
 
     def _shut_down(self, number: signal.Signals, job: JobView | None) -> None:
         """End this host's ranks, and keep their state. ``job`` is None unless it has finished."""

@@ -65,7 +65,7 @@ INTRODUCED: Final[dict[int, str]] = {
     18: "a cluster at its limit of nodes forgets those that are gone before those that are drained, "
     "the saves of a script without steps count as progress, a script's state is stored before a planned change, "
     "the time before a script's first step is not counted as training, "
-    "incidents keep the evidence for their verdicts, and scripts get warnings",
+    "incidents keep the evidence for their verdicts, scripts get warnings, and scripts have spares",
 }
 
 
@@ -181,6 +181,8 @@ class Feature:
     """A script's memory snapshot is stored with its job before its ranks leave."""
     CLUES: Final = 18
     """An incident keeps the evidence from which its verdict is derived."""
+    SCRIPT_SPARES: Final = 18
+    """A script can have spares, and a planned move waits until they have rehearsed."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -409,6 +411,8 @@ FIELDS: Final[dict[str, int]] = {
     "RecordAnomaly.clues": 18,
     "Stacks.standings": 18,
     "Stacks.holdup": 18,
+    "Generation.leaving": 18,
+    "VacateGeneration.leaving": 18,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 
@@ -610,6 +614,8 @@ def _needs(spec: JobSpec) -> list[_Requirement]:
     needs = list(_needs_in(spec, ""))
     if spec.script is not None and spec.resources.gpus_per_worker:
         needs.append(_Requirement("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
+    if spec.script is not None and spec.resources.spares:
+        needs.append(_Requirement("resources.spares", Feature.SCRIPT_SPARES))
     if spec.script is None and spec.environment is not None:
         needs.append(_Requirement("environment", Feature.ADAPTER_ENVIRONMENTS))
     if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):

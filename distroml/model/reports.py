@@ -18,7 +18,7 @@ from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
 from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.jobs.health import Anomaly
-from distroml.model.layout.script_facts import Risk, ScriptFact
+from distroml.model.layout.script_facts import Risk, ScriptFact, SpareFact
 from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.loose_files import DiskSearch
@@ -312,6 +312,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """A warning that names the adapter's variables that a failure would lose."""
     ending: EndEvidence | None = None
     """What the kernel tells about the worker's own process, if SIGKILL has ended it."""
+    spare: SpareFact | None = None
 
     def former_of(self, generation: int | None) -> Former | None:
         """Return the record of the shards that this worker saved in ``generation``, or None if there is none."""

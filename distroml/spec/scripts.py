@@ -216,8 +216,6 @@ def _needs_script(path: str) -> str:
 
 
 def _why_unused(path: str) -> str:
-    if path == "resources.spares":
-        return "resources.spares is not for scripts, whose workers keep a process ready each; see standby."
     if path == "entrypoint":
         return "A job has either an entrypoint or a script."
     return f"{path} has no effect on a script, which decides that itself; leave it out."

@@ -231,7 +231,7 @@ def _vacate_generation(
     assert job.generation is not None  # its number was just compared with one that is >= 1
     if job.outgoing is not None:
         raise Refused("wrong-status", f"job '{job.job_id}' is about to change its ranks")
-    generation = replace(job.generation, vacated=True)
+    generation = replace(job.generation, vacated=True, leaving=command.leaving)
     return with_reason(state, job, context, command.reason, generation=generation)
 
 

@@ -13,6 +13,7 @@ from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
 from distroml.model import GONE, FailureKind, Node, NodeStatus
 from distroml.model.accounts import ALL_PROJECTS, Caller, Role
+from distroml.model.layout.script_facts import SpareFact
 from distroml.model.nodes.host_failures import Exclusion
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.loose_files import LooseFiles
@@ -175,6 +176,10 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
         StepTiming | None,
         Meta(description="breakdown of step time; null until the worker has trained"),
     ]
+    spare: Annotated[
+        SpareFact | None,
+        Meta(description="the rank for which a script's spare prepares; null for other workers"),
+    ] = None
 
 
 class WorkerList(Struct, frozen=True):
@@ -467,6 +472,7 @@ def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> Wo
                     epoch=fact.epoch,
                     started_at=timestamp(fact.started_at) if fact.started_at else None,
                     timing=fact.timing,
+                    spare=fact.spare if fact.ended_at is None else None,
                 )
             )
     workers.sort(key=lambda w: (w.job_id, w.generation, w.rank, w.node, w.worker))

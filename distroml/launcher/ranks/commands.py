@@ -60,7 +60,9 @@ def greeting_for(
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
     environment = with_defaults(defaults | cluster.variables, inherited)
-    return Greeting(environment, ranks, cluster.store, role, has_state)
+    return Greeting(
+        environment, ranks, cluster.store, role, has_state, cluster.rank_counts is not None
+    )
 
 
 def _endpoint_port(line: Line) -> int:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from distroml.errors import DistroMLError, KeyReused, Unauthorized, Unavailable
 from distroml.launcher.cluster import Cluster, Ended, LocalHost, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say
+from distroml.launcher.ranks.successors import are_awaited
 from distroml.launcher.rendezvous.knowledge import Quorum
 from distroml.launcher.rendezvous.messages import End, Run, Status
 from distroml.launcher.rendezvous.notes import Notes
@@ -150,6 +151,22 @@ class Member(Cluster):
             self._calls.interrupt()
         with self._calls.knowledge() as state:
             state.update(is_leaving=True)
+
+    def awaits_spares(self, client: Client) -> bool:
+        """Ask the local node about the spares. If another host leaves too, the whole run may be ending."""
+        generation = self._job["current_generation"] if self._job else None
+        if not (generation and generation.get("spares") and self._nodes):
+            return False
+        self._refresh(client)
+        alive = self._alive()
+        with self._calls.knowledge() as state:
+            is_alone = bool(alive) and not any(
+                map(state.is_leaving, self._working() - {self._name})
+            )
+            staying = {name for name in alive if not state.is_leaving(name)}
+        with contextlib.suppress(DistroMLError):
+            return is_alone and are_awaited(client.workers()["workers"], self._name, staying)
+        return False
 
     def leave(self, client: Client, job: JobView | None, exit_code: int) -> None:
         """Record that the job has finished or, if leaving early, ensure that the others keep a quorum."""

@@ -90,6 +90,11 @@ class StateDirectory:
             step = resumed.step
         return StateUse(directory=tag_of(self.folder.place), number=self._lease.number, from_step=step)  # fmt: skip
 
+    @property
+    def slack_s(self) -> float:
+        """The part of the grace period that writing the state does not need."""
+        return timing.slack_s(self._grace_s, self._cost)
+
     def note_step(self, step: int, *, is_first_start: bool) -> None:
         """Follow the job's progress, and warn once if it trains without a loop whose state DistroML holds."""
         if step != self._step:

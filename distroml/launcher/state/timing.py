@@ -49,6 +49,11 @@ def patience_s(grace_s: float, cost: Cost | None) -> float:
     return max(min(1.0, grace_s / 2), min(grace_s / 2, left_s))
 
 
+def slack_s(grace_s: float, cost: Cost | None) -> float:
+    """Return how long a signal may wait for something else, before ``patience_s`` and the write. Unmeasured, it may not."""
+    return 0.0 if cost is None else max(0.0, grace_s / 2 - 1.5 * cost.writing_s)
+
+
 def others_s(grace_s: float) -> float:
     """Return how long a host waits for the others' parts before it writes its copies of them.
 

@@ -104,6 +104,8 @@ class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):
     job_id: str
     generation: int
     reason: str
+    leaving: tuple[int, ...] = ()
+    """See ``Generation.leaving``."""
 
 
 class LimitRun(Command, frozen=True, gc=False, kw_only=True):

@@ -68,6 +68,8 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """Whether the ranks run a script, and none has been seen to complete a step yet."""
     stepped_at: float | None = None
     """When ``awaits_step`` ended."""
+    leaving: tuple[int, ...] = ()
+    """The only ranks of a vacated script that end, because spares are warm for them. If empty, all end."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:

@@ -70,6 +70,37 @@ class StoredSave(Struct, frozen=True, gc=False, array_like=True):
     step: int | None
 
 
+class Handover(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """What a spare must know about a rank in order to prepare for its place."""
+
+    server: str
+    """The ``KEY@HOST:PORT`` of the file server that has the rank's imports and its recording."""
+    recording: int | None = None
+    """The checksum of the recording against which a spare can rehearse, or None if there is none."""
+    role: int = 0
+    local_rank: int = 0
+    """The local rank that the script was started with."""
+    is_leaving: bool = False
+    """Whether the rank's ``distroml-run`` has received SIGTERM, and waits for a spare."""
+
+
+class Readiness(StrEnum):
+    """How far a spare is with its rehearsal."""
+
+    REHEARSING = "rehearsing"
+    WARM = "warm"
+    COLD = "cold"
+    """The spare does not rehearse, so waiting for it gains nothing."""
+
+
+class SpareFact(Struct, frozen=True, gc=False, kw_only=True):
+    """The rank for whose place a script's spare prepares."""
+
+    generation: int
+    rank: int
+    readiness: Readiness
+
+
 class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """One rank's report on how its script would recover from a failure, and its evidence for warnings."""
 
@@ -100,3 +131,4 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether a framework that can recover in place makes the script's steps."""
     other_save: StoredSave | None = None
     """Under ``distroml-run``, the last file that torch has saved, wherever it is."""
+    handover: Handover | None = None

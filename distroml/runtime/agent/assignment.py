@@ -79,7 +79,9 @@ class Process(Struct, frozen=True, kw_only=True):
     told: int
     """The generation that the process was last instructed to join; 0 for a spare."""
     rank: int
-    """The process's rank in generation ``told``."""
+    """The process's rank in generation ``told``, or the one that it ``rehearses``."""
+    rehearses: bool = False
+    """Whether this is a script's spare that prepares for one rank's place."""
     joined: int
     """The generation that the process is in, which lags behind ``told`` during a planned change."""
     ranks: Mapping[int, int] = {}
@@ -427,7 +429,7 @@ def _filled(
     left = {process.worker: process for process in able if process.worker not in ranks.values()}
     for process in sorted(left.values(), key=lambda process: (-process.told, process.worker)):
         is_open = process.rank in filled and filled[process.rank] is None
-        if process.told > 0 and is_open and process.fits(gpus[process.rank]):
+        if (process.told > 0 or process.rehearses) and is_open and process.fits(gpus[process.rank]):
             filled[process.rank] = process.worker
             del left[process.worker]
     others = sorted(left.values(), key=_worth)

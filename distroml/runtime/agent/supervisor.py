@@ -45,6 +45,7 @@ from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
 from distroml.runtime.agent.protection_log import ProtectionLog
+from distroml.runtime.agent.rehearsals import handovers_of, parts_of
 from distroml.runtime.checkpoint.replicas.for_workers import ALONE, WorkerReplication
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import (
@@ -67,6 +68,8 @@ ADOPT_TIMEOUT_S = 4.0
 """How long a previous agent's workers may take to reconnect; less than their own grace period."""
 TICK_S = 0.2
 """How often logs are read and timeouts are checked; twice as often while a worker needs frequent checks."""
+REHEARSE_S = 0.5
+"""How often the orders of scripts' spares are updated, since that reads the reports of all ranks."""
 
 
 class Supervisor:
@@ -109,7 +112,8 @@ class Supervisor:
         self._output = WorkerOutput(settings.log_dir, sink=sink, monotonic=monotonic)
         self._current, self._changed = current, changed
         self._arrived = arrived
-        self._rank_host, self._notice_s = rank_host, notice_s
+        self._rank_host, self._notice_s, self._report_of = rank_host, notice_s, report_of
+        self._rehearse_at_s = 0.0
         self._copies, self._folders = copies, folders
         self._confinement = Confinement(settings, sandboxes)
         self._monotonic = monotonic
@@ -347,7 +351,9 @@ class Supervisor:
         elif job.generation is not None and job.generation.vacated:
             notices = map(self._notice_s, {member.node for member in job.generation.members})
             notice_s = min((seconds for seconds in notices if seconds is not None), default=None)
-            local.send_vacate(job.generation.number, notice_s, self._monotonic())
+            local.send_vacate(
+                job.generation.number, notice_s, self._monotonic(), job.generation.leaving
+            )
         elif job.has_pending_save:
             local.send_save(job.save_request)
         if local.fact.anomalies:
@@ -501,6 +507,30 @@ class Supervisor:
         """Read the logs and enforce timeouts."""
         self._exits.tick()
         self._log_protection()
+        if self._monotonic() >= self._rehearse_at_s:
+            self._rehearse_at_s = self._monotonic() + REHEARSE_S
+            self._direct_spares()
+
+    def _direct_spares(self) -> None:
+        """Tell the spares of scripts which ranks to rehearse."""
+        state, node = self._active, self._settings.node
+        spares: dict[str, list[Process]] = {}
+        for local in self._workers.values():
+            if local.fact.phase is WorkerPhase.SPARE and not local.told and local.process.usable:
+                spares.setdefault(local.fact.job_id, []).append(local.process)
+        for job in filter(None, map(state.jobs.get, spares)):
+            if job.spec.script is None or node not in state.nodes:
+                continue
+            access = GpuAccess(state, state.nodes[node], self._settings.unrequested_gpus)
+            handovers = handovers_of(job, self._facts_on)
+            for part in parts_of(job, state.nodes, node, spares[job.job_id], handovers):
+                order = part.order(self._next_join(part.job, part.rank, access), handovers)
+                self._workers[job.run_id, part.worker].send_rehearse(order)
+
+    def _facts_on(self, node: str) -> Iterable[WorkerFact]:
+        if node == self._settings.node:
+            return [local.fact for local in self._workers.values()]
+        return report.workers if (report := self._report_of(node)) else ()
 
     def _log_protection(self) -> None:
         self._protection.update(self._active.jobs, self._workers.values(), self._monotonic())

@@ -20,7 +20,7 @@ from distroml.model.datasets.dataset import PinnedDataset
 from distroml.model.jobs.health import Anomaly, RunHealth
 from distroml.model.jobs.job import ImagePin
 from distroml.model.jobs.saved import StatePart, UnstoredKind
-from distroml.model.layout.script_facts import Risk, ScriptFact
+from distroml.model.layout.script_facts import Handover, Risk, ScriptFact, SpareFact
 from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import (
     Marks,
@@ -252,6 +252,7 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     script: ScriptFact | None = None
     state_risk: Risk | None = None
     """A warning that names the adapter's variables that a failure would lose."""
+    spare: SpareFact | None = None
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):
@@ -447,6 +448,24 @@ class Vacate(Struct, frozen=True, tag=True, kw_only=True):
 
     The message is resent when that deadline changes.
     """
+    leaving: tuple[int, ...] = ()
+    """The only ranks of a script that end, copied from ``Generation``."""
+
+
+class Rehearse(Struct, frozen=True, tag=True, kw_only=True):
+    """A request for a script's spare to prepare for the place of a rank. It is resent when anything in it changes."""
+
+    join: Join
+    """The assignment that the spare would get in that place, with the number of the running generation."""
+    handover: Handover
+    roles: tuple[int | None, ...]
+    """The role of each rank, or None for those that this node would take."""
+    local_ranks: tuple[int | None, ...]
+    """The local rank of each rank's script, or None likewise."""
+    is_urgent: bool
+    """Whether the rank is about to leave."""
+    has_device: bool
+    """Whether no rank of the job uses the accelerator that the spare would."""
 
 
 class Committed(Struct, frozen=True, tag=True, kw_only=True):
@@ -534,6 +553,7 @@ ToWorker = (
     RendezvousKeys
     | Stop
     | Vacate
+    | Rehearse
     | Join
     | Abort
     | Released

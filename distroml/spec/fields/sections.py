@@ -93,6 +93,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             le=MAX_WORKERS,
             description="prepared processes that replace a lost worker at once",
         ),
+        Scope.BOTH,
     ] = 0
     gpus_per_worker: Annotated[
         int,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.client.blocking import Client
 from tests.launcher.launches import story_in
 
 WAIT_LIMIT_S = 150
@@ -68,6 +69,14 @@ class Copies:
 
     def ranks(self, name):
         return {int(rank) for rank in re.findall(r"rank (\d+) of \d+ meets", self.output(name))}
+
+    def client(self, name):
+        def found():
+            return re.search(r"at (\S+), token in (\S+)\n", self.output(name))
+
+        self.until(f"the dashboard of {name}", found)
+        url, file = found().groups()
+        return Client(url, token=Path(file).read_text().strip())
 
     def until(self, what, condition):
         deadline = time.monotonic() + WAIT_LIMIT_S

@@ -94,6 +94,7 @@ class LocalWorker:
         self._aborted = 0
         self._save_sent = (0, 0)
         self._keys_sent: set[str] = set()
+        self._rehearse_sent: control.Rehearse | None = None
 
     @property
     def is_unidentified(self) -> bool:
@@ -165,7 +166,8 @@ class LocalWorker:
         return Process(
             worker=fact.worker,
             told=self.told,
-            rank=join_sent.rank if join_sent else fact.rank,
+            rank=(join_sent or fact.spare or fact).rank,
+            rehearses=fact.spare is not None,
             joined=fact.generation,
             ranks=dict(self._ranks),
             phase=fact.phase,
@@ -384,7 +386,15 @@ class LocalWorker:
             self._save_sent = request_key
             self.link.send(control.Save(generation=self.fact.generation, request=request))
 
-    def send_vacate(self, generation: int, notice_s: float | None, now_s: float) -> None:
+    def send_rehearse(self, order: control.Rehearse) -> None:
+        """Tell a script's spare which place to prepare for, unless it already knows."""
+        if self.link is not None and self._rehearse_sent != order:
+            self._rehearse_sent = order
+            self.link.send(order)
+
+    def send_vacate(
+        self, generation: int, notice_s: float | None, now_s: float, leaving: tuple[int, ...] = ()
+    ) -> None:
         """Request that the worker save a checkpoint and leave its generation.
 
         The request is sent once, and again whenever the deadline changes. If the termination notice is withdrawn, the
@@ -394,7 +404,9 @@ class LocalWorker:
         is_new = not math.isclose(deadline_s, self._deadline_s, abs_tol=SAME_DEADLINE_S)
         if self.link is not None and (self._vacated < generation or is_new):
             self._vacated, self._deadline_s = generation, deadline_s
-            self.link.send(control.Vacate(generation=generation, notice_s=notice_s))
+            self.link.send(
+                control.Vacate(generation=generation, notice_s=notice_s, leaving=leaving)
+            )
 
     def forget_shards(self, committed: Collection[int]) -> None:
         """Stop reporting the shards of steps that are committed."""

@@ -8,7 +8,7 @@ from distroml.common import step_ranges
 from distroml.common.text.shortening import shortened
 from distroml.model import FailureKind
 from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Anomaly, Suspect
-from distroml.model.layout.script_facts import Risk, ScriptFact
+from distroml.model.layout.script_facts import Risk, ScriptFact, Storing
 from distroml.model.nodes.platforms import MAX_PLATFORMS
 from distroml.model.reports import (
     Former,
@@ -75,6 +75,7 @@ def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
         program_end=None,
         script=None,
         state_risk=None,
+        spare=None,
         shards=(),
         abandoned=(),
         rendezvous={},
@@ -107,6 +108,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         program_pid=message.program_pid,
         signs_of_life=message.signs_of_life,
         standby=message.standby,
+        spare=message.spare,
         script=_with_bounded_risk(message.script),
         state_risk=_bounded(message.state_risk) if message.state_risk else fact.state_risk,
         not_finite_step=message.not_finite_step or fact.not_finite_step,
@@ -139,7 +141,12 @@ def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
     if is_beginning and marks and marks.stepped_at is None and message.program_pid is None:
         return False
     has_raised = message.script and message.script.raised and message.script != fact.script
-    return message.phase is not fact.phase or marks is not None or bool(has_raised)
+    is_awaited = message.spare != fact.spare or _storing(message.script) != _storing(fact.script)
+    return message.phase is not fact.phase or marks is not None or bool(has_raised) or is_awaited
+
+
+def _storing(script: ScriptFact | None) -> Storing | None:
+    return script.storing if script else None
 
 
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:

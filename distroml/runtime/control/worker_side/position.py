@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from distroml.model.layout.script_facts import Risk, ScriptFact
+from distroml.model.layout.script_facts import Risk, ScriptFact, SpareFact
 from distroml.model.reports import Marks, Standby, StepTiming, WorkerPhase
 from distroml.runtime.control.messages import FromWorker, MetricRecord, Progress, encode_frame
 
@@ -30,6 +30,7 @@ class Position(NamedTuple):
     not_finite_step: int | None = None
     script: ScriptFact | None = None
     state_risk: Risk | None = None
+    spare: SpareFact | None = None
 
 
 def frames_of(message: FromWorker) -> bytes:
@@ -75,6 +76,7 @@ def progress_of(
         gpu=position.gpu,
         script=position.script,
         state_risk=position.state_risk,
+        spare=position.spare,
         data_waiting_s=round(data_wait[0], 3),
         data_problem=data_wait[1],
     )

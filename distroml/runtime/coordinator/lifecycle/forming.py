@@ -37,6 +37,7 @@ from distroml.runtime.coordinator.health.hosts import (
 )
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES
+from distroml.runtime.coordinator.lifecycle.planned import spares
 from distroml.runtime.coordinator.lifecycle.planned.resizing import is_settled, unusable_gpus
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
@@ -92,7 +93,7 @@ def request_of(
         job_id=job.job_id,
         workers=resources.workers,
         fewest=resources.fewest,
-        spares=resources.spares,
+        spares=0 if job.spec.script else resources.spares,  # a script's come once it trains
         priority=job.spec.priority,
         submit_index=job.submit_index,
         nodes=resources.nodes if job.spec.script else None,
@@ -101,9 +102,7 @@ def request_of(
         affinity=affinity_of(job.spec),
         recovering=recovering,
         survivors=tuple(member for member, fact in processes if _keeps_its_place(job, fact)),
-        prepared=tuple(
-            member.node for member, fact in processes if not _keeps_its_place(job, fact)
-        ),
+        prepared=tuple(node for node, _ in _prepared(job, processes)),
         held=_held(job, facts, now, settings, processes, seen) if recovering else "",
         held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
@@ -159,7 +158,7 @@ def _with_gpus(
         request,
         need=replace(need, kept=kept),
         survivor_gpus=tuple(uuid for _, uuid in survivors),
-        prepared_gpus=tuple(fact.gpu for _, fact in processes if not _keeps_its_place(job, fact)),
+        prepared_gpus=tuple(fact.gpu for _, fact in _prepared(job, processes)),
         copies=copies_of(job.spec),
     )
 
@@ -176,6 +175,13 @@ def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
 
 
 _Left = tuple[tuple[Member, WorkerFact], ...]
+
+
+def _prepared(job: Job, processes: _Left) -> list[tuple[str, WorkerFact]]:
+    """Return the processes that have no rank to keep, with their nodes. Spares that rehearse a lost rank come first."""
+    held = {fact.rank for _, fact in processes if _keeps_its_place(job, fact)}
+    found = [(member.node, fact) for member, fact in processes if not _keeps_its_place(job, fact)]
+    return sorted(found, key=lambda pair: spares.worth(pair[1].spare, held), reverse=True)
 
 
 def _survivors_and_spares(job: Job, facts: Facts, seen: Survey) -> _Left:
@@ -374,11 +380,12 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
     if job.spec.script is not None:
         # Scripts that survive in place have already read their ranks, which therefore cannot change.
-        stays = any(
-            holds_state(fact) for _, fact in _survivors_and_spares(job, turn.facts, turn.survey)
-        )
+        processes = _survivors_and_spares(job, turn.facts, turn.survey)
+        stays = any(holds_state(fact) for _, fact in processes)
         stays &= not (job.last_attempt and job.last_attempt.given_up)
+        placement = spares.as_rehearsed(placement, _prepared(job, processes))
         placement, done = placement if stays else renumber_by_node(placement), None
+        placement = spares.with_unused(job, placement)
     owned = _ownership(turn, job, placement, planned=False)
     placement = owned.placement
     newest = job.origin()

@@ -104,6 +104,8 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     back."""
     regrow_pause_s: float = 30.0
     """The pause before growing after a planned change that failed or removed ranks."""
+    rehearsal_wait_s: float = 600.0
+    """How long a script's ranks that must move train on while spares rehearse as them (wall clock)."""
     hang: HangSettings = HangSettings()
 
 

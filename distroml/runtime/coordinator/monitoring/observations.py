@@ -270,6 +270,7 @@ def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
                 fact.exit_code,
                 fact.ended_at,
                 fact.anomalies,
+                fact.script and fact.script.storing,
             )
             for fact in report.workers
         ],

@@ -62,7 +62,7 @@ class Request(Struct, frozen=True, kw_only=True):
     survivors: tuple[Member, ...] = ()
     """The job's surviving processes, with their former ranks."""
     prepared: tuple[str, ...] = ()
-    """The node of each of the job's spares."""
+    """The node of each of the job's spares, the best prepared first."""
     held: str = ""
     """Why the job may not start yet, such as a backoff. Its slots are reserved meanwhile."""
     held_if_short: str = ""
@@ -321,7 +321,7 @@ def _on_whole_nodes(
     former = request.whole_nodes or ()
     free = (h for h in hosts.values() if (own[h.node] if h.closed else h.free) >= h.slots)
     slots = {host.node: host.slots for host in one_per_node_rank(free, former)}
-    nodes = line_up(slots, former, request.workers, request.nodes or len(slots))
+    nodes = line_up(slots, former, request.workers, request.nodes or len(slots), request.prepared)
     members = _ranked([node for node in nodes for _ in range(slots[node])], hosts)
     if len(members) < request.least:
         return None
@@ -399,9 +399,8 @@ def _completed(
         ]
     if nodes is not None:
         least = math.ceil(nodes / max(1, len(shares)))
-        beside = prepared if packed else None
         shares = [
-            (_fewest_hosts(count, least, share.by_node, own, beside), count)
+            (_fewest_hosts(count, least, share.by_node, own, prepared, packed=packed), count)
             for share, count in shares
         ]
     newcomers = [node for share, count in shares for node in _deal(count, share, own, prepared)]
@@ -592,20 +591,19 @@ def _fewest_hosts(
     least: int,
     slots: Mapping[str, int],
     own: Mapping[str, int],
-    packed_beside: Sequence[str] | None,
+    prepared: Sequence[str],
+    *,
+    packed: bool,
 ) -> Slots:
     """Choose the fewest hosts, but at least ``least``, that fit ``wanted`` new ranks.
 
-    Hosts that already have ranks of the job come first, then the emptiest.
-
-    Args:
-        packed_beside: for a packed job, the nodes of its spares. These come first too, followed
-            by the fullest hosts that fit their share.
+    Hosts that already have ranks or ``prepared`` spares of the job come first. The emptiest follow, or for a ``packed``
+    job the fullest that fit their share.
     """
-    used = {*own, *(packed_beside or ())}
+    used = {*own, *prepared}
     chosen = [node for node in used if node in slots]
     wanted -= sum(max(0, slots[node] - own.get(node, 0)) for node in chosen)
-    part = None if packed_beside is None else math.ceil(wanted / max(1, least - len(chosen)))
+    part = math.ceil(wanted / max(1, least - len(chosen))) if packed else None
     for node in sorted(slots, key=lambda node: _by_room(node, slots[node], part)):
         if node not in used and slots[node] > 0 and (wanted > 0 or len(chosen) < least):
             chosen.append(node)

@@ -36,6 +36,7 @@ from distroml.runtime.script.worker.processes.alarm import Alarm
 from distroml.runtime.script.worker.processes.descendants import KillFailed, adopt_orphans, end_all
 from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.orders import Orders
+from distroml.runtime.script.worker.spares.spare import Spare
 from distroml.runtime.script.worker.survivors.relay import Relay
 from distroml.runtime.script.worker.survivors.warm import WarmRecovery
 from distroml.runtime.workspace.workdir.layout import RunDirectory
@@ -119,6 +120,8 @@ class ScriptWorker:
             WarmRecovery(manager, self.link.meetings, self._alarm),
             saver,
         )
+        if self.plan.join is None:
+            Spare(context).wait()
         generation = 0
         while True:
             self._join = join = self._orders.wait_for_join(after=generation)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from distroml.common.host.memory.oom_kills import OomKills
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
-from distroml.model.layout.script_facts import ScriptFact
+from distroml.model.layout.script_facts import Handover, ScriptFact
 from distroml.model.reports import (
     AGAIN,
     GIVEN_UP,
@@ -62,7 +62,7 @@ from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.on_restart import lacked_save
 from distroml.runtime.script.worker.processes.orders import Orders
 from distroml.runtime.script.worker.processes.program import Program
-from distroml.runtime.script.worker.processes.standby.slot import Activity
+from distroml.runtime.script.worker.processes.standby.slot import Activity, is_due
 from distroml.runtime.script.worker.progress.ends.witness import Witness
 from distroml.runtime.script.worker.progress.failure import end_of
 from distroml.runtime.script.worker.progress.native_output import NativeOutput
@@ -70,6 +70,7 @@ from distroml.runtime.script.worker.progress.observer import Observer
 from distroml.runtime.script.worker.progress.resuming import restart_outcome
 from distroml.runtime.script.worker.progress.status import Status
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
+from distroml.runtime.script.worker.spares.handover import Publisher
 from distroml.runtime.script.worker.survivors.outlook import RecoveryEvidence
 from distroml.runtime.script.worker.survivors.relay import Relay
 from distroml.runtime.script.worker.survivors.survival import Survival
@@ -135,6 +136,7 @@ class Membership:
         )
         self._endpoints: RankEndpoints | None = None
         self._carrier: Carrier | None = None
+        self._publisher: Publisher | None = None
         self._store_suits: bool = before._store_suits if before else True
         self._has_survivors = self._has_warned = self._lacked_save = self._is_from_memory = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
@@ -280,6 +282,11 @@ class Membership:
             join, offers, self._while_preparing, self._kill
         )
         offers, script_join = self._survival.decide(offers)
+        server = offers[join.nodes.index(self._context.plan.node)].files if join.nodes else ""
+        place = Handover(server=server, role=role, local_rank=script_join.local_rank)
+        self._publisher = (
+            Publisher(run, join.rank, place) if self._context.plan.spec.standby else None
+        )
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
         recovers_in_place = self._survival.in_place and self._has_survivors
@@ -421,7 +428,10 @@ class Membership:
                 return self._stop_gracefully(program, observer)
             if self._carrier is not None:
                 self._carrier.poll(program.file(COMPILED), program.launch.view.real_path)
-            self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
+            activity = Activity(self.progress.stepped_s, observer.busy_s)
+            self._manager.maintain_standby(activity)
+            if self._publisher and program.can_be_fenced and is_due(program, activity):
+                self._publisher.update(program, self._manager.standby.rehearsal.recording)
             # Wake up early only for the first step, so that it is reported without delay.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
             context.alarm.wait(POLL_S, urgent)
@@ -486,6 +496,7 @@ class Membership:
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
             script = self._with_state(script, program, observer)
+            script = replace(script, handover=self._publisher.fact if self._publisher else None)
             if self._witness is not None:
                 self._witness.poll(observer.pids, standby.pids, self.progress.step)
                 script = replace(script, raised=self._witness.leaving())
@@ -534,13 +545,15 @@ class Membership:
     def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Ask the script to exit, and kill it when the grace period for saving its state expires.
 
-        A ``distroml.elastic`` loop stops without a signal.
+        A ``distroml.elastic`` loop stops without a signal, and so does a loop that hands over to warm spares.
         """
         manager = self._manager
-        manager.standby.dismiss("the script was stopped")
         orders, generation, saver = self._context.orders, self._join.generation, self._context.saver
         usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
         self._await_last_snapshot(program, observer, usual_s)
+        if outcome := self._hand_over(observer):
+            return outcome
+        manager.standby.dismiss("the script was stopped")
         began_s = time.monotonic()
         ends_s = orders.deadline_s(generation) or began_s + usual_s
         deadline.announce(self._deadline_file, ends_s - began_s)
@@ -565,6 +578,24 @@ class Membership:
             self._poll(observer)
             self._context.alarm.wait(POLL_S)
         return self._finish(observer, program.exit_code(), stopped=True)
+
+    def _hand_over(self, observer: Observer) -> WorkerOutcome | None:
+        """End only the ranks for which spares are warm, after a loop's last snapshot. Return None if all must end.
+
+        Raises:
+            NotMet: the generation has ended as after a failure, so a rank that stays keeps its script.
+        """
+        context, saver = self._context, self._context.saver
+        if saver is None or not (leaving := context.orders.leaving(self._join.generation)):
+            return None
+        self._poll(observer)  # the snapshot supersedes an earlier save
+        leaves = self._join.rank in leaving
+        if saver.agree_to_hand_over(is_able=leaves or context.warm.arm()):
+            if leaves:  # without a signal, since its handler may wait for those of the others
+                return self._finish(observer, None, stopped=True)
+            saver.await_carry(self._check, self.status.report_storing)
+        saver.listener.withdraw()  # the script waits at its snapshot
+        return None
 
     def _await_last_snapshot(self, program: Program, observer: Observer, usual_s: float) -> None:
         """Let a script whose state DistroML holds finish its step and take a snapshot, before it learns of its end.

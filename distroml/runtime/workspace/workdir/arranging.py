@@ -17,6 +17,8 @@ from distroml.runtime.workspace.workdir.site import WorkdirContext
 
 CODE_AGE_NS = 2 * 10**9
 """How far submitted files are backdated, since some scripts treat the newest file as their last save."""
+SPARES_CODE_NS = 10**18
+"""The date, in 2001, of submitted files that are unpacked before the dates of the job's other files are known."""
 
 
 class Arrangement:
@@ -53,8 +55,10 @@ class Arrangement:
         self.settled: Stamps = {}
         self.set_aside: list[str] = []
 
-    def make(self, listing: Listing, check: Check) -> None:
+    def make(self, listing: Listing, check: Check, code_ns: int = 0) -> None:
         """Remove unwanted files and create missing ones, without reading files that are known to be correct.
+
+        With ``code_ns``, submitted files get that date.
 
         Raises:
             MissingBlob: a blob must be fetched first.
@@ -73,7 +77,7 @@ class Arrangement:
             if path not in self.settled and path not in self._spared and not self._is_there(entry)
         ]
         times = (entry.modified_ns - CODE_AGE_NS for entry in self._entries.values())
-        shipped_ns = min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
+        shipped_ns = code_ns or min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
         for entry in sorted(missing, key=_age):
             check()
             self._place(entry, shipped_ns)
@@ -150,6 +154,17 @@ class Arrangement:
         for entry in sorted(self._entries.values(), key=_age):
             if entry.is_directory and entry.path not in spared and entry.path not in self._spared:
                 _date(root / entry.path, entry.modified_ns)
+
+
+def arrange_code(site: WorkdirContext, ledger: Ledger, check: Check) -> Stamps:
+    """Make the working directory hold only the submitted code, and return its stamps.
+
+    Raises:
+        MissingBlob: a blob must be fetched first.
+    """
+    arrangement = Arrangement(site, ledger, {}, spared=(), in_log={})
+    arrangement.make(site.scanner.scan(), check, SPARES_CODE_NS)
+    return arrangement.settled
 
 
 def _age(entry: Entry) -> int:

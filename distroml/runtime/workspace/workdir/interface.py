@@ -32,6 +32,9 @@ class WorkingDirectory(ABC):
     def prepare(self, join: Join, check: Check, restart: Restart) -> None:
         """Block until the directories of all ranks are ready for the generation's scripts."""
 
+    def prepare_spare(self, check: Check) -> None:  # noqa: B027
+        """Make the job's code available to a spare's standby processes. Does nothing by default."""
+
     @abstractmethod
     def stored_files(self) -> list[StoredFile]:
         """Return the files that a restart would find and that may be saves, the newest first."""

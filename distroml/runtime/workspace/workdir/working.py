@@ -12,18 +12,19 @@ from distroml.common.backoff import Backoff
 from distroml.errors import DistroMLError
 from distroml.model.jobs.saved import STORE_WAIT_S, UnstoredKind
 from distroml.model.trees import is_within
-from distroml.runtime.control.messages import CannotKeep, Join, WorkerPlan
+from distroml.runtime.control.messages import CannotKeep, Join, NeedCode, WorkerPlan
 from distroml.runtime.control.worker_side.barriers import LARGEST_VALUE
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.file_requests import CommitQueued
 from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.workspace.workdir.arranging import arrange_code
 from distroml.runtime.workspace.workdir.backup.capturing import MAX_FILES, TooManyFiles
 from distroml.runtime.workspace.workdir.backup.ledger import load, store
 from distroml.runtime.workspace.workdir.backup.notices import log_set_aside
 from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
 from distroml.runtime.workspace.workdir.backup.stored import StoredFile, stored_files
 from distroml.runtime.workspace.workdir.backup.watching import RETRY_S, Watch
-from distroml.runtime.workspace.workdir.code import shipped
+from distroml.runtime.workspace.workdir.code import fetching, shipped
 from distroml.runtime.workspace.workdir.detection.writers import OwnWriter, Status, Writers
 from distroml.runtime.workspace.workdir.interface import CHECK_S, WorkingDirectory
 from distroml.runtime.workspace.workdir.layout import Check, locked
@@ -81,9 +82,7 @@ class Folder(WorkingDirectory):
         self.pause()
         site, self._join, self._watch = self._site, join, None
         site.versions.expects_saves = True
-        if not self.code:
-            site.code = shipped(site.plan, site.link, check)
-            self.code = frozenset(site.code)
+        self._learn_code(check)
         if join.local_rank == 0:
             with self._turn(check):
                 restorer = Restorer(site, join, restart, check)
@@ -100,6 +99,30 @@ class Folder(WorkingDirectory):
         ledger = load(site.run)
         self.saved, self._own = ledger.saved, frozenset(ledger.own)
         self._inherited = frozenset(ledger.entries.keys() - self._own)
+
+    def prepare_spare(self, check: Check) -> None:
+        """Unpack the code if the directory is empty. The files of the job's scripts arrive only with a rank.
+
+        Raises:
+            StoreError, OSError: as for ``prepare``.
+        """
+        site = self._site
+        self._learn_code(check)
+        if site.run.ledger.exists():
+            return  # a rank's worker may hold the lock for as long as its script runs
+        with locked(site.run.lock, check):
+            ledger = load(site.run)
+            if not ledger.generation and not any(site.run.files.iterdir()):
+                ledger.settled = fetching(
+                    lambda: arrange_code(site, ledger, check),
+                    lambda: site.link.supply.files(NeedCode(), check),
+                )
+                store(site.run, ledger)
+
+    def _learn_code(self, check: Check) -> None:
+        if not self.code:
+            self._site.code = shipped(self._site.plan, self._site.link, check)
+            self.code = frozenset(self._site.code)
 
     def is_foreign(self, path: str) -> bool:
         """Return whether a path came with the code or from another job, and this job has written nothing there."""

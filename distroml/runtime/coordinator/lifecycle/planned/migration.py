@@ -13,7 +13,8 @@ generation ends, and the next one resumes from it when there is capacity. The lo
 so a crash during migration is safe.
 
 A script that recovers in place needs no checkpoint: its ranks are replaced as after a failure, while the others hold
-the state. One that restarts from memory stores its snapshot, or carries it (``carrying``).
+the state. One that restarts from memory stores its snapshot, or carries it (``carrying``). Both first
+train on while spares rehearse as the ranks that leave (``successors``).
 
 A script on whole nodes, as under ``distroml-run --nnodes MIN:MAX``, also grows this way, right after a save of its own.
 """
@@ -38,6 +39,7 @@ from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
 from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
+from distroml.runtime.coordinator.lifecycle.planned import successors
 from distroml.runtime.coordinator.lifecycle.planned.resizing import (
     is_settled,
     room_elsewhere,
@@ -148,6 +150,8 @@ def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
         return _carry(turn, run)
     if not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
         return _grow(turn, run) if _is_short(turn, run) else []
+    if successors.are_awaited(turn, run):
+        return []
     if going := _to_replace(turn, run):
         return _replace(turn, run, going)
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
@@ -157,10 +161,17 @@ def ask_to_vacate(turn: Turn, run: RunView) -> list[Decision]:
         return []
     number = run.generation.number
     then = "a checkpoint is saved, and the run resumes elsewhere"
-    if run.job.spec.script is not None:
+    if leaving := successors.warm_for(turn, run):
+        then = "spares have rehearsed, and take over after the next step"
+    elif run.job.spec.script is not None:
         then = "its script is asked to end, and starts again elsewhere"
-    reason = f"generation {number}: {_left(turn, run)}; {then}"
-    command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
+    reason = f"generation {number}: {_left(turn, run, leaving)}; {then}"
+    command = VacateGeneration(
+        job_id=run.job.job_id,
+        generation=number,
+        reason=reason,
+        leaving=tuple(member.rank for member in leaving),
+    )
     return [Decision(action=command, reason=reason)]
 
 

@@ -14,10 +14,13 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import of_workers, spares_of, takes_gpus, workers_allowed
 from distroml.model import Job, JobStatus, Member
+from distroml.model.levels import Feature
 from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.health.hosts import asked_to_move, no_better
+from distroml.runtime.coordinator.lifecycle.planned import spares as script_spares
+from distroml.runtime.coordinator.lifecycle.planned.successors import to_rehearse
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant
@@ -109,7 +112,7 @@ def changes(turn: Turn) -> dict[str, Placement]:
     jobs = [
         job
         for job in turn.active
-        if (job.spec.resources.spares or _may_change(turn, job)) and is_settled(turn, job)
+        if (_may_have_spares(turn, job) or _may_change(turn, job)) and _is_steady(turn, job)
     ]
     if not jobs:
         return {}
@@ -150,7 +153,7 @@ def changes(turn: Turn) -> dict[str, Placement]:
         tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
         placements[job.job_id] = placement
     with_spares = [
-        job for job in jobs if job.spec.resources.spares and job.job_id not in placements
+        job for job in jobs if _may_have_spares(turn, job) and job.job_id not in placements
     ]
     return placements | _spare_changes(turn, with_spares, slots, tenants)
 
@@ -190,9 +193,12 @@ def _spare_changes(
         assert job.generation is not None  # only settled jobs are considered
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
         wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
+        if job.spec.script is not None:
+            wanted = script_spares.wanted(turn, job, wanted)
         spares, uuids = _spares(turn, job, slots.open_to(job, turn.survey), wanted)
         for index, spare in enumerate(spares):
-            slots.take(spare, uuids[index] if uuids else "")
+            if spare.node in slots.hosts:
+                slots.take(spare, uuids[index] if uuids else "")
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         members, had = job.generation.members, job.generation.spares
         if _places(spares, uuids) != _places(had, job.generation.gpus[len(members) :]):
@@ -201,10 +207,21 @@ def _spare_changes(
     return placements
 
 
+def _may_have_spares(turn: Turn, job: Job) -> bool:
+    if job.spec.script is None or job.spec.resources.spares:
+        return job.spec.resources.spares > 0
+    if job.generation is None or turn.level < Feature.SCRIPT_SPARES:
+        return False
+    return bool(job.generation.spares or turn.settings.whole_nodes or to_rehearse(turn, job))
+
+
 def is_settled(turn: Turn, job: Job) -> bool:
-    """Return whether a job can start a planned change: it trains on live nodes, with none in progress."""
-    if job.spec.script is not None:
-        return False  # scripts cannot hand over their state; they restart instead (``migration``)
+    """Return whether a job can start a planned change. A script cannot hand over its state so (``migration``)."""
+    return job.spec.script is None and _is_steady(turn, job)
+
+
+def _is_steady(turn: Turn, job: Job) -> bool:
+    """Return whether a job trains on live nodes, with no change in progress."""
     generation = job.generation
     if generation is None or generation.running_at is None or job.outgoing is not None:
         return False
@@ -217,7 +234,7 @@ def is_settled(turn: Turn, job: Job) -> bool:
 
 def _may_change(turn: Turn, job: Job) -> bool:
     generation = job.generation
-    if generation is None:
+    if generation is None or job.spec.script is not None:
         return False
     if len(generation.members) < job.spec.resources.workers or job.health.moving:
         return True
@@ -400,19 +417,29 @@ def _spares(
     taken: Counter[str] = Counter()
     for spare in job.generation.spares:
         host = slots.hosts.get(spare.node)
-        if host is None or host.closed or not slots.is_beside(spare.node, members, version):
-            continue
         gpu = job.generation.gpu_of(spare)
-        if need and host.gpus and gpu not in (device.uuid for device in host.gpus.free(need)):
-            continue
-        if len(retained) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
+        if host is None:  # a host that is busy with a rehearsal may be silent for a moment
+            is_open = job.spec.script is not None and turn.survey.suspects((spare,))
+        else:
+            is_open = not host.closed and slots.is_beside(spare.node, members, version)
+            is_open &= taken[spare.node] < host.free
+            if need and host.gpus:
+                is_open &= gpu in (device.uuid for device in host.gpus.free(need))
+        if len(retained) < wanted and is_open and not turn.survey.gone(spare):
             taken[spare.node] += 1
             # A spare's rank is its index in the generation's list of GPUs.
             retained.append(replace(spare, rank=first_rank + len(retained)) if need else spare)
             gpus += [gpu] if need else []
-    if len(retained) == wanted or len(retained) >= slots.free(members, version):
+    heard = [index for index, spare in enumerate(retained) if spare.node in slots.hosts]
+    if len(retained) == wanted or len(heard) >= slots.free(members, version):
         return tuple(retained), tuple(gpus)
-    hosts = without(slots.beside(members, version), retained, gpus)
+    hosts = without(
+        slots.beside(members, version),
+        (retained[index] for index in heard),
+        (gpus[index] for index in heard if need),
+    )
+    if job.spec.script is not None:
+        return script_spares.completed(turn, job, hosts, retained, gpus, wanted)
     beside = turn.survey.locations_of([*members, *retained])
     more, more_gpus = place_gpu_spares(
         wanted - len(retained),

@@ -15,13 +15,24 @@ def one_per_node_rank(hosts: Iterable[Host], former: Sequence[str]) -> list[Host
     return list(chosen.values())
 
 
-def line_up(slots: Mapping[str, int], former: Sequence[str], workers: int, most: int) -> list[str]:
+def line_up(
+    slots: Mapping[str, int],
+    former: Sequence[str],
+    workers: int,
+    most: int,
+    prepared: Sequence[str] = (),
+) -> list[str]:
     """Return up to ``most`` nodes with at most ``workers`` slots in total, in rank order.
 
     The previous generation's nodes, ``former``, keep their order. New nodes replace the missing ones, in order of name.
+    They are chosen from ``prepared`` first, in its order.
     """
     staying = [node for node in former if node in slots]
-    others = sorted(slots.keys() - set(former))
+    others = [
+        node
+        for node in dict.fromkeys([*prepared, *sorted(slots)])
+        if node in slots and node not in former
+    ]
     room = workers - sum(slots[node] for node in staying)
     largest_first = sorted(others, key=lambda node: -slots[node])
     choices = (

@@ -85,10 +85,10 @@ class Listener:
         with self._changed:
             return self._changed.wait_for(lambda: self.is_ending or not self.is_training, timeout_s)
 
-    def request_last(self) -> None:
+    def request_last(self, wait_s: float = 0.0) -> None:
         """Begin what ``ask`` does with ``is_last``, for a caller that has other work meanwhile."""
         with self._changed:
-            self._send(wire.Request(True))
+            self._send(wire.Request(True, wait_s))
 
     def withdraw(self) -> None:
         """Let signals take effect on the ranks at once, without a snapshot."""

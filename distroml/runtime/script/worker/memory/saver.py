@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -39,7 +39,9 @@ CARRY_S: Final = 10.0
 IDLE_S: Final = 5.0
 """How long a failed generation waits for its successor before its snapshot is stored."""
 MEASURE_S: Final = 60.0
-_BARRIER: Final = "state-stored"
+AGREE_S: Final = 5.0
+"""How long the workers may take to agree on a hand-over, while their scripts stay at the last snapshot."""
+_BARRIER, _HAND_OVER = "state-stored", "hand-over"
 
 
 class StateSaver:
@@ -89,12 +91,40 @@ class StateSaver:
         turn, listener = self._turn, self.listener
         if listener.is_training and not turn.has_asked:
             turn.has_asked = True
-            listener.request_last()
+            may_hand_over = bool(self._orders.leaving(turn.join.generation))
+            listener.request_last(AGREE_S + CARRY_S if may_hand_over else 0.0)
         if turn.has_asked:
             return not listener.await_last(timeout_s)
         if is_waiting := is_expected and not turn.has_trained:
             time.sleep(timeout_s)
         return is_waiting
+
+    def agree_to_hand_over(self, *, is_able: bool) -> bool:
+        """Return whether all ranks are able to, have taken their last snapshot, and have each part on two nodes.
+
+        Raises:
+            NotMet: the generation is over.
+        """
+        turn, meetings = self._turn, self._link.meetings
+        is_ready = (
+            is_able and turn.has_asked and self.listener.is_ending and self._has_own_copy(turn)
+        )
+        meetings.arrive(_HAND_OVER, int(not is_ready))
+        with suppress(BarrierTimeout):
+            turn.hands_over = is_ready and not meetings.wait(_HAND_OVER, AGREE_S)
+        return turn.hands_over
+
+    def await_carry(self, check: Callable[[], None], report: Callable[[Storing], None]) -> None:
+        """Wait for the coordinator to end a generation that is handed over, and return only if it does not.
+
+        Raises:
+            NotMet: the generation is over.
+        """
+        ends_s = time.monotonic() + CARRY_S
+        report(Storing.HAS_COPY)
+        while not self._orders.stops and time.monotonic() < ends_s:
+            check()
+            time.sleep(POLL_S / 10)
 
     def store(self) -> None:
         """Begin to store the state, now that the generation has been asked to stop."""
@@ -136,7 +166,8 @@ class StateSaver:
             check()
             noticed_s = self._orders.deadline_s(turn.join.generation)
             is_slow = now_s >= min(began_s + QUICK_S, noticed_s or began_s + QUICK_S)
-            report(Storing.HAS_COPY if is_slow and turn.has_copy else Storing.UNDER_WAY)
+            may_carry = turn.hands_over or (is_slow and turn.has_copy)
+            report(Storing.HAS_COPY if may_carry else Storing.UNDER_WAY)
             if turn.has_arrived.wait(POLL_S):
                 with suppress(BarrierTimeout):
                     return self._link.meetings.wait(_BARRIER, POLL_S)
@@ -215,8 +246,7 @@ class StateSaver:
                 # Other nodes may lack the newest one, but then all have the one before.
                 labels = writing.labels_in(arenas)[:2]
                 turn.has_snapshot = bool(labels)
-                is_own = all(label.generation == join.generation for label in labels)
-                turn.has_copy = bool(labels) and is_own and self._has_buddy()
+                turn.has_copy = self._is_copied(labels, join)
                 for label in labels:
                     is_placed = label.generation == join.generation and not with_copies
                     ranks = self._ranks_here(join) if is_placed else range(label.rank_count)
@@ -234,6 +264,15 @@ class StateSaver:
                 say(f"distroml: node '{self._node}' could not store its part of the state: {error}")
         return -1
 
+    def _has_own_copy(self, turn: _Turn) -> bool:
+        with suppress(Exception), self._keeper.arenas() as arenas:  # as in ``_store``
+            return self._is_copied(writing.labels_in(arenas)[:1], turn.join)
+        return False
+
+    def _is_copied(self, labels: Sequence[plans.Label], join: Join) -> bool:
+        is_own = all(label.generation == join.generation for label in labels)
+        return bool(labels) and is_own and self._has_buddy()
+
     def _has_buddy(self) -> bool:
         seat = self._keeper.seat()
         return seat is not None and seat.domains[seat.buddies[seat.rank]] != seat.domains[seat.rank]
@@ -247,6 +286,8 @@ class _Turn:
         self.has_trained = self.has_asked = self.has_snapshot = False
         self.has_copy = False
         """Whether another node has a copy of this rank's part of the snapshot."""
+        self.hands_over = False
+        """Whether the ranks have agreed that warm spares take over from the copies."""
         self.has_arrived = threading.Event()
         self._begun: set[str] = set()
 

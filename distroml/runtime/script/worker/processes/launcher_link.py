@@ -49,6 +49,8 @@ class Greeting(Struct, frozen=True):
     """The checksum of this host's ``--role``."""
     has_state: bool = False
     """Whether ``--state-dir`` has a state to resume from."""
+    takes_spares: bool = False
+    """Whether other hosts can join the run as spares."""
 
 
 class LogFiles(Struct, frozen=True):
@@ -123,14 +125,18 @@ class LauncherLink:
         ranks = [replace(own, variables=own.variables | variables) for own in self.greeting.ranks]
         self.greeting = replace(self.greeting, ranks=ranks)
 
-    def starting(self, rank: int, local_rank: int, attempt: int) -> LogFiles:
-        """Return the log files of a script that is about to start, and bind this thread to the script's CPUs.
+    def bind(self, local_rank: int) -> None:
+        """Bind this thread to the CPUs of a local rank.
 
         The script and its standby process inherit the binding, so they have it before their first import.
         """
         if cpus := self.greeting.ranks[local_rank].cpus:
             with contextlib.suppress(OSError):  # a scheduler may have taken them away
                 os.sched_setaffinity(0, cpus)
+
+    def starting(self, rank: int, local_rank: int, attempt: int) -> LogFiles:
+        """Return the log files of a script that is about to start, and bind this thread to the script's CPUs."""
+        self.bind(local_rank)
         return self._ask(Starting(rank, local_rank, attempt), LogFiles)
 
     def started(self, pid: int) -> None:

@@ -108,14 +108,22 @@ class ProcessManager:
     def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
         """Wait for earlier generations' processes to exit, lock the GPU, and synchronize the working directory."""
         await_earlier_processes(self._root, join.generation, check)
-        if self._plan.gpu and not self._gpu_lock:
-            self._gpu_lock = (claim(lock_directory(), [self._plan.gpu], check=check).descriptor,)
-        self.view = self._same_path.view(self._variables, check)
+        self._claim(check)
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
         self._originals.put_back()
         self._undo_log.remove_links()
         self.folder.prepare(join, check, restart)
+
+    def prepare_spare(self, check: Callable[[], None]) -> None:
+        """Lock the GPU and unpack the code, so that a standby process can start before there is a rank."""
+        self._claim(check)
+        self.folder.prepare_spare(check)
+
+    def _claim(self, check: Callable[[], None]) -> None:
+        if self._plan.gpu and not self._gpu_lock:
+            self._gpu_lock = (claim(lock_directory(), [self._plan.gpu], check=check).descriptor,)
+        self.view = self._same_path.view(self._variables, check)
 
     def start(
         self,
@@ -305,7 +313,9 @@ class ProcessManager:
             and rehearsal_delay_s(environment) < math.inf
             and line.DRILL not in environment
         ):
-            environment[line.REHEARSES] = "1"
+            greeting = self.launcher.greeting if self.launcher else None
+            has_spares = greeting.takes_spares if greeting else self._plan.spec.resources.spares > 0
+            environment[line.REHEARSES] = line.ON_SPARES if has_spares else "1"
         return launch
 
     def _own_launch(self, join: Join) -> Launch:

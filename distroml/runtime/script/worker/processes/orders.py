@@ -6,7 +6,15 @@ import threading
 import time
 from collections.abc import Callable
 
-from distroml.runtime.control.messages import Abort, Join, RendezvousKeys, Stop, ToWorker, Vacate
+from distroml.runtime.control.messages import (
+    Abort,
+    Join,
+    Rehearse,
+    RendezvousKeys,
+    Stop,
+    ToWorker,
+    Vacate,
+)
 from distroml.runtime.control.protocol import generation_in_key
 from distroml.runtime.script.inside.deadline import grace_within
 
@@ -33,6 +41,14 @@ class Orders:
         self._keys: dict[str, bytes] = {}
         self.stops = False
         """Whether the agent has ordered the run to stop."""
+        self.rehearse: Rehearse | None = None
+        """The place for which a spare should prepare."""
+        self._leaving: tuple[int, ...] = ()
+
+    @property
+    def has_join(self) -> bool:
+        """Whether this worker has been given a rank."""
+        return self._newest is not None
 
     def take(self, message: ToWorker) -> None:
         """Apply a message from the agent, and wake the main thread."""
@@ -49,7 +65,9 @@ class Orders:
                 ):
                     if notice_s is not None:
                         self._deadlines_s = {generation: time.monotonic() + grace_within(notice_s)}
-                    self._vacated = generation
+                    self._vacated, self._leaving = generation, message.leaving
+                case Rehearse():
+                    self.rehearse = message
                 case RendezvousKeys(keys=keys):
                     capacity = MAX_KEYS - len(self._keys)
                     self._keys |= dict(list(keys.items())[:capacity])
@@ -93,6 +111,10 @@ class Orders:
     def should_stop(self, generation: int) -> bool:
         """Return whether ``generation`` must shut down gracefully, because the run stops or resumes elsewhere."""
         return self.stops or self._vacated == generation
+
+    def leaving(self, generation: int) -> tuple[int, ...]:
+        """Return the ranks whose places warm spares take, if only these end with the vacated ``generation``."""
+        return self._leaving if self._vacated == generation and not self.stops else ()
 
     def deadline_s(self, generation: int) -> float | None:
         """Return the monotonic time by which the script must exit after a termination notice, or None."""

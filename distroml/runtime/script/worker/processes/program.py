@@ -34,7 +34,7 @@ from distroml.runtime.script.worker.processes.descendants import (
 from distroml.runtime.script.worker.processes.generation_lock import GenerationLock
 from distroml.runtime.script.worker.processes.launcher_link import LogFiles
 from distroml.runtime.script.worker.processes.same_path import View
-from distroml.runtime.script.worker.processes.torchrun_env import LATE
+from distroml.runtime.script.worker.processes.torchrun_env import LATE, OF_PLACE
 from distroml.runtime.script.worker.progress.pipe import (
     AtRisk,
     CaughtUp,
@@ -78,10 +78,21 @@ class Launch(Struct, frozen=True):
     """Inherited lock descriptors, which keep the GPU locked until the process exits, even without its worker."""
     streams: tuple[int, ...] = ()
     """The descriptors of the launcher's stdin, stdout and stderr, under ``distroml-run``."""
+    is_placed: bool = True
+    """Whether ``environment`` has the variables of the rank's place."""
 
     @property
     def view(self) -> View:
         return self.mounted or View(self.folder, self.folder)
+
+    @property
+    def runs_python(self) -> bool:
+        return _is_python(self)
+
+    def unplaced(self) -> Launch:
+        """Return the launch of a spare's process that can become any rank with this local rank."""
+        known = {name: value for name, value in self.environment.items() if name not in OF_PLACE}
+        return msgspec.structs.replace(self, environment=known, is_placed=False)
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
@@ -147,6 +158,7 @@ class Program:
         self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
         self._recorded: Recorded | None = None
         self._late: dict[str, str] = {}
+        self._place: dict[str, str] = {}
         self.has_met = self.has_caught_up = self.is_elastic = False
         self.first_top: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
@@ -170,6 +182,11 @@ class Program:
 
     def file(self, name: str) -> Path:
         return self.generation_lock.directory / name
+
+    def place(self, launch: Launch) -> None:
+        """Give a standby process whose launch was ``launch.unplaced()`` the other variables, which it gets at its start."""
+        self._place = dict(launch.environment.items() - self.launch.environment.items())
+        self.launch = launch
 
     def redirect(self, files: LogFiles, log: str) -> None:
         """Set the process's streams, and the log that gets a copy. Call before ``start`` under ``distroml-run``."""
@@ -207,7 +224,8 @@ class Program:
             send([self.pid], signal.SIGURG)  # interrupt it to read the release message
         send(self.tree(), signal.SIGCONT)
         with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
-            pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
+            variables = {**self._place, **late, _ERROR_FILE: str(self.error_file)}
+            pipe.write(json.dumps([variables, words]).encode())
 
     def order(self, order: str, variables: Mapping[str, str] | None = None) -> None:
         """Send an order to a loop that may stay in its process (``warm.orders``)."""
@@ -216,19 +234,20 @@ class Program:
         with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
             os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
 
-    def stand_by(self, running: Program, code: Collection[str]) -> None:
-        """Spawn the script as the standby process for ``running``. It blocks before its first side effect.
+    def stand_by(self, noted: Path, code: Collection[str]) -> None:
+        """Spawn the script as a standby process. It blocks before its first side effect.
 
-        ``code`` lists the submitted files, which it may read without blocking.
+        ``noted`` has the running script's imports. ``code`` lists the submitted files, which it may read without blocking.
 
         Raises:
             InvalidSpec, OSError: as for ``start``.
         """
-        with running.file(line.IMPORTS).open("rb") as imports:
+        with noted.open("rb") as imports:
             orders = StandbyOrders(
                 command=self.launch.command,
                 code=list(code),
                 has_late_words=self.launch.has_late_words,
+                late=LATE if self.launch.is_placed else LATE + OF_PLACE,
                 imports=imports.fileno(),
             )
             self._spawn_held(orders, imports.fileno())

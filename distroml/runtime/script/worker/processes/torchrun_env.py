@@ -29,6 +29,11 @@ LATE: Final = (
     "DISTROML_STORE",
 )
 """The variables that are known only after the rendezvous. A standby process that reads one waits."""
+OF_PLACE: Final = (
+    *("RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+    *("JAX_PROCESS_ID", "KERAS_DISTRIBUTION_PROCESS_ID"),
+)
+"""The variables that a spare learns only with its rank. It can tell its local rank, which libraries read early."""
 _OTHER_FRAMEWORKS: Final = ("JAX_", "KERAS_", "TF_")
 
 

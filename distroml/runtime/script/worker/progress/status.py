@@ -110,6 +110,7 @@ class Status:
         """Report how far the state is stored, after the script's files."""
         script = replace(self.position.script or ScriptFact(), storing=stage)
         self._tell(self.position._replace(script=script), self._marks)
+        self._link.flush(0)  # training stands still until the coordinator has heard
 
     def _tell(self, position: Position, marks: Marks, records: Sequence[MetricRecord] = ()) -> None:
         if (position.phase, marks) != (self.position.phase, self._marks):

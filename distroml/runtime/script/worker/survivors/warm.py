@@ -69,10 +69,18 @@ class WarmRecovery:
         if program is None or launch is None:
             return
         self._objection, self._step_s = objection_of(program), step_s or self._step_s
-        may_arm = program.can_stay and self._armed is not program and not self._given_up
-        if may_arm and self._manager.standby.rehearsal.is_due(launch):
+        if self._manager.standby.rehearsal.is_due(launch):
+            self.arm()
+
+    def arm(self) -> bool:
+        """Let the script wait for a decision if it loses its peers, and return whether it could then stay."""
+        program = self._manager.program
+        if program is None or not program.can_stay or self._given_up:
+            return False
+        if self._armed is not program:
             self._armed = program
             program.order(line.ARM)
+        return not objection_of(program)
 
     def hold(self, *, is_planned: bool) -> bool:
         """Keep the script alive at the end of its generation if it may stay, and return whether it is."""

@@ -31,7 +31,7 @@ class Steps(Run):
     """Its script waits after the last step that ``allow`` has named. ``gate`` is the folder that both share."""
 
     @classmethod
-    async def start(cls, cluster, client, words, ranks, allowed, **variables):
+    async def start(cls, cluster, client, words, ranks, allowed, spares=0, **variables):
         shared = cluster.directory / "shared"
         shared.mkdir()
         (shared / "steps").touch()
@@ -40,7 +40,7 @@ class Steps(Run):
         spec = {
             "script": f"python train.py {words}",
             "code": await client.upload_code(CODE),
-            "resources": {"workers": ranks, "nodes": 2},
+            "resources": {"workers": ranks, "nodes": 2, "spares": spares},
             "env": {**ENVIRONMENT, "SHARED": str(shared), **variables},
             "max_restarts": 20,
         }

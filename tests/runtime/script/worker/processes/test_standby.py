@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.inside.injected.line import IN_PLACE
+from distroml.runtime.script.inside.injected.line import IMPORTS, IN_PLACE
 from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
 from distroml.runtime.script.worker.processes.program import Launch, Program
@@ -55,7 +55,7 @@ class Scene:
     def standing_by(self, source, *, after="", code=(), late_words=False):
         before = self.run(self.program(after))
         program = self.program(source, late_words=late_words)
-        program.stand_by(before, ["train.py", *code])
+        program.stand_by(before.file(IMPORTS), ["train.py", *code])
 
         def rests():
             program.listen()
@@ -345,7 +345,7 @@ def test_standby_follows_late_imports_of_the_running_script(scene):
     until(running.file("imports").exists, "the script runs")
     program = Program(running.launch, scene.root / "programs")
     scene.programs.append(program)
-    program.stand_by(running, ["train.py"])
+    program.stand_by(running.file(IMPORTS), ["train.py"])
     until(lambda: program.listen() or program.waits_before, "the standby process waits")
     (scene.folder / "go").touch()
     until(lambda: program.file("output").read_text() == "imported\n", "it has imported that too")
@@ -354,7 +354,7 @@ def test_standby_follows_late_imports_of_the_running_script(scene):
 def test_output_of_a_standby_released_early_is_forwarded(scene, capfd):
     before = scene.run(scene.program(""))
     program = scene.program("import time\nwhile True: print('here'); time.sleep(0.05)")
-    program.stand_by(before, [])
+    program.stand_by(before.file(IMPORTS), [])
     program.start(2, LATE)
     assert program.is_cold
     until(lambda: "here" in capfd.readouterr().out, "its output arrives")

@@ -59,7 +59,8 @@ class Keeping:
         self._quiet_until_s: float | None = None
         self._signalled: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """True for each signal that is held, and False at the end."""
-        self._is_fetched = threading.Event()
+        self._is_fetched, self._has_ended = threading.Event(), threading.Event()
+        self._wait_s = 0.0
         self._signals = Signals(self._on_signal)
         self._requests = Requests(snapshots.network, self._on_break)
         threading.Thread(target=self._listen, name="distroml-keeping", daemon=True).start()
@@ -109,13 +110,15 @@ class Keeping:
             self._quiet_until_s = time.monotonic() + QUIET_S
         self._send(wire.Pinned(self._snapshots.pin(), self._quiet_until_s is not None))
         if self._quiet_until_s is not None:
+            self._has_ended.wait(self._wait_s)
             self._signals.await_one(SIGNAL_S)
             self._signals.release()
         return True
 
     def end(self) -> None:
         """Announce that no step boundary is to be expected, and let signals take effect at once."""
-        self._is_training = False
+        self._is_training, self._wait_s = False, 0.0
+        self._has_ended.set()
         try:
             self._signals.release()
         finally:
@@ -150,7 +153,10 @@ class Keeping:
         with suppress(OSError):
             while True:
                 match wire.receive(self._connection, wire.FromWriter)[0]:
-                    case wire.Request(is_last):
+                    case wire.Request(is_last, wait_s):
+                        if wait_s and not self._is_broken:
+                            self._has_ended.clear()
+                            self._wait_s = wait_s
                         self._requests.ask(is_last=is_last)
                     case wire.Withdrawn():
                         self._withdraw()

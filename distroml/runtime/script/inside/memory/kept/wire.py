@@ -85,6 +85,8 @@ class Request(Struct, frozen=True, tag=True):
 
     is_last: bool
     """Whether the script is about to get a signal."""
+    wait_s: float = 0.0
+    """How long it should stay at that step's boundary, unless a rank ends or ``Withdrawn`` follows."""
 
 
 class Withdrawn(Struct, frozen=True, tag=True):

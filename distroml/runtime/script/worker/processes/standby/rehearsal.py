@@ -84,6 +84,21 @@ class RehearsalSlot:
             peak_bytes = max(self.recording.peak_bytes, room.peak_bytes(running.pid))
             self.start(launch, replace(self.recording, peak_bytes=peak_bytes))
 
+    def adopt(self, recording: Recording) -> None:
+        """Take another rank's recording, as a spare does."""
+        self.forget()
+        self.recording, self._starts, self.why_none = recording, 0, ""
+        self._trains_since_s = self._trains_since_s or time.monotonic()
+
+    def maintain_spare(self, launch: Launch, *, is_urgent: bool, has_device: bool) -> None:
+        """Start the rehearsal against the adopted recording when it is due, or at once if ``is_urgent``."""
+        if self.program is not None and self.program.launch != launch:
+            self.dismiss()
+            self._starts = 0
+        may_start = self.program is None and self._starts < MAX_STARTS
+        if self.recording and may_start and (is_urgent or self.is_due(launch)):
+            self.start(launch, self.recording, has_device=has_device)
+
     def start(self, launch: Launch, recording: Recording, *, has_device: bool = False) -> None:
         """Begin a rehearsal if the host has the memory. With ``has_device``, it stands in for no rank of this host."""
         if self._bar:

@@ -97,9 +97,20 @@ class StandbySlot:
                 "only a command that begins with Python, without -I, -E or -S, can stand by"
             )
         elif is_due(running, activity):
-            self._start(running, launch, code)
+            self._start(running.file(line.IMPORTS), launch, code)
         else:
             self._why_none = _NOT_READY
+
+    def maintain_unplaced(self, launch: Launch, imports: Path, code: Collection[str]) -> None:
+        """Start or poll a spare's standby process, which waits before its first use of the rank's place."""
+        launch = launch.unplaced()
+        if self._program is not None and self._program.launch != launch:
+            self.dismiss(_NOT_READY)
+            self._starts = 0
+        if self._program is not None:
+            self._look(self._program)
+        elif self._starts < MAX_STARTS:
+            self._start(imports, launch, code)
 
     def take(self, launch: Launch) -> tuple[Program | None, str]:
         """Hand over the standby process if it matches ``launch``, with the reason if the start will be cold."""
@@ -107,6 +118,8 @@ class StandbySlot:
             self._look(self._program)
         if self._program is not None and (reason := _difference(self._program.launch, launch)):
             self.dismiss(reason)
+        if self._program is not None:
+            self._program.place(launch)
         program, reason = self._program, self._why_none
         self._program, self._fact, self._starts = None, None, 0
         if self._wanted:
@@ -123,11 +136,11 @@ class StandbySlot:
         self._why_none = why
         program.discard()
 
-    def _start(self, running: Program, launch: Launch, code: Collection[str]) -> None:
+    def _start(self, imports: Path, launch: Launch, code: Collection[str]) -> None:
         self._starts += 1
         try:
             self._program = Program(launch, self._root)
-            self._program.stand_by(running, code)
+            self._program.stand_by(imports, code)
         except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"its standby process could not be started: {error}")
         else:
@@ -187,6 +200,7 @@ def is_due(running: Program, activity: Activity) -> bool:
 
 
 def _difference(prepared: Launch, wanted: Launch) -> str:
+    wanted = wanted if prepared.is_placed else wanted.unplaced()
     if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
         return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
     if wanted.view != prepared.view:

@@ -1,0 +1,111 @@
+"""The spares of a script: how many it gets, where they wait, and which ranks they take. Pure.
+
+A rehearsal takes long and fits one rank, so these spares stay together, and outlast the generations that do not use them.
+The agents choose whom they rehearse (``agent.rehearsals``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
+
+from msgspec.structs import replace
+
+from distroml.model import Job, JobStatus, Member
+from distroml.model.layout.script_facts import Readiness, SpareFact
+from distroml.model.reports import WorkerFact
+from distroml.runtime.coordinator.decisions import Turn
+from distroml.runtime.coordinator.gpu_allocation.pools import need_of
+from distroml.runtime.coordinator.lifecycle.planned.successors import to_rehearse
+from distroml.runtime.coordinator.scheduling.placement import Placement, place_gpu_spares
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.runtime.coordinator.scheduling.topology.wishes import topology_request_of
+
+
+def wanted(turn: Turn, job: Job, allowed: int) -> int:
+    """Return how many spares a script should have, of which it has asked for ``allowed`` within its quota.
+
+    Under ``distroml-run``, every idle slot gets one. Ranks that must move get one each beyond the quota, as an adapter's do.
+    """
+    if turn.settings.whole_nodes and job.spec.standby:
+        return sum(view.node.slots for view in turn.survey.views.values())
+    return max(allowed, len(to_rehearse(turn, job)))
+
+
+def completed(
+    turn: Turn,
+    job: Job,
+    hosts: Mapping[str, Host],
+    retained: Sequence[Member],
+    retained_gpus: Sequence[str],
+    count: int,
+) -> tuple[tuple[Member, ...], tuple[str, ...]]:
+    """Return up to ``count`` spares and their GPUs, adding to ``retained`` on as few ``hosts`` as possible.
+
+    A rank that leaves only its GPU stays on its node. Otherwise, nodes without ranks come first: they outlive those
+    with ranks, and a newcomer there changes nothing that the other scripts have read.
+    """
+    assert job.generation is not None  # only running jobs get spares
+    members, spares, gpus = job.generation.members, list(retained), list(retained_gpus)
+    with_ranks, with_spares = ({place.node for place in some} for some in (members, retained))
+    with_going = {member.node for member in to_rehearse(turn, job)}
+
+    def order(host: Host) -> tuple[bool, bool, bool, int, str]:
+        node = host.node
+        return node not in with_going, node in with_ranks, node not in with_spares, -host.free, node
+
+    for host in sorted((host for host in hosts.values() if host.free > 0), key=order):
+        if len(spares) >= count:
+            break
+        more, more_gpus = place_gpu_spares(
+            count - len(spares),
+            len(members) + len(spares),
+            {host.node: host},
+            need_of(job),
+            topology_request_of(job.spec),
+            turn.survey.locations_of([*members, *spares]),
+        )
+        spares += more
+        gpus += more_gpus
+    return tuple(spares), tuple(gpus)
+
+
+def worth(spare: SpareFact | None, held: Set[int]) -> tuple[bool, bool]:
+    """Return a key by which the best spare for a recovery is the largest, given the ranks that survivors hold."""
+    is_useful = spare is not None and spare.rank not in held
+    return is_useful, spare is not None and is_useful and spare.readiness is Readiness.WARM
+
+
+def as_rehearsed(placement: Placement, prepared: Sequence[tuple[str, WorkerFact]]) -> Placement:
+    """Exchange the numbers of the new ranks so that each is the one that its spare has rehearsed, if all can be."""
+    numbers: dict[int, int] = {}
+    left = set(placement.joining)
+    for rank in placement.joining:
+        place = placement.members[rank].node, placement.gpus[rank] if placement.gpus else ""
+        rehearsed = (
+            fact.spare.rank
+            for node, fact in prepared
+            if fact.spare and (node, fact.gpu) == place and fact.spare.rank in left
+        )
+        if (number := min(rehearsed, default=None)) is None:
+            return placement
+        numbers[rank] = number
+        left.remove(number)
+    return placement.numbered(numbers)
+
+
+def with_unused(job: Job, placement: Placement) -> Placement:
+    """Add the failed generation's spares that get no rank. Those that have lost their slots are removed once it trains."""
+    if job.generation is None or job.status is not JobStatus.RECOVERING:
+        return placement
+    taken = Counter(placement.members[rank].node for rank in placement.joining)
+    spares: list[Member] = []
+    gpus: list[str] = []
+    for spare in job.generation.spares:
+        gpu = job.generation.gpu_of(spare)
+        if gpu in placement.gpus if gpu else taken[spare.node] > 0:
+            taken[spare.node] -= 1
+        else:
+            spares.append(replace(spare, rank=len(placement.members) + len(spares)))
+            gpus.append(gpu)
+    return placement.with_spares(tuple(spares), gpus if placement.gpus else ())

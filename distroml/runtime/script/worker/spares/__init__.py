@@ -1,0 +1,1 @@
+"""The workers that wait without a rank, and what the ranks hand over to them."""
