@@ -6,6 +6,7 @@ import _thread
 import atexit
 import contextlib
 import functools
+import importlib
 import gc
 import json
 import os
@@ -630,7 +631,7 @@ def _has_framework() -> bool:
 
 def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:
     try:
-        from distroml.runtime.script.inside.warm.groups import hooks
+        hooks = importlib.import_module("distroml.runtime.script.inside.warm.groups.hooks")
     except Exception:  # the script may have another version of DistroML, or of torch
         return meet
     return functools.partial(hooks.init_process_group, meet)

@@ -19,7 +19,7 @@ def test_a_step_is_dated_after_the_save_before_it_however_short_it_is(
     monkeypatch.setattr(sys, "addaudithook", lambda hook: None)  # it would stay for good
     (program := tmp_path / "programs/1").mkdir(parents=True)
     (shared := (program / line.BOUNDARIES).resolve()).mkdir(parents=True)
-    rank = Rank(line.Line(str(program)), None, Boundaries(str(program)))
+    rank = Rank(str(program), line.Line(str(program)), None, Boundaries(str(program)))
     optimizer, path = object(), tmp_path / "save.pt"
     for _ in range(10):
         with path.open("wb") as file:

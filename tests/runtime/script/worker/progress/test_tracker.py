@@ -106,7 +106,7 @@ def test_a_step_with_many_metrics_takes_several_records():
 
 def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
     pipe, progress = ProgressPipe(tmp_path / PIPE), ScriptProgress()
-    rank = Rank(Line(str(tmp_path)), None, boundaries := Mock())
+    rank = Rank(str(tmp_path), Line(str(tmp_path)), None, boundaries := Mock())
     for optimizer in [object(), object()] * 3:
         rank._after_step(optimizer)
     (tmp_path / PIPE).write_bytes(b"\xff not ours\n")
