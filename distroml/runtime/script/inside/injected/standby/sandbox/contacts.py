@@ -63,7 +63,7 @@ class Contacts:
         self._with_own_index: set[int] = set()
         """The threads that are starting git on a copy of its index."""
         self.on_talk: Callable[[Any], None] | None = None
-        """Gets the address to which the script sends outside of the sandbox."""
+        """Gets each socket on which the script sends while it is outside of the sandbox."""
 
     def watch_libraries(self, imports: Imports) -> None:
         """Install the hooks on sending, which stay, and prepare the others."""

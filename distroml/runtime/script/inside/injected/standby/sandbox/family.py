@@ -61,7 +61,8 @@ class Child:
     """The end of a process that descends from the one that has entered."""
 
     def __init__(self, top: str) -> None:
-        self._top, self._descriptors = top, []
+        self._top = top
+        self._descriptors: list[int] = []
         with contextlib.suppress(FileNotFoundError):
             for name in (_STAGE, _CHILDREN):
                 self._descriptors.append(posix.open(os.path.join(top, name), os.O_RDWR))

@@ -74,6 +74,8 @@ class Obstacles:
             self._harmless.add(process.pid)
 
     def _of_threads(self) -> str:
+        for ended in [thread for thread in self._talkers.copy() if not thread.is_alive()]:
+            self._talkers.pop(ended, None)
         frames = other_frames()
         frames.pop(threading.main_thread().ident or 0, None)
         packages = {name for frame in frames.values() for name in packages_on(frame)}
@@ -88,9 +90,7 @@ class Obstacles:
                 f"the script uses {TRACKERS[name]}, which would get a false step; {TRACKER_ADVICE}"
             )
         for thread, address in self._talkers.copy().items():
-            if not thread.is_alive():
-                del self._talkers[thread]
-            elif address:
+            if address:
                 return f"the script's thread '{thread.name}' talks to {shown(address)}, and could send it a false step"
         return ""
 

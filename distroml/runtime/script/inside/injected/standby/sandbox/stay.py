@@ -110,9 +110,9 @@ class Stay:
         """Patch the libraries that are imported, and then the names to which the user's modules have bound patched functions."""
         for name, patch in self._of_libraries:
             patch(sys.modules.get(name))
-        patched = {}
+        patched: dict[int, Any] = {}
         for *_, value in self._patches:
-            layer = value if isinstance(value, Builtin) else None
+            layer: Any = value if isinstance(value, Builtin) else None
             while layer := getattr(layer, "__wrapped__", None):
                 patched[id(layer)] = value
         for name, module in list(sys.modules.items()):

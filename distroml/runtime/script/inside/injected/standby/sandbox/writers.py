@@ -80,8 +80,9 @@ class Writers:
 
     def opened(self) -> list[tuple[Any, str, int]]:
         """Return the file objects that were opened for writing in the sandbox, each with its module and its thread."""
-        entries = [(weak(), *more) for weak, *more in self._opened.copy().values()]
-        return [entry for entry in entries if entry[0] is not None]  # type: ignore[misc]
+        entries = self._opened.copy().values()
+        alive = [(weak(), module, thread) for weak, module, thread in entries]
+        return [entry for entry in alive if entry[0] is not None]
 
     def save(self, save: Function, /, *arguments: Any, **named: Any) -> Any:
         """Call a function like ``torch.save``. Once the steps have begun, it leaves an empty file."""
@@ -130,7 +131,7 @@ class Writers:
         if "a" in mode and not stay.is_discarding and len(self.appended) < MAX_APPENDED:
             self.appended[stay.shadow.seen(place)] = None
         with contextlib.suppress(AttributeError):  # another library's kind of file
-            self._meter(raw_of(file), is_binary="b" in mode)
+            self._meter(_raw_of(file), is_binary="b" in mode)
 
     def _meter(self, raw: Any, *, is_binary: bool) -> None:
         """Count what is written to a file in the shadow, and skip the rest of a large one once the steps have begun."""
@@ -144,7 +145,7 @@ class Writers:
                 if may_skip and seek(descriptor, 0, os.SEEK_CUR) + size > MAX_KEPT_BYTES:
                     seek(descriptor, size, os.SEEK_CUR)
                     return size
-                self._stay.count(size)
+                stay.count(size)
             # The collector clears weak references before the last flush.
             return write_unowned(descriptor, data) if weak() is None else write_to(weak(), data)
 
@@ -228,7 +229,7 @@ class Writers:
             return ""
 
 
-def raw_of(file: Any) -> Any:
+def _raw_of(file: Any) -> Any:
     """Return the unbuffered file below a file object."""
     binary = getattr(file, "buffer", file)
     return getattr(binary, "raw", binary)
