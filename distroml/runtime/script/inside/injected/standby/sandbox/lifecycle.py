@@ -9,10 +9,11 @@ import sys
 
 from ... import callers, line, streams
 from ...in_place import log_queues
-from . import backstop, contacts, descriptors, family, release
+from . import backstop, descriptors, family, release
 from .files import Files
-from .obstacles import Obstacles
 from .places import current_folder
+from .services import contacts
+from .services.obstacles import Obstacles
 from .shadow import remove_tree, without_remark
 from .stay import Stay
 from .threads import MAX_WAIT_S, Handovers

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from distroml.runtime.script.inside.injected.standby.sandbox import programs
+from distroml.runtime.script.inside.injected.standby.sandbox.services import programs
 from tests.runtime.script.inside.injected.standby.sandbox.scripts import FILES, Run
 
 

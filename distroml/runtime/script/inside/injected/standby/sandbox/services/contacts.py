@@ -10,18 +10,18 @@ import socket
 import sys
 import threading
 
-from ... import callers
-from .. import natives
+from .... import callers
+from ... import natives
+from ..shadow import copy, mode_of, remove_tree
 from . import programs
-from .shadow import copy, mode_of, remove_tree
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ...imports import Imports
-    from .stay import Stay
+    from ....imports import Imports
+    from ..stay import Stay
 
     Function = Callable[..., Any]
 

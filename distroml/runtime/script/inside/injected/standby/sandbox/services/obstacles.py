@@ -10,21 +10,21 @@ import stat
 import sys
 import threading
 
-from ... import callers
-from ...imports import wrap
+from .... import callers
+from ....imports import wrap
+from ..descriptors import STANDARD, descriptors
+from ..places import SHARED_MEMORY
+from ..threads import other_frames
 from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of, shown
-from .descriptors import STANDARD, descriptors
-from .places import SHARED_MEMORY
-from .threads import other_frames
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from ...imports import Imports
-    from .descriptors import Descriptor
-    from .stay import Stay
+    from ....imports import Imports
+    from ..descriptors import Descriptor
+    from ..stay import Stay
 
 _DATABASES = (b"SQLite format 3\0", b"\x89HDF")
 _HELPERS = (b".resource_tracker", b"compile_worker", b"torch_shm_manager", b"distroml.runtime.")

@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 
-from ... import callers
+from .... import callers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

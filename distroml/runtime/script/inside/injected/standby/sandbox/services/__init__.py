@@ -1,0 +1,1 @@
+"""Keeps a script in the sandbox from reaching services and other programs."""
