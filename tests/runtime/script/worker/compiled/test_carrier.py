@@ -158,8 +158,8 @@ def test_another_platform_and_a_disabled_cache_get_nothing(nodes, difference):
 def test_a_rehearsal_fills_a_cache_that_lies_behind_a_link(nodes, monkeypatch):
     nodes[1].compile(BUILT)
     spare = replace_the_second(nodes)
-    (real := spare.program / "real").mkdir()
-    spare.root.symlink_to(real)
+    (spare.program / "link").symlink_to(spare.program)
+    spare.root, real = spare.program / "link/cache", spare.program / "cache"
     monkeypatch.setattr(callers, "is_unseen", lambda: True)  # as in the sandbox
     spare.audit("os.mkdir", str(real))
     assert (real / GRAPH).read_bytes() == b"graph"
