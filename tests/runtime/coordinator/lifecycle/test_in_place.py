@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from distroml.model import FailureKind, JobStatus, NodeStatus
 from distroml.model import commands as c
+from distroml.model.jobs.incidents import Attempt
 from distroml.model.layout.script_facts import ScriptFact
-from distroml.model.reports import GIVEN_UP, Marks, ProgramEnd, WorkerPhase
+from distroml.model.reports import GIVEN_UP, STEPS_ASIDE, Marks, ProgramEnd, WorkerPhase
 from distroml.runtime.agent.assignment import next_join
 from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
@@ -184,6 +185,13 @@ def test_a_new_process_that_gives_up_cannot_fail_the_job() -> None:
     scene = attempting()
     script_ends(scene, 78, f"{GIVEN_UP}its folder exists")
     assert begin_attempt(scene) == "its folder exists"
+
+
+def test_a_warm_process_that_steps_aside_uses_up_no_restart_and_no_attempt() -> None:
+    scene = attempting()
+    script_ends(scene, 1, f"{STEPS_ASIDE}it sends other values")
+    assert begin_attempt(scene) == ""
+    assert (scene.job().restarts, scene.job().last_attempt) == (1, Attempt(number=0))
 
 
 def test_attempts_are_counted_anew_after_a_recovery() -> None:

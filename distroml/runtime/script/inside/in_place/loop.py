@@ -399,7 +399,7 @@ class Loop:
             holdings.snapshots[self.top], holdings.tensors = snapshot, snapshots.tensors
             if is_first or thorough:
                 holdings.journal.gradient_room_bytes = KEPT_EXCHANGES * snapshots.size_bytes
-            self.recorder.pass_top(holdings.journal)
+            self.recorder.pass_top(self.top, holdings.journal, snapshots)
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes = [note]

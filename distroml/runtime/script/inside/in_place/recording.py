@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.in_place.collectives.journal import Entry, Journal, Section
+from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.inside.shared.snapshots import pickling
+from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES
 
 DRY_STEPS = 2
 """The number of steps that a rehearsal runs. ``torch.compile`` compiles again if the second has other shapes."""
@@ -22,6 +24,8 @@ class Recording(NamedTuple):
     opening: dict[Section, list[Entry]]
     inputs: list[bytes]
     """The input of each dry step. It stays pickled until the script has defined its classes."""
+    state_sizes: list[int]
+    """The size in bytes of each trained tensor that a newcomer on CPUs receives."""
 
     def encode(self) -> bytes:
         return _FORMAT + pickling.dumps(self)
@@ -49,13 +53,22 @@ class Recorder:
                 if len(data := pickling.dumps(value)) <= MAX_INPUT_BYTES:
                     self.inputs.append(data)
 
-    def pass_top(self, journal: Journal) -> None:
-        """Count a step boundary. No recovery may be changing the journal."""
+    def pass_top(self, top: int, journal: Journal, snapshots: Snapshots) -> None:
+        """Count step boundary ``top``, whose snapshot has been taken. No recovery may be changing the journal."""
         self._tops += 1
         if self._tops == DRY_STEPS + 1 and rehearsal.is_wanted():
             inputs, self.inputs = self.inputs, []
-            rehearsal.offer(Recording(journal.opening(), inputs).encode())
+            sizes = _state_sizes(top, snapshots)
+            rehearsal.offer(Recording(journal.opening(), inputs, sizes).encode())
 
     def withdraw(self, reason: str) -> None:
         if self._tops > DRY_STEPS:
             rehearsal.decline(reason)
+
+
+def _state_sizes(top: int, snapshots: Snapshots) -> list[int]:
+    if snapshots.is_on_device or (trained := snapshots.trained.get(top)) is None:
+        return []
+    weights, is_live = [*trained.weights.values()], trained.why_copied == ""
+    sizes = (tensor.nbytes for tensor in (*weights, *trained.slots, *weights * is_live))
+    return [size_bytes for size_bytes in sizes if size_bytes >= STRIPED_TENSOR_BYTES]

@@ -49,8 +49,8 @@ class Session:
         self.is_between_steps = True
         self.saves = 0
         """The number of saves that all ranks have announced."""
-        self.is_rehearsing = False
-        """Whether this is a standby process that runs the script as a newcomer, and has not met the other ranks."""
+        self._recording: Recording | None = None
+        """The recording of a rehearsal, until its end."""
         self._has_begun = False
         self._reason, self._pid = "", 0
         self._channels: dict[str, Channel] = {}
@@ -77,6 +77,11 @@ class Session:
         return self.member is not None and self.member.is_behind
 
     @property
+    def is_rehearsing(self) -> bool:
+        """Whether this is a standby process that runs the script as a newcomer, and has not met the other ranks."""
+        return self._recording is not None
+
+    @property
     def has_recovered(self) -> bool:
         return self.member is not None and self.member.has_recovered
 
@@ -97,7 +102,7 @@ class Session:
         """Run the script as a newcomer, against ``recording``. The rendezvous follows when it needs its resume point."""
         (member := Member()).rehearse(recording.opening)
         self._begin(member).recorder.inputs = recording.inputs
-        self.is_rehearsing = True
+        self._recording = recording
 
     def dry_inputs(self) -> Iterator[Any]:
         assert self.loop is not None
@@ -126,9 +131,10 @@ class Session:
 
     def _end_rehearsal(self) -> None:
         """If this process rehearses, wait until a rank is lost, and meet the survivors."""
-        if self.is_rehearsing and (loop := self.active_loop) is not None:
+        if self._recording is not None and (loop := self.active_loop) is not None:
+            loop.member.holdings.reserve.touch(self._recording.state_sizes, rehearsal.is_needed)
             rehearsal.await_release()
-            self.is_rehearsing = False
+            self._recording = None
             self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 
     def fall_back(self, reason: str) -> None:

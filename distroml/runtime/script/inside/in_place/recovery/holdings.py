@@ -23,6 +23,7 @@ from distroml.runtime.script.inside.in_place.recovery.plan import (
     RankSummary,
     Resume,
 )
+from distroml.runtime.script.inside.in_place.recovery.reserve import Reserve
 from distroml.runtime.script.inside.in_place.recovery.transfer import send_value
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshot, Tensors
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -64,6 +65,8 @@ class Holdings:
         """The step and the pickled position at which a replacement process will resume."""
         self.landing: Landing | None = None
         """The memory that a replacement process offers while its script waits for the state."""
+        self.reserve = Reserve()
+        """The host memory for the next state that arrives."""
 
     def drop_before(self, top: int, *, reuses: bool = False) -> None:
         self.snapshots = {
@@ -172,6 +175,7 @@ class Holdings:
         """Send a part to the newcomers, each of which applies all or nothing of it."""
         arrived = self._send_sections(group, plan, delivery, lambda *_: True, part)
         if part is Part.STATE:
+            reserve, self.reserve = self.reserve, Reserve()
             state = send_value(
                 group,
                 lambda: self._state_at(plan.top),
@@ -180,6 +184,7 @@ class Holdings:
                 delivery,
                 homes_of=lambda state: homes_of(state[1]),
                 landing=self.landing,
+                reserve=reserve,
             )
             if group.rank == plan.source:
                 self._state_at(plan.top)  # raises if the script has changed its tensors meanwhile

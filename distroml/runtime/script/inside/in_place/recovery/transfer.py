@@ -11,17 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from distroml.runtime.checkpoint import host_memory
 from distroml.runtime.script.inside.in_place.recovery.gpus import Form, Landing
+from distroml.runtime.script.inside.in_place.recovery.reserve import Reserve
 from distroml.runtime.script.inside.shared.snapshots import pickling
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.recovery.device_transfer import ROW_BYTES, Delivery
 from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES, replicate
-from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, tensor_view
-
-BLOCK_BYTES = 32 * 2**20
-"""The allocation size for received tensors: large enough for huge pages, small enough to be freed soon."""
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 def send_value(
@@ -33,6 +30,7 @@ def send_value(
     *,
     homes_of: Callable[[Any], Mapping[int, str]] = lambda value: {},
     landing: Landing | None = None,
+    reserve: Reserve | None = None,
 ) -> Any:
     """Send the first holder's value to ``targets``. Return it there, and None elsewhere.
 
@@ -43,6 +41,7 @@ def send_value(
         value: returns the value, and is called on the ``holders``. A holder whose large tensors differ in shape from
             the first holder's sends nothing.
         homes_of: returns the homes of the value's tensors, by their ``id``.
+        reserve: the source of the host memory.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -67,7 +66,7 @@ def send_value(
         places: Sequence[Tensor | None] = [None] * len(forms)
         if landing is not None and delivery.device != CPU:
             places = landing.places(forms, homes, delivery.device)
-        tensors = _allocate(forms, places)
+        tensors = _allocate(forms, places, reserve or Reserve())
     if tensors:
         senders = [rank for index, rank in enumerate(holders) if layouts[index] == layouts[0]]
         replicate(group, tensors, senders, targets, delivery)
@@ -101,22 +100,19 @@ def _unpack(data: bytes, large: list[Tensor]) -> Any:
     return pickling.loads(data, find)
 
 
-def _allocate(forms: Sequence[Form], places: Sequence[Tensor | None]) -> list[Tensor]:
+def _allocate(
+    forms: Sequence[Form], places: Sequence[Tensor | None], reserve: Reserve
+) -> list[Tensor]:
     """Allocate the tensors that have no place in huge pages, since faulting in small ones outlasts the transfer.
 
     Each tensor has its own storage; otherwise ``torch.save`` of an optimizer that uses it would write whole blocks.
     """
-    tensors, free = [], memoryview(b"")
-    for (dtype, shape), place in zip(forms, places, strict=True):
-        if place is not None:
-            tensors.append(place)
-            continue
-        size_bytes = math.prod(shape) * dtype.itemsize
-        if size_bytes > len(free):
-            free = host_memory.allocate(max(size_bytes, BLOCK_BYTES))
-        tensors.append(torch.frombuffer(free[:size_bytes], dtype=dtype).view(shape))
-        free = free[size_bytes + -size_bytes % ALIGNMENT :]
-    return tensors
+    return [
+        torch.frombuffer(reserve.take(math.prod(shape) * dtype.itemsize), dtype=dtype).view(shape)
+        if place is None
+        else place
+        for (dtype, shape), place in zip(forms, places, strict=True)
+    ]
 
 
 def _form_of(tensor: Tensor) -> Form:

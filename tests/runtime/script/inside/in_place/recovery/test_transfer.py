@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 
+from distroml.runtime.script.inside.in_place.recovery import reserve
 from distroml.runtime.script.inside.in_place.recovery.transfer import send_value
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import Delivery
@@ -34,3 +36,16 @@ def test_holders_share_the_work_if_their_tensors_fit() -> None:
     torch.testing.assert_close(values[3], VALUE, rtol=0, atol=0)
     assert all(tensor.untyped_storage().nbytes() == tensor.nbytes for tensor in values[3])
     assert [size_bytes >= LARGE.nbytes for size_bytes in sent] == [True, True, False, False, False]
+
+
+def test_a_reserve_has_touched_all_the_memory_for_the_sizes_that_it_was_given(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reserve, "BLOCK_BYTES", 1024)
+    sizes = [5000, 100, 700, 300, 1024, 1, 5000]
+    (memory := reserve.Reserve()).touch(sizes, enough=bool)
+    monkeypatch.delattr(reserve.host_memory, "allocate")
+    taken = [memory.take(size_bytes) for size_bytes in sizes]
+    for number, part in enumerate(taken):
+        part[:] = bytes([number]) * sizes[number]
+    assert [set(part) for part in taken] == [{number} for number in range(len(sizes))]
