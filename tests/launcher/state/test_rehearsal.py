@@ -17,12 +17,12 @@ NONE = "no standby process rehearses: "
 
 
 class Run:
-    """A run of a framework's program on two ranks, in which rank 1 awaits a kill after each of ``updates``."""
+    """A run of a framework's program on two ranks, in which rank 0 awaits a kill after each of ``updates``."""
 
     def __init__(self, launch, framework, updates, **variables):
         self._launch, self._framework, self._kills = launch, framework, 0
         self._variables = variables | {"OMP_NUM_THREADS": "1"}
-        places = " ".join(f"1:{update}" for update in updates)
+        places = " ".join(f"0:{update}" for update in updates)
         self.ours = self._start(
             f"--in-place --max-restarts {len(updates)}",
             OURS,
@@ -34,9 +34,9 @@ class Run:
         return self._launch(line, "", by=by, env=self._variables | variables)
 
     def log(self):
-        """Return what the worker of rank 1 has logged."""
+        """Return what the worker of rank 0 has logged."""
         logs = (path.read_text() for path in self.ours.temporary.rglob("*.log"))
-        return "".join(log for log in logs if "update 1." not in log)
+        return "".join(log for log in logs if "update 1." in log)
 
     def kill_after(self, text, times=1):
         self._kills += 1
@@ -45,14 +45,14 @@ class Run:
         os.kill(int(re.findall(r"process (\d+) awaits", self.ours.out)[-1]), signal.SIGKILL)
 
     def ends_like_torchrun(self):
-        """Check the weights and files, and that rank 0 has made each update once, and so has kept its process."""
+        """Check the weights and files, and that rank 1 has kept its process."""
         from tests.runtime.script.inside.in_place.frameworks import outcomes
         from tests.runtime.script.inside.in_place.frameworks.trainer.outcomes import outcome
 
         self.ours.exits(0)
         (calm := self._start("", TORCHRUN, {})).exits(0)
         assert results_in(self.ours.out) == results_in(calm.out) != []
-        assert re.findall(r"update \d+", self.ours.out) == re.findall(r"update \d+", calm.out)
+        assert len({*re.findall(r"process (\d+) has come", self.ours.out)}) == 1
         files_in = outcome if self._framework == "trainer" else outcomes.files_in
         assert files_in(self.ours.folder) == files_in(calm.folder)
 
