@@ -96,6 +96,17 @@ class Run:
 
         self._until(is_there)
 
+    def has_warm_spare(self) -> None:
+        """Wait until the third host has rehearsed as rank 1, on its own GPU."""
+        self.reaches_fault_step()
+        with self.launchers[2].client() as client:
+
+            def readiness():
+                spares = filter(None, (worker["spare"] for worker in client.workers()["workers"]))
+                return [(spare["rank"], spare["readiness"]) for spare in spares]
+
+            self._until(lambda: readiness() == [(1, "warm")])
+
     def disturb(self) -> None:
         """Inject the fault before `FAULT_STEP`, and let the ranks go on."""
         self.reaches_fault_step()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, UNDISTURBED, matrix
+from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, TWO_HOSTS, UNDISTURBED, matrix
 from tests.launcher.launches import until
 from tests.launcher.ranks.test_terminal import ready_standbys
 
@@ -101,6 +101,24 @@ def test_a_loop_resumes_from_memory(start, layout, hosts, fault):
     is_hopeless = hosts == ONE_HOST and fault in BROKEN_GPU  # further restarts would only take time
     line = "--max-restarts 1 " * is_hopeless + f"script.py {layout}"
     check_resumes(start(line, SCRIPT, hosts, fault, env=SHORT_DUMP))
+
+
+@pytest.mark.parametrize(
+    ("layout", "fault", "handling"),
+    [("ddp", "ecc-error", "3"), ("fsdp2", "lost-gpu", "3"), ("hsdp", "dead-link", "2")],
+)
+def test_a_warm_spare_takes_over_unless_nccl_has_reported_an_error(start, layout, fault, handling):
+    """With the last setting, garbage surely arrives before the error does."""
+    variables = {"DISTROML_REHEARSE_AFTER": "0", "TORCH_NCCL_ASYNC_ERROR_HANDLING": handling}
+    run = start(f"script.py {layout}", SCRIPT, TWO_HOSTS, fault, env=SHORT_DUMP | variables)
+    run.has_warm_spare()
+    run.disturb()
+    run.ends()
+    first, *later = run.steps(0)
+    assert bool(later) == (fault == "dead-link"), run.err
+    steps = first + (later[0] if later else [])
+    assert steps[-(STEPS - FAULT_STEP) :] == list(range(FAULT_STEP, STEPS)), run.err
+    assert FAULT_STEP - 1 <= run.steps(1)[-1][0] <= FAULT_STEP, run.err
 
 
 def test_a_script_that_never_sets_its_device_stays_on_its_own_gpu(start):
