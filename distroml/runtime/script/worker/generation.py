@@ -651,7 +651,7 @@ class Membership:
         self._poll(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         refusal = self._survival.give_up_rehearsals()
-        if not refusal and self.progress.stepped_s is None:
+        if not refusal and not self.progress.counted:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
             end, exit_code, error = replace(end, error=STEPS_ASIDE + refusal), 0, ""

@@ -230,8 +230,8 @@ class WarmLoop:
         elif not self._stays:
             self._orders = self._orders or Orders(self._arm, self._discard)
             self._add_hooks()
-            self._stays, training.is_discarded = True, self._survives
-            self._arm(self._is_armed)
+            self._stays = True
+            training.is_discarded = link.on_error = self._survives
             rehearsal.stays("")
 
     def _why_not_staying(self) -> str:
@@ -248,10 +248,8 @@ class WarmLoop:
             self._stays, link.on_error = False, None
         self._remove_hooks()
 
-    def _arm(self, is_armed: bool = True) -> None:
-        self._is_armed |= is_armed
-        if self._is_armed and self._stays:
-            link.on_error = self._survives
+    def _arm(self) -> None:
+        self._is_armed = True
 
     def _survives(self, error: Exception) -> bool:
         """Wait for the worker's decision about an error, and return whether the step is discarded."""

@@ -46,6 +46,9 @@ def test_no_process_starts_after_a_kill(launch, tmp_path, shape):
     outcome = runs.compare(launch, tmp_path, shape, kills, warm=True)
     assert outcome.starts == 0, outcome.said + outcome.excuses
     assert outcome.updates == sorted(set(outcome.updates))
+    assert (
+        "Traceback" not in outcome.said
+    )  # a rank that could not stay would have printed its error
 
 
 @pytest.mark.integration
