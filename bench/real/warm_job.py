@@ -10,15 +10,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from bench.launchers import LOOK_S, MAX_LOG_LINES, Stamp, Submitted, stamps_in
+from bench.launchers import MAX_LOG_LINES, Stamp, Submitted, stamps_in
 from bench.live_job import until_warm
-from bench.processes import Broken, descendants, within
+from bench.processes import Broken, within
 from bench.real.timing import TIMEOUT_S, VICTIM_RANK, Run
-from distroml.runtime.script.worker.processes.descendants import cpu_time_s, is_expendable
 
 POLL_S = 0.5
-REST_S, REST_CPU_S = 3.0, 0.1
-"""The time in which standby processes must use less than this CPU time to count as waiting."""
 UNGUESSED_RANK = 0
 """The rank that a spare is the last to rehearse of its own accord."""
 _WARM_START, _PLAIN_START = "has rehearsed takes over", "the standby process takes over"
@@ -117,17 +114,15 @@ class WarmJob:
             file.unlink()
 
     async def _await_spares(self) -> None:
-        """Wait until the job's spares have standby processes that no longer compute. The API does not show those."""
+        """Wait until the job's spares are warm as the rank that they have guessed."""
         async with within(TIMEOUT_S, "the spares"):
-            while (view := await self._view())["spec"]["resources"].get("spares"):
-                nodes = [
-                    self._job.cluster.nodes[name] for name in view["current_generation"]["spares"]
-                ]
-                below = (pid for node in nodes if node.pid for pid in descendants(node.pid))
-                used_s = cpu_time_s(pids := list(filter(is_expendable, below)))
-                await asyncio.sleep(REST_S if pids else LOOK_S)
-                if len(pids) > 1 and 0 <= cpu_time_s(pids) - used_s < REST_CPU_S:
+            while wanted := (view := await self._view())["spec"]["resources"].get("spares"):
+                workers = (await self._job.client.workers())["workers"]
+                spares = filter(None, (worker.get("spare") for worker in workers))
+                current = (spare for spare in spares if spare["generation"] == view["generation"])
+                if sum(spare["readiness"] == "warm" for spare in current) == wanted:
                     return
+                await asyncio.sleep(POLL_S)
 
     async def _start_of(self, rank: int) -> str:
         """Return the line of a rank's log that says how its process was started."""

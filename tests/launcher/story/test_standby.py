@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from distroml.common.host.process_tree import state_of
+from distroml.common.host.process_tree import stat_of, state_of
 from tests.launcher.launches import until
 
 pytestmark = pytest.mark.integration
@@ -54,5 +54,5 @@ def test_a_rehearsal_that_takes_a_ranks_core_is_stopped_and_dies_with_its_worker
     (worker,) = run.job()["workers"]
     pid = worker["standby"]["rehearsal_pid"]
     until(lambda: state_of(pid) == "T")
-    os.kill(worker["pid"], signal.SIGKILL)
+    os.kill(stat_of(pid).parent, signal.SIGKILL)
     until(lambda: state_of(pid) in ("", "Z"))
