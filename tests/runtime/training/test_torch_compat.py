@@ -63,12 +63,16 @@ NOT_OF_TORCH = {
     "runtime/script/inside/in_place/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
-    "runtime/script/inside/shared/logs/buffers.py": {
-        "_buffer",
+    "runtime/script/inside/shared/logs/buffers.py": {"_buffer"},
+    "runtime/script/inside/injected/in_place/log_queues.py": {
         "_queue",
         "_record_writer",
         "_target",
         "writer._writer",
+    },
+    "runtime/script/inside/injected/standby/sandbox/files.py": {
+        "_StringGlobber",
+        "_TemporaryFileCloser",
     },
     "runtime/script/worker/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
@@ -167,13 +171,21 @@ def found_in_package() -> dict[str, set[str]]:
 
 @pytest.mark.frameworks
 def test_no_private_name_of_torch_is_used_without_being_declared() -> None:
-    found = {file: names for file, names in found_in_package().items() if IN_SCRIPTS not in file}
+    found = {
+        file: names
+        for file, names in found_in_package().items()
+        if IN_SCRIPTS not in file or file in NOT_OF_TORCH
+    }
     assert found == NOT_OF_TORCH, "declare it in torch_compat.py or, if it is not torch's, above"
 
 
 @pytest.mark.frameworks
 def test_private_torch_names_used_inside_scripts_are_declared() -> None:
-    inside = [names for file, names in found_in_package().items() if IN_SCRIPTS in file]
+    inside = [
+        names - NOT_OF_TORCH.get(file, set())
+        for file, names in found_in_package().items()
+        if IN_SCRIPTS in file
+    ]
     declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
     declared.append("_dump_nccl_trace")  # only builds with NCCL have it, so it cannot be probed
     private_parts = [
