@@ -68,10 +68,12 @@ class WarmJob:
         await asyncio.sleep(delay_s)
         lost_at_s = time.monotonic()
         node.power_off()
-        lost_s = await self._lost_s(UNGUESSED_RANK, before, lost_at_s)
+        try:
+            lost_s = await self._lost_s(UNGUESSED_RANK, before, lost_at_s)
+        finally:
+            node.start()  # or the job could not be cancelled
         if _PLAIN_START not in (start := await self._start_of(UNGUESSED_RANK)):
             raise Broken(f"no spare took over that did not know its rank: {start}")
-        node.start()
         await cluster.wait_ready(node.name)
         await until_warm(cluster, node.name)
         return lost_s
