@@ -24,7 +24,6 @@ from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.sources import MAX_FILES
-from distroml.runtime.script.inside.injected.standby import batons
 from distroml.runtime.script.inside.injected.streams import identity
 from distroml.runtime.script.worker.processes.descendants import (
     die_with_parent,
@@ -375,7 +374,6 @@ class Program:
             os.close(self._gate)
         os.close(self._orders)
         self.pipe.close()
-        batons.free(str(self.generation_lock.directory), self.launch.view.real_path)
         self.generation_lock.end()
 
     def _note_import(self, file: Imported) -> None:

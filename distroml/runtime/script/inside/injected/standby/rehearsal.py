@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 
 from ..line import RECORDING
-from . import batons
 from .gate import Gate
 
 TYPE_CHECKING = False
@@ -27,7 +26,6 @@ class Rehearsal(Gate):
             self.recording = file.read()
         """What a running rank has recorded of its collectives."""
         imports.set_variables(self.orders["variables"])
-        imports.after("torch.utils.file_baton", lambda module: batons.watch(directory, module))
         sandbox.enter(may_use_device=self.orders["has_device"])
 
     @property

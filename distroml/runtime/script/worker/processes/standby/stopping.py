@@ -77,8 +77,7 @@ def held_lock(pids: Collection[int], private: Path) -> str:
             if not path.startswith("/") or path.startswith(f"{private}{os.sep}"):
                 continue
             holders = _LOCK_HOLDER.findall(read_proc(Path(f"/proc/{pid}/fdinfo/{number}")))
-            # The builder of torch's extensions locks a folder by creating a file of this name.
-            if os.path.basename(path) == "lock" or any(int(holder) in pids for holder in holders):
+            if any(int(holder) in pids for holder in holders):
                 return path
     return ""
 

@@ -112,9 +112,8 @@ def test_a_stopped_process_dies_with_the_one_that_has_stopped_it(cat):
     ("name", "locks", "is_held"),
     [
         ("cache/kernel.lock", True, True),
-        ("cache/lock", False, True),
         ("cache/kernel.lock", False, False),
-        ("private/lock", True, False),
+        ("private/kernel.lock", True, False),
     ],
 )
 def test_a_lock_for_which_a_rank_could_wait_is_found(tmp_path, name, locks, is_held):

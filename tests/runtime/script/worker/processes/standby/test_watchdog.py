@@ -91,21 +91,3 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
     assert first.program is not None
     assert second.program is None
     assert "its host can spare" in second.why_none
-
-
-def test_a_killed_rehearsal_leaves_no_lock_of_torchs_extension_builder(
-    start, tmp_path, monkeypatch
-):
-    monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
-    (cache := tmp_path / "torch_extensions").mkdir()
-    slot, is_warm = start(f"""
-from torch.utils.file_baton import FileBaton
-held, released = FileBaton("{cache}/lock"), FileBaton("{cache}/anothers")
-assert held.try_acquire() and released.try_acquire()
-released.release()
-{WARMS}""")
-    until(lambda: is_warm() or slot.why_none)
-    assert (cache / "lock").exists(), slot.why_none
-    (cache / "anothers").touch()
-    slot.dismiss()
-    assert os.listdir(cache) == ["anothers"]
