@@ -111,7 +111,7 @@ def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
     launch, port, tmp_path, lost, how
 ):
     program, variables = program_of("accelerate"), {"OMP_NUM_THREADS": "1"}
-    own = {"DISTROML_RUN_KEY": "ab" * 32, "XDG_CACHE_HOME": str(tmp_path)}
+    own = {"DISTROML_RUN_KEY": bytes(range(32)).hex(), "XDG_CACHE_HOME": str(tmp_path)}
     own |= {"AWAITS_KILL": f"{lost}:5", "DISTROML_REHEARSE_AFTER": "0"}
     line = f"--in-place --nnodes 2 --master-addr 127.0.0.1 --master-port {port} --node-rank"
     hosts = [
@@ -131,8 +131,8 @@ def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
     until(is_warm, 300)
     until(lambda: all("any one host" in host.story for host in hosts))
     kill_tree(hosts[lost].process.pid)
-    until(lambda: "takes over" in logged() or "cold start" in logged())
-    assert f"distroml: the {how} takes over" in logged()
+    start = until(lambda: re.search(r"distroml: (.* takes over|cold start.*)", logged()))[1]
+    assert start == f"the {how} takes over"
     for host in (hosts[1 - lost], hosts[2]):
         host.exits(0)
     (
