@@ -5,6 +5,7 @@ import pytest
 from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, TWO_HOSTS, UNDISTURBED, matrix
 from tests.launcher.launches import until
 from tests.launcher.ranks.test_terminal import ready_standbys
+from tests.launcher.rendezvous.copies import kill_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -103,22 +104,26 @@ def test_a_loop_resumes_from_memory(start, layout, hosts, fault):
     check_resumes(start(line, SCRIPT, hosts, fault, env=SHORT_DUMP))
 
 
-@pytest.mark.parametrize(
-    ("layout", "fault", "handling"),
-    [("ddp", "ecc-error", "3"), ("fsdp2", "lost-gpu", "3"), ("hsdp", "dead-link", "2")],
-)
-def test_a_warm_spare_takes_over_unless_nccl_has_reported_an_error(start, layout, fault, handling):
-    """With the last setting, garbage surely arrives before the error does."""
-    variables = {"DISTROML_REHEARSE_AFTER": "0", "TORCH_NCCL_ASYNC_ERROR_HANDLING": handling}
-    run = start(f"script.py {layout}", SCRIPT, TWO_HOSTS, fault, env=SHORT_DUMP | variables)
+WARM = SHORT_DUMP | {"DISTROML_REHEARSE_AFTER": "0"}
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp2"])
+def test_a_warm_spare_joins_a_survivor_that_nccl_has_told_nothing(start, layout):
+    run = start(f"script.py {layout}", SCRIPT, TWO_HOSTS, env=WARM)
     run.has_warm_spare()
-    run.disturb()
+    kill_tree(run.launchers.pop(1).process.pid)
+    until(lambda: "recovering" in run.story)
+    (run.shared / "go").touch()
     run.ends()
-    first, *later = run.steps(0)
-    assert bool(later) == (fault == "dead-link"), run.err
-    steps = first + (later[0] if later else [])
-    assert steps[-(STEPS - FAULT_STEP) :] == list(range(FAULT_STEP, STEPS)), run.err
-    assert FAULT_STEP - 1 <= run.steps(1)[-1][0] <= FAULT_STEP, run.err
+    assert run.steps(0) == [[*range(FAULT_STEP + 1), *range(FAULT_STEP, STEPS)]], run.err
+    assert run.steps(1) == [list(range(FAULT_STEP, STEPS))], run.err
+
+
+def test_all_ranks_restart_beside_a_warm_spare_if_garbage_has_come_before_the_error(start):
+    variables = WARM | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
+    run = start("script.py ddp", SCRIPT, TWO_HOSTS, "dead-link", env=variables)
+    run.has_warm_spare()
+    check_resumes(run)
 
 
 def test_a_script_that_never_sets_its_device_stays_on_its_own_gpu(start):

@@ -233,6 +233,11 @@ class Membership:
         return None
 
     @property
+    def _is_on_trial(self) -> bool:
+        """Whether the script has not restarted, and has yet to pass the check of its first step."""
+        return self._context.warm.is_under_way and not self.progress.counted
+
+    @property
     def _has_outdated_store(self) -> bool:
         return self._endpoints is not None and self._endpoints.has_outdated_store
 
@@ -499,7 +504,8 @@ class Membership:
             script = replace(script, handover=self._publisher.fact if self._publisher else None)
             if self._witness is not None:
                 self._witness.poll(observer.pids, standby.pids, self.progress.step)
-                script = replace(script, raised=self._witness.leaving())
+                raised = None if self._is_on_trial else self._witness.leaving()
+                script = replace(script, raised=raised)
             if (launcher := self._manager.launcher) is not None:
                 for text in self._outlook.take_warnings(program):
                     launcher.warn(text)
@@ -651,7 +657,7 @@ class Membership:
         self._poll(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         refusal = self._survival.give_up_rehearsals()
-        if not refusal and not self.progress.counted:
+        if not refusal and self._is_on_trial:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
             end, exit_code, error = replace(end, error=STEPS_ASIDE + refusal), 0, ""

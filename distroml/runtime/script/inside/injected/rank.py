@@ -6,8 +6,8 @@ import _thread
 import atexit
 import contextlib
 import functools
-import importlib
 import gc
+import importlib
 import json
 import os
 import sys

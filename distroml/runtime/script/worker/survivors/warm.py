@@ -146,7 +146,7 @@ class WarmRecovery:
         )
         if is_own and not reason:
             reason = f"a process that had not restarted failed in its first step: {error or 'it crashed'}"
-        if not (self.is_under_way and reason):
+        if not reason:
             return ""
         self._manager.last_start = replace(self._manager.last_start, given_up=reason)
         return reason

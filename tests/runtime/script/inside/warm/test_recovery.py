@@ -93,7 +93,7 @@ def test_a_setup_that_keeps_stand_ins_is_not_used(launch, tmp_path, shape, excus
 @pytest.mark.parametrize(
     ("shape", "reason"),
     [
-        ("caches_a_large_sum", "the ranks make different collectives"),
+        ("caches_a_large_sum", "its warm process cannot continue"),
         ("fails_after_a_discarded_step", "steps must follow each other"),
     ],
 )
