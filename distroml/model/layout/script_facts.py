@@ -132,3 +132,5 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     other_save: StoredSave | None = None
     """Under ``distroml-run``, the last file that torch has saved, wherever it is."""
     handover: Handover | None = None
+    has_lost_peer: bool = False
+    """Whether a connection of the script has failed, and it waits for the generation to end instead of raising that."""

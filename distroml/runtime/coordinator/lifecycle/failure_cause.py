@@ -369,6 +369,8 @@ def _trains_on(scene: _Scene) -> bool:
 
 
 def _is_at_work(fact: WorkerFact) -> bool:
+    if fact.script is not None and fact.script.has_lost_peer:
+        return False
     return fact.outcome is not None or fact.phase in (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
 
 

@@ -84,6 +84,11 @@ def may_resume_from_save() -> None:
     _rank().tell("PrefersSave")
 
 
+def lost_peer() -> None:
+    """Report that a connection has failed, and that this rank waits to be held instead of raising the error."""
+    _rank().tell("LostPeer")
+
+
 def why_not_discarding() -> str:
     """Return why the effects of this rank's step could not be held back, or an empty string."""
     return _rank().sandbox.obstacle()

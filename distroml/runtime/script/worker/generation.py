@@ -501,7 +501,8 @@ class Membership:
         if program is not None:
             script = self._outlook.fact(program, self.progress, self._survival, has_ended=final)
             script = self._with_state(script, program, observer)
-            script = replace(script, handover=self._publisher.fact if self._publisher else None)
+            handover = self._publisher.fact if self._publisher else None
+            script = replace(script, handover=handover, has_lost_peer=program.has_lost_peer)
             if self._witness is not None:
                 self._witness.poll(observer.pids, standby.pids, self.progress.step)
                 raised = None if self._is_on_trial else self._witness.leaving()

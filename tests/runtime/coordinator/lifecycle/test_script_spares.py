@@ -174,6 +174,15 @@ def test_each_spare_host_prepares_for_another_host_and_outlasts_a_recovery(field
     assert (set(world.facts_on["c"]), world.spares()) == (unused, {"c": [2, 3]})
 
 
+def test_a_loop_that_waits_to_be_held_does_not_count_as_training_with_a_lost_host():
+    world = World(in_place=False)
+    world.heard_at["b"] = world.wall_s
+    world.lose("b")
+    assert "FailGeneration" not in names(world.turn())
+    world.change(0, script=replace(world.script, has_lost_peer=True))
+    assert "FailGeneration" in names(world.turn())
+
+
 def test_a_spare_host_that_is_silent_for_a_moment_keeps_its_spares():
     world = World(whole=True)
     world.health["c"] = Health.SUSPECT, "late"

@@ -256,6 +256,8 @@ class WarmLoop:
         if self._orders is None or not self._stays:
             return False
         may_be_held = self._is_armed and is_peer_connection_error(str(error))
+        if may_be_held:
+            rehearsal.lost_peer()
         return self._orders.await_discard(HOLD_S * may_be_held)
 
     # --- after a failure ---

@@ -42,6 +42,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     ElasticLoop,
     Imported,
     InMemory,
+    LostPeer,
     Met,
     News,
     PrefersSave,
@@ -155,6 +156,7 @@ class Program:
         self.can_stay = self.prefers_save = self.has_saved_since_snapshot = False
         os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
         self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
+        self.has_lost_peer = False
         self._recorded: Recorded | None = None
         self._late: dict[str, str] = {}
         self._place: dict[str, str] = {}
@@ -229,7 +231,7 @@ class Program:
     def order(self, order: str, variables: Mapping[str, str] | None = None) -> None:
         """Send an order to a loop that may stay in its process (``warm.orders``)."""
         if order == line.RELEASE:
-            self.is_warm = self.can_stay = self.is_cold = False
+            self.is_warm = self.can_stay = self.is_cold = self.has_lost_peer = False
         with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
             os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
 
@@ -318,10 +320,12 @@ class Program:
                 self.has_saved_since_snapshot = True
             elif isinstance(message, PrefersSave):
                 self.prefers_save = True
+            elif isinstance(message, LostPeer):
+                self.has_lost_peer = True
             elif isinstance(message, Stays):
                 self.can_stay = not message.obstacle
             elif isinstance(message, InMemory):
-                self.has_saved_since_snapshot = False
+                self.has_saved_since_snapshot = self.has_lost_peer = False
                 self.snapshot_interval, self.rereading_s = (
                     message.every_n_steps,
                     message.rereading_s,

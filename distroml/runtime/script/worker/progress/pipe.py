@@ -74,6 +74,10 @@ class PrefersSave(_News, frozen=True):
     """A restart would begin the script's loop at its own save, if that is newer than the snapshot."""
 
 
+class LostPeer(_News, frozen=True):
+    """A loop's connection to another rank has failed. It waits briefly for the generation to end, so that it can stay."""
+
+
 class Refuses(_News, frozen=True):
     """A process that rehearses or discards a step has ended, because it could not go on without harm."""
 
@@ -260,6 +264,7 @@ News = (
     | Warm
     | Stays
     | PrefersSave
+    | LostPeer
     | Refuses
     | Meets
     | Met
