@@ -667,6 +667,15 @@ def error_in_groups() -> str:
     return ""
 
 
+def compile_as_group(kind: type) -> None:
+    """Make Dynamo trace a subclass of ``ProcessGroup`` like torch's own. Older releases ask for the exact class."""
+    if variable := _optional("torch._dynamo.variables.distributed:ProcessGroupVariable"):
+        is_group = variable.is_process_group
+        variable.is_process_group = staticmethod(
+            lambda value: type(value) is kind or is_group(value)
+        )
+
+
 FORMER_ALL_GATHER: Final = _attribute(
     Part.IN_PLACE, "ProcessGroup._allgather_base", lambda: c10d.ProcessGroup
 )

@@ -79,7 +79,7 @@ class WarmLoop:
         self._orders: Orders | None = None
         self._turn = threading.Lock()
         """Held while the process goes dry, or gives up staying."""
-        self._is_armed = self._stays = False
+        self._is_armed = self._stays = self._has_stepped = False
         self._steps = self._recoveries = 0
         self._looked_s = 0.0
         self._may_step = recorded is not None and not recorded.collectives.has_early_call
@@ -110,6 +110,7 @@ class WarmLoop:
 
     def wants_dry_step(self, done: int) -> bool:
         """Return whether a rehearsal that has made ``done`` steps should make another."""
+        self._has_stepped = done >= REHEARSED_STEPS
         is_allowed = self.is_rehearsing and self._may_step
         return is_allowed and done < REHEARSED_STEPS and not rehearsal.skips_steps()
 
@@ -204,7 +205,7 @@ class WarmLoop:
             self.withdraw(reason)
             return
         orders = self._state.bucket_orders()
-        self._recorded = Recorded(link.recording, link.names, orders, self.outermost)
+        self._recorded = Recorded(link.recording, link.history, orders, self.outermost)
         rehearsal.offer(self._recorded.encode())
 
     def _why_not_detachable(self) -> str:
@@ -215,7 +216,7 @@ class WarmLoop:
                 "it has a process group that DistroML did not see being made; "
                 "import the module with the loop before init_process_group"
             )
-        is_same = self._recorded is None or link.names == self._recorded.groups
+        is_same = self._recorded is None or link.history == self._recorded.groups
         return "" if is_same else "it makes or destroys process groups during its training"
 
     def _consider_staying(self) -> None:
@@ -281,8 +282,10 @@ class WarmLoop:
         return link.obstacle or self._why_not_staying()
 
     def _why_not_rejoining(self, recorded: Recorded) -> str:
-        if link.names != recorded.groups:
+        if link.history != recorded.groups:
             return "it makes other process groups than at the start"
+        if self.is_rehearsing and not self._has_stepped and recorded.has_similar_wrappers:
+            return "it could mix up the buckets of two DDP models without making a step"
         if link.names and has_captured_graph():
             return "a CUDA graph may hold collectives of its old process groups"
         return self._objects.hooks.change()

@@ -17,12 +17,17 @@ class Recorded(NamedTuple):
     """A rank's setup and first steps."""
 
     collectives: Recording
-    groups: list[str]
-    """The names of its process groups. Every rank must connect the same ones."""
+    groups: tuple[list[str], int]
+    """The ``history`` of its process groups."""
     buckets: list[list[int]]
     """The order in which each DDP wrapper has got its gradients."""
     loop: Lines | None
     """The outermost marked loop, if the script has one."""
+
+    @property
+    def has_similar_wrappers(self) -> bool:
+        """Whether two DDP wrappers broadcast different orders of one length, which a replay could swap."""
+        return len({*map(tuple, self.buckets)}) > len({*map(len, self.buckets)})
 
     def encode(self) -> bytes:
         return zlib.compress(pickle.dumps(self), 1)

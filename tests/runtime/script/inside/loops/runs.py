@@ -49,7 +49,7 @@ def run(launch, tmp_path, shape, kills="", *, by=OURS, warm=False, ranks=2, code
     options = "--standalone" if by == TORCHRUN else "--max-restarts 6 --no-standby"
     if warm:
         options, environment["DISTROML_REHEARSE_AFTER"] = (
-            f"--max-restarts {len(kills.split())}",
+            f"--max-restarts {len(kills.split()) or 1}",
             "0",
         )
     one = launch(f"--nproc-per-node {ranks} {options} {SHAPES} {shape}", "", by=by, env=environment)

@@ -49,7 +49,7 @@ class Buckets:
         """Give the wrapper its final buckets while its group is detached. ``order`` serves if it has made no step."""
         self._replay([] if self._order else order)
         self._stop_watching()
-        if self._order:
+        if self._order or self._wrapper.static_graph:  # that regroups before its third step
             torch_compat.rebuild_buckets(self._wrapper.reducer)
         self._is_settled = True
 

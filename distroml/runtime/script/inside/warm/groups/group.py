@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Protocol
 
 import torch
@@ -27,6 +28,7 @@ class Switch(Protocol):
 
     def run(self, call: Call, start: Callable[[], Any]) -> Any: ...
     def needs_others(self, what: str) -> None: ...
+    def give_up(self, reason: str) -> None: ...
     def shut_down(self, group: DetachableGroup) -> None: ...
 
 
@@ -85,9 +87,11 @@ class DetachableGroup(c10d.ProcessGroup):
         self._switch.shut_down(self)
 
     def abort(self) -> None:
+        self._switch.give_up("it aborts a process group")
         if self.plain is not None:
             self.plain.abort()
 
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def monitored_barrier(self, *arguments: Any, **named: Any) -> None:
         call = Call(self._name, self.rank(), "barrier", ())
         self._switch.run(call, lambda: self._of_torch("monitored_barrier")(*arguments, **named))
@@ -117,7 +121,10 @@ def _uncovered(name: str) -> Callable[..., Any]:
     return uncovered
 
 
-for _each in filter(lambda name: hasattr(c10d.ProcessGroup, name), (*calls.NAMES, *_OF_TORCH)):
-    setattr(DetachableGroup, _each, (_uncovered if _each in _OF_TORCH else _collective)(_each))
-setattr(DetachableGroup, torch_compat.GET_BACKEND, DetachableGroup._backend)
+for _each in filter(partial(hasattr, c10d.ProcessGroup), (*calls.NAMES, *_OF_TORCH)):
+    # Where a collective interrupts a compiled function, Dynamo would go on to compile our code.
+    _method = (_uncovered if _each in _OF_TORCH else _collective)(_each)
+    setattr(DetachableGroup, _each, torch.compiler.disable(_method))
+for _each in filter(partial(hasattr, c10d.ProcessGroup), (torch_compat.GET_BACKEND, "get_backend")):
+    setattr(DetachableGroup, _each, DetachableGroup._backend)
 setattr(DetachableGroup, torch_compat.DEVICE_TYPES, property(lambda group: group._devices))

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.injected import line
@@ -53,7 +54,11 @@ def _is_wanted() -> bool:
 def _install() -> None:
     recorded.replay_if_rehearsing()
     wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
-    wrap(c10d, torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
+    wrap(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
+    setattr(c10d, name, torch.compiler.disable(getattr(c10d, name)))
+    wrap(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
+    wrap(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
+    torch_compat.compile_as_group(DetachableGroup)
     if torch_compat.set_timeout is not None:
         wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
     wrap(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
@@ -75,8 +80,9 @@ def _new_group(
         options = {**named, "timeout": timeout, "pg_tag": None}
         return make(size, rank, members, backend, store, name, *more, **options)
 
-    if not link.is_dry and (reason := _why_plain(backend)):
-        link.obstacle = link.obstacle or reason
+    link.count += 1
+    if not link.is_dry and (reason := link.obstacle or _why_plain(backend)):
+        link.give_up(reason)
         return make(size, rank, members, backend, store, name, *more, **named)
     plain, tag = None, named.get("pg_tag")
     if not link.is_dry:
@@ -105,7 +111,7 @@ def _why_plain(backend: str) -> str:
         return ""
     if others := {*backends.values()} - {"gloo", "nccl"}:
         return f"its backend {min(others)} cannot be replaced while the script runs"
-    if os.environ[line.REHEARSES] != line.ON_SPARES and torch.accelerator.device_count():
+    if os.environ.get(line.REHEARSES) != line.ON_SPARES and torch.accelerator.device_count():
         return "its ranks use their hosts' GPUs, and the run had no spare host when they started"
     return ""
 
@@ -120,6 +126,21 @@ def _broadcast_coalesced(
         link.sends_weights = False
     if link.taint.count > known:  # native code has copied the stand-ins there
         link.taint.add(tensors)
+
+
+def _register_comm_hook(
+    register: Callable[..., None], /, wrapper: object, state: object, hook: object
+) -> None:
+    if state is not None and not isinstance(state, c10d.ProcessGroup):
+        link.give_up("its DDP has a hook with a state, which a discarded step would change")
+    register(wrapper, state, hook)
+
+
+def _register_builtin_hook(register: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    link.give_up(
+        "its DDP has a built-in hook, which accepts only the results of torch's own groups"
+    )
+    register(*arguments, **named)
 
 
 def _set_timeout(

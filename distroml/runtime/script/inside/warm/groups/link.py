@@ -46,6 +46,8 @@ class Link:
         """Decides whether the step of a failed collective is discarded. Without it, errors reach the script."""
         self.on_call: Callable[[str, str], None] | None = None
         """Hears the group and the summary of each real collective."""
+        self.count = 0
+        """The number of groups that the ranks have made, from which torch derives the name of the next."""
         self._made: dict[DetachableGroup, _Made] = {}
         self._sockets: set[str] = set()
         self._plain_groups = PlainGroups()
@@ -59,6 +61,11 @@ class Link:
     def names(self) -> list[str]:
         """The names of all groups that the script has, in the order in which it has made them."""
         return [*torch_compat.known_groups.pg_names.values()]
+
+    @property
+    def history(self) -> tuple[list[str], int]:
+        """What processes must have in common to connect their groups, and any that they make later."""
+        return self.names, self.count
 
     @property
     def has_only_own_groups(self) -> bool:
@@ -98,11 +105,13 @@ class Link:
         if self.is_dry:
             self.stand_in(call)
             return Work(call, None, self)
+        if (on_call := self.on_call) is not None and call.name not in MESSAGES:
+            on_call(call.group, call.summary)
+        if self.obstacle:
+            return start()
         record = None
         if self.is_recording:
             record = self.recording.expect(call, is_weights=self.sends_weights)
-        if (on_call := self.on_call) is not None and call.name not in MESSAGES:
-            on_call(call.group, call.summary)
         try:
             real = start()
         except RuntimeError as error:
@@ -133,9 +142,17 @@ class Link:
 
     def needs_others(self, what: str) -> None:
         """Note that the script uses something that has no stand-in."""
-        self.obstacle = self.obstacle or f"it uses {what}, which needs the other ranks"
+        self.give_up(f"it uses {what}, which needs the other ranks")
+
+    def give_up(self, reason: str) -> None:
+        """Leave all further calls to torch, since the groups cannot detach."""
+        self.obstacle = self.obstacle or reason
         if self.is_dry:
             rehearsal.refuse(self.obstacle)
+
+    def leave_to_parent(self) -> None:
+        """Stop recording, and waiting for the worker, in the child of a fork."""
+        self.obstacle, self.on_error, self.on_call = "it is not a rank", None, None
 
     # --- for a recovery ---
 
@@ -162,6 +179,7 @@ class Link:
 
 
 link = Link()
+os.register_at_fork(after_in_child=link.leave_to_parent)
 
 
 def store_of_generation(timeout: timedelta) -> c10d.Store:

@@ -64,11 +64,18 @@ class Recording:
         Args:
             is_weights: the call exchanges initial weights, which a snapshot replaces.
         """
-        entry, size_bytes = _Entry(call.signature), sum(output.nbytes for output in call.outputs)
+        entry = _Entry(call.signature)
+        # A sparse tensor has no ``nbytes``.
+        size_bytes = sum(output.numel() * output.element_size() for output in call.outputs)
         self._count += 1
         if self.is_setting_up:
             if self._count > MAX_CALLS:
                 self.obstacle = f"its setup makes more than {MAX_CALLS:,} collectives"
+                return None
+            if self._size_bytes > 2 * MAX_SETUP_BYTES:
+                self.obstacle = (
+                    f"its setup exchanges more than {MAX_SETUP_BYTES >> 19} MiB of small results"
+                )
                 return None
             self._setup.append(entry)
             fits = self._size_bytes + size_bytes <= MAX_SETUP_BYTES and not is_weights

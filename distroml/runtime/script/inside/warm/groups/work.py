@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol
 
+import torch
 import torch.distributed as c10d
 from torch.futures import Future
 
@@ -41,17 +43,19 @@ class Work(c10d.Work):
         self._call, self._real, self._outcomes, self._record = call, real, outcomes, record
         self._finishing = threading.Lock()
 
-    def wait(self, timeout: timedelta = timedelta()) -> bool:  # type: ignore[override]
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def wait(self, timeout: timedelta = timedelta()) -> bool:
         real = self._real
         return real is None or self._finish(lambda: real.wait(timeout)) is not False
 
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def get_future(self) -> Future[Any]:
         if (real := self._real) is None:
             future = Future[Any]()
             future.set_result(self._call.outputs)
             return future
         if self._call.is_on_cpu:
-            return _later(partial(self._finish, real.get_future().wait))
+            return _later(self._call.group, partial(self._finish, real.get_future().wait))
         if self._record is not None:
             self.wait()
         return real.get_future()  # only torch's own future orders the streams
@@ -85,23 +89,38 @@ class Work(c10d.Work):
         return value
 
 
-_Job = tuple[Future[Any], Callable[[], Any]]
-_jobs: list[queue.SimpleQueue[_Job]] = []
+def _passed_on(name: str) -> property:
+    return property(lambda work: getattr(work._real or super(Work, work), name))
 
 
-def _later(get_value: Callable[[], Any]) -> Future[Any]:
+for _each in vars(c10d.Work).keys() - vars(Work).keys() - {"boxed", "unbox"}:
+    if not _each.endswith("_"):  # such members belong to Python or pybind11
+        setattr(Work, _each, _passed_on(_each))
+
+
+_Jobs = queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
+_jobs: dict[tuple[str, int], _Jobs] = {}
+"""The queue of one thread for each group and depth. A callback may make a collective, and wait for its future."""
+_serving = threading.local()
+os.register_at_fork(after_in_child=_jobs.clear)
+
+
+def _later(group: str, get_value: Callable[[], Any]) -> Future[Any]:
     """Return a future that a thread of ours completes. A callback in one of Gloo's could abort an ending interpreter."""
-    if not _jobs:
-        _jobs.append(queue.SimpleQueue())
-        threading.Thread(target=_serve, name="distroml-futures", daemon=True).start()
-    _jobs[0].put((future := Future[Any](), get_value))
+    depth, new = getattr(_serving, "depth", 0) + 1, _Jobs()
+    if (jobs := _jobs.setdefault((group, depth), new)) is new:
+        threading.Thread(
+            target=_serve, args=(jobs, depth), name="distroml-futures", daemon=True
+        ).start()
+    jobs.put((future := Future[Any](), get_value))
     # Native code takes an exception that Python has set for a value. That of a callback is an error for it too.
     return future.then(Future.wait)
 
 
-def _serve() -> None:
+def _serve(jobs: _Jobs, depth: int) -> None:
+    _serving.depth = depth
     while True:
-        future, get_value = _jobs[0].get()
+        future, get_value = jobs.get()
         with inside_torch():
             try:
                 value = get_value()

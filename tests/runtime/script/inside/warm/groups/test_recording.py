@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from distroml.runtime.script.inside.warm.groups import recording as limits
 from distroml.runtime.script.inside.warm.groups.calls import Call
 from distroml.runtime.script.inside.warm.groups.recording import SMALL_BYTES, NotRecorded, Recording
+from distroml.runtime.script.inside.warm.recorded import Recorded
 
 LARGE = SMALL_BYTES // 4 + 1
 FROM_RANK_0 = SimpleNamespace(rootRank=0)
@@ -75,3 +77,17 @@ def test_without_a_result_all_ranks_seem_to_have_sent_the_same(name, count, expe
     output = torch.full((count,), torch.nan)
     Call("0", 1, name, (output, torch.arange(4.0))).fill(None)
     assert output.tolist() == expected
+
+
+def test_the_small_results_of_a_setup_are_bounded(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_SETUP_BYTES", 4)
+    assert not rehearsal_of([summed(1)] * 3).obstacle
+    assert "small results" in rehearsal_of([summed(1)] * 4).obstacle
+
+
+@pytest.mark.parametrize(
+    ("orders", "is_similar"),
+    [([[1, 0], [0, 1]], True), ([[1, 0], [1, 0]], False), ([[1, 0], [0, 1, 2], []], False)],
+)
+def test_only_different_bucket_orders_of_one_length_could_be_swapped(orders, is_similar):
+    assert Recorded(Recording(), ([], 0), orders, None).has_similar_wrappers == is_similar

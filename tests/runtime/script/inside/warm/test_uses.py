@@ -1,0 +1,34 @@
+"""Whatever a script does with its process groups ends with torchrun's bits, with and without a failure."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.launcher.launches import TORCHRUN
+from tests.runtime.script.inside.loops import runs
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+USES, MIXTURES = (Path(__file__).with_name(name) for name in ("uses.py", "mixtures.py"))
+
+
+def test_detachable_groups_act_as_those_of_torch(launch, tmp_path, monkeypatch):
+    def results(outcome):
+        return sorted(note for note in outcome.notes if ":" in note[2])
+
+    monkeypatch.setattr(runs, "SHAPES", USES)
+    expected = results(runs.run(launch, tmp_path, "", by=TORCHRUN))
+    assert [text for *_, text in expected if "fails" in text] == []
+    assert results(runs.run(launch, tmp_path, "", warm=True)) == expected
+
+
+@pytest.mark.parametrize("shape", ["replicated", "split"])
+def test_each_kind_of_model_recovers_without_a_start(launch, tmp_path, monkeypatch, shape):
+    monkeypatch.setattr(runs, "SHAPES", MIXTURES)
+    outcome = runs.compare(launch, tmp_path, shape, "step:5 step:9", warm=True)
+    assert outcome.starts == 0, outcome.said + outcome.excuses
+
+
+def test_all_ranks_restart_if_training_has_made_a_group(launch, tmp_path, monkeypatch):
+    """A warm process would give the next group another name than a survivor, and both would wait."""
+    monkeypatch.setattr(runs, "SHAPES", MIXTURES)
+    assert runs.compare(launch, tmp_path, "makes_groups", "step:5", warm=True).starts == 2
