@@ -158,7 +158,12 @@ def _method(part: Part, path: str) -> Callable[..., Any]:
     """Return a function that calls the method ``module:Class.name`` of its first argument, whose class may override it."""
     _late(part, path)
     name = path.rpartition(".")[2]
-    return lambda owner, *arguments: getattr(owner, name)(*arguments)
+
+    def call(owner: object, *arguments: object) -> Any:
+        return getattr(owner, name)(*arguments)
+
+    call.__name__ = name
+    return call
 
 
 def _attribute(part: Part, path: str, example: Callable[[], object]) -> str:
@@ -600,13 +605,9 @@ register_group = _object(Part.IN_PLACE, f"{_C10D}:_register_process_group")
 unregister_group = _object(Part.IN_PLACE, f"{_C10D}:_unregister_process_group")
 work_of = _object(Part.IN_PLACE, "torch._C._distributed_c10d:_create_work_from_future")
 register_backend = _register_backend
-DEVICE_TYPES, GET_BACKEND, START_COALESCING, END_COALESCING = (
-    _attribute(Part.IN_PLACE, "ProcessGroup._device_types", lambda: c10d.ProcessGroup),
-    _attribute(Part.IN_PLACE, "ProcessGroup._get_backend", lambda: c10d.ProcessGroup),
-    _attribute(Part.IN_PLACE, "ProcessGroup._start_coalescing", lambda: c10d.ProcessGroup),
-    _attribute(Part.IN_PLACE, "ProcessGroup._end_coalescing", lambda: c10d.ProcessGroup),
+DEVICE_TYPES: Final = _attribute(
+    Part.IN_PLACE, "ProcessGroup._device_types", lambda: c10d.ProcessGroup
 )
-"""The members that a group overrides if it passes its calls on to another."""
 devices_of: Callable[[c10d.ProcessGroup], list[torch.device]] = attrgetter(DEVICE_TYPES)
 
 

@@ -64,6 +64,8 @@ NOT_OF_TORCH = {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
     "runtime/script/inside/shared/logs/buffers.py": {"_buffer"},
+    "runtime/script/inside/warm/groups/taint.py": {"_like"},
+    "runtime/script/inside/warm/groups/work.py": {"work._real"},
     "runtime/script/inside/injected/in_place/log_queues.py": {
         "_queue",
         "_record_writer",

@@ -18,7 +18,7 @@ from distroml.runtime.training import torch_compat
 
 _OF_TORCH: Final = (
     *("recv_anysource", "split_group", "merge_remote_group"),
-    *(torch_compat.START_COALESCING, torch_compat.END_COALESCING),
+    *(torch_compat.start_coalescing.__name__, torch_compat.end_coalescing.__name__),
 )
 """The methods whose results have no stand-in."""
 
@@ -57,7 +57,7 @@ class DetachableGroup(c10d.ProcessGroup):
         self.plain: c10d.ProcessGroup | None = None
         """Torch's own group of the latest generation; None in a rehearsal."""
         config = distributed_c10d.BackendConfig(c10d.Backend(self.backend))
-        self._devices = [*map(torch.device, config.get_device_backend_map())]
+        self.devices = [*map(torch.device, config.get_device_backend_map())]
 
     def attach(self, plain: c10d.ProcessGroup) -> None:
         self.plain = plain
@@ -96,7 +96,7 @@ class DetachableGroup(c10d.ProcessGroup):
         call = Call(self._name, self.rank(), "barrier", ())
         self._switch.run(call, lambda: self._of_torch("monitored_barrier")(*arguments, **named))
 
-    def _backend(self, device: torch.device) -> Any:
+    def backend_for(self, device: torch.device) -> Any:
         if self.plain is None:
             raise RuntimeError("a process group has no backend while its script rehearses")
         return torch_compat.backend_of(self.plain, device)
@@ -125,6 +125,8 @@ for _each in filter(partial(hasattr, c10d.ProcessGroup), (*calls.NAMES, *_OF_TOR
     # Where a collective interrupts a compiled function, Dynamo would go on to compile our code.
     _method = (_uncovered if _each in _OF_TORCH else _collective)(_each)
     setattr(DetachableGroup, _each, torch.compiler.disable(_method))
-for _each in filter(partial(hasattr, c10d.ProcessGroup), (torch_compat.GET_BACKEND, "get_backend")):
-    setattr(DetachableGroup, _each, DetachableGroup._backend)
-setattr(DetachableGroup, torch_compat.DEVICE_TYPES, property(lambda group: group._devices))
+for _each in filter(
+    partial(hasattr, c10d.ProcessGroup), (torch_compat.backend_of.__name__, "get_backend")
+):
+    setattr(DetachableGroup, _each, DetachableGroup.backend_for)
+setattr(DetachableGroup, torch_compat.DEVICE_TYPES, property(lambda group: group.devices))
