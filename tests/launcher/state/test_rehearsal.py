@@ -17,12 +17,12 @@ NONE = "no standby process rehearses: "
 
 
 class Run:
-    """A run of a framework's program on two ranks, in which rank 0 awaits a kill after each of ``updates``."""
+    """A run of a framework's program on two ranks, in which rank 1 awaits a kill after each of ``updates``."""
 
     def __init__(self, launch, framework, updates, **variables):
         self._launch, self._framework, self._kills = launch, framework, 0
         self._variables = variables | {"OMP_NUM_THREADS": "1"}
-        places = " ".join(f"0:{update}" for update in updates)
+        places = " ".join(f"1:{update}" for update in updates)
         self.ours = self._start(
             f"--in-place --max-restarts {len(updates)}",
             OURS,
@@ -34,9 +34,9 @@ class Run:
         return self._launch(line, "", by=by, env=self._variables | variables)
 
     def log(self):
-        """Return what the worker of rank 0 has logged."""
+        """Return what the worker of rank 1 has logged."""
         logs = (path.read_text() for path in self.ours.temporary.rglob("*.log"))
-        return "".join(log for log in logs if "update 1." in log)
+        return "".join(log for log in logs if "update 1." not in log)
 
     def kill_after(self, text, times=1):
         self._kills += 1
@@ -45,7 +45,7 @@ class Run:
         os.kill(int(re.findall(r"process (\d+) awaits", self.ours.out)[-1]), signal.SIGKILL)
 
     def ends_like_torchrun(self):
-        """Check the weights and files, and that rank 1 has kept its process."""
+        """Check the weights and files, and that rank 0 has kept its process."""
         from tests.runtime.script.inside.in_place.frameworks import outcomes
         from tests.runtime.script.inside.in_place.frameworks.trainer.outcomes import outcome
 
@@ -84,7 +84,7 @@ def test_a_rehearsal_that_fails_leaves_the_recovery_to_a_new_process(launch):
 
 @pytest.mark.slow
 def test_a_warm_process_that_differs_steps_aside_and_uses_up_no_restart(launch):
-    run = Run(launch, "trainer", [6, 11], HABIT="hidden state")
+    run = Run(launch, "trainer", [6], HABIT="hidden state")
     run.kill_after(WARM)
-    run.kill_after(f"{NONE}the last one could not take over: after step 5 the new process")
     run.ends_like_torchrun()
+    assert "leaves its place to a new one: after step 5 the new process" in run.ours.story

@@ -20,8 +20,8 @@ def updated(number):
         with open("log.txt", "a") as log:
             log.write(f"{number}\n")
         say(f"update {number}.")
-    elif "AWAITS_KILL" in os.environ:
-        say(f"process {os.getpid()} has come to step {number}")
+        if "AWAITS_KILL" in os.environ:
+            say(f"process {os.getpid()} has come to step {number}")
     mark = Path(os.environ.get("TMPDIR", "."), f"killed {RANK} {number}")
     if f"{RANK}:{number}" in os.environ.get("KILL", "").split() and not mark.exists():
         mark.touch()

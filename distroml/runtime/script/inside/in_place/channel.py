@@ -27,6 +27,7 @@ from distroml.runtime.script.inside.in_place.loop import Loop
 from distroml.runtime.script.inside.in_place.recovery.custody import Input
 from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD
 from distroml.runtime.script.inside.shared.alone import refuses_collectives
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -67,6 +68,7 @@ class Work(c10d.Work):
         super().__init__()
         self._future, self._drain = future, drain
 
+    @torch_compat.never_compiled
     def wait(self, timeout: object = None) -> bool:
         self._drain(self._future)
         self._future.wait()

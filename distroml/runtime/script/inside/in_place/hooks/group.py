@@ -75,7 +75,8 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
             prepared[0].timeout_s = timeout_s
         return self.channel.submit(*prepared, plain, waits=not getattr(options, "asyncOp", True))
 
-    return collective
+    # Where a collective interrupts a compiled function, as with DDP's buffers, Dynamo would go on to compile our code.
+    return torch_compat.never_compiled(collective)
 
 
 def _note_device(arguments: Sequence[Any]) -> None:
@@ -136,6 +137,7 @@ class WaitingGroup(c10d.ProcessGroup):
         if self.plain is not None and session.member is not None:
             session.member.plain_groups.shut_down(self.plain)
 
+    @torch_compat.never_compiled
     def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
         """Disable recovery in place, and call method ``name`` of torch's own group. ``what`` describes it in the log."""
         needs_plain_for(what)

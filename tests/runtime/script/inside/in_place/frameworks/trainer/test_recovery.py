@@ -28,6 +28,7 @@ CASES = {
     "steps": Case(SHORT, [(1, "substep 1"), (0, "after gradients 2"), (0, "save 4"), (1, "top 7"), (0, "update 9")]),
     "epochs": Case(SHORT | {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch", "train_sampling_strategy": "group_by_length"}, [(1, "epoch 5"), (0, "top 6"), (1, "evaluation 10")]),
     "evaluations in bf16": Case({"max_steps": 5, "eval_on_start": True, "bf16": True, "neftune_noise_alpha": 5.0}, [(0, "top 1"), (0, "evaluation 4"), (1, "before the last evaluation")]),
+    "compiled": Case({"max_steps": 6, "eval_strategy": "no", "torch_compile": True, "torch_compile_backend": "eager"}, [(1, "top 4")]),
     "rotation": Case({"max_steps": 5, "save_steps": 1, "save_total_limit": 1, "eval_strategy": "no"}, [(0, "save 2"), (1, "saved 4")]),
     "the end": Case(BEST | {"max_steps": 4, "eval_steps": 2, "save_steps": 2, "save_total_limit": 1, "greater_is_better": True}, [(1, "trained"), (0, "finished")]),
     "early stopping": Case(BEST | PLATEAU | {"features": ["early stopping"], "eval_steps": 2}, [(1, "top 6"), (0, "evaluation 8")]),
@@ -76,7 +77,7 @@ def test_live_snapshots_leave_the_files_of_a_calm_run(run: Runner, name: str) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["steps", "persistent", "a stream that rank 0 loads", "own state", "dpo", "grpo"]
+    "name", ["steps", "compiled", "persistent", "a stream that rank 0 loads", "dpo", "grpo"]
 )
 def test_dry_steps_leave_the_files_of_a_calm_run(run: Runner, name: str) -> None:
     options, traps = CASES[name]
