@@ -66,7 +66,8 @@ class Run:
     ],
 )
 def test_a_warm_process_takes_over_twice_in_a_row(launch, framework):
-    run = Run(launch, framework, [5, 14], SAVE="6")
+    # Accelerate would save generators that its program never seeds.
+    run = Run(launch, framework, [5, 14], **({"SAVE": "6"} if framework == "trainer" else {}))
     run.kill_after(WARM)
     run.ours.prints("awaits its kill", 2)
     assert TAKES_OVER in run.log()
