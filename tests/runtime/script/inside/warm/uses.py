@@ -228,7 +228,6 @@ def whole_graph():
 def broken_graph():
     def step(inputs):
         dist.all_reduce(inputs := inputs * 2, async_op=True).wait()
-        dist.barrier()
         return inputs + 1
 
     function, sizes = compiled(step)
