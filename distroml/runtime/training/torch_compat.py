@@ -280,12 +280,12 @@ RESET_PARAMETERS: Final = _attribute(
 
 import_compiler = _late(Part.TRAINING, "torch._dynamo:")
 """Imports Dynamo, which takes seconds and otherwise happens when the first optimizer is created."""
+COMPILER_PACKAGE: Final = _PRIVATE[-1].name
+"""The name of the package that ``import_compiler`` imports."""
 never_compiled: Callable[[Callable[..., Any]], Callable[..., Any]] = _object(
     Part.IN_PLACE, "torch:_disable_dynamo"
 )
 """Like ``torch.compiler.disable``, but imports Dynamo only in the first call."""
-COMPILER_PACKAGE: Final = _PRIVATE[-1].name
-"""The name of the package that ``import_compiler`` imports."""
 
 
 def _compiled_module() -> object:
