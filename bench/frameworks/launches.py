@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from bench.launchers import (
     NO_REHEARSAL,
@@ -89,7 +90,11 @@ async def by_us(
 ) -> AsyncIterator[Launch]:
     """Run the script as a DistroML job. With ``standby``, wait for the standby processes before yielding."""
     launch = Launch(place)
-    fields = {"env": OFFLINE | NO_REHEARSAL, "in_place": in_place, "standby": standby}
+    fields: dict[str, Any] = {
+        "env": OFFLINE | NO_REHEARSAL,
+        "in_place": in_place,
+        "standby": standby,
+    }
     async with submitted(
         cluster, SCRIPT, [f"--stamps={launch.stamps}"], RANKS, place, **fields
     ) as job:

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -202,7 +202,7 @@ async def _by_torchrun(place: Path, save_every: int) -> AsyncIterator[Launch]:
 async def _by_us(cluster: LocalCluster, place: Path, *, every: str) -> AsyncIterator[Launch]:
     """Run the script as a DistroML job, without standby processes because torchrun has none."""
     launch = Launch(place)
-    fields = {"env": {"DISTROML_SNAPSHOT_EVERY": every}, "standby": False}
+    fields: dict[str, Any] = {"env": {"DISTROML_SNAPSHOT_EVERY": every}, "standby": False}
     async with submitted(cluster, SCRIPT, [*launch.arguments, "--steps"], RANKS, place, **fields):
         yield launch
 

@@ -345,7 +345,7 @@ class Program:
         """Return the script's new recording, or why it has none, or None if it has said nothing since the last call."""
         recorded, self._recorded = self._recorded, None
         if recorded is None or recorded.obstacle:
-            return recorded and recorded.obstacle
+            return recorded.obstacle if recorded else None
         try:
             return Recording(self.file(line.RECORDING).read_bytes(), self._late)
         except OSError as error:

@@ -171,9 +171,11 @@ class Spare:
 
     def _report(self, readiness: Readiness) -> None:
         order = self._order
-        spare = order and SpareFact(
-            generation=order.join.generation, rank=order.join.rank, readiness=readiness
-        )
+        spare = None
+        if order is not None:
+            spare = SpareFact(
+                generation=order.join.generation, rank=order.join.rank, readiness=readiness
+            )
         position = self._position._replace(spare=spare, standby=self._manager.standby.fact)
         if position != self._position:
             self._position = position

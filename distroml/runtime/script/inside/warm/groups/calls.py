@@ -105,4 +105,4 @@ class Call(NamedTuple):
 
 
 def _overlap(first: Tensor, second: Tensor) -> bool:
-    return first.untyped_storage().data_ptr() == second.untyped_storage().data_ptr()
+    return bool(first.untyped_storage().data_ptr() == second.untyped_storage().data_ptr())

@@ -99,7 +99,7 @@ class Recording:
             NotRecorded: the setup needs a result that the recorded one did not get.
         """
         entry = self._in_setup(call) if self.is_setting_up else self._in_steps(call.signature)
-        call.fill(entry and entry.result)
+        call.fill(entry.result if entry else None)
         if call.needs_no_result or (entry is not None and entry.result is not None):
             return True
         return entry is not None and entry.digests is not None and entry.digests == call.digests()

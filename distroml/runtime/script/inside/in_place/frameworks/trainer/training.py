@@ -118,7 +118,7 @@ class Training:
         if self._goal is not None:
             self._until_top.close()
             steps.top_of_step(self._goal.step, self._state, self._position)
-            self._goal, self._repeats_until = None, self._goal.step + REPEATED_STEPS
+            self._repeats_until, self._goal = self._goal.step + REPEATED_STEPS, None
             self._held.history.restore()
         # The Trainer keeps polling an exhausted stream, once for each step of the run.
         elif not self._epoch.has_ended:

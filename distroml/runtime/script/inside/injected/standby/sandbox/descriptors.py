@@ -165,7 +165,7 @@ class Muted:
         for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
             if number_of(stream) in self.held.values():
                 self._bounded.append(raw := getattr(stream.buffer, "raw", stream.buffer))
-                raw.write = self._bounding(raw.write, raw.fileno())
+                raw.write = self._bounding(raw.write, raw.fileno())  # type: ignore[method-assign]
 
     def current(self) -> list[Descriptor]:
         """Return the descriptors that are muted or held, with the duplicates that the script has made of them."""

@@ -14,7 +14,7 @@ from .files import Files
 from .places import current_folder
 from .services import contacts
 from .services.obstacles import Obstacles
-from .shadow import remove_tree, without_remark
+from .shadow import place_of, remove_tree, without_remark
 from .stay import Stay
 from .threads import MAX_WAIT_S, Handovers
 from .writers import Writers
@@ -272,8 +272,9 @@ class Sandbox:
         if not self._stay.is_active:
             return
         with callers.Unseen():
-            for tie in filter(None, (self._parent, self._child)):
-                tie.close()
+            for tie in (self._parent, self._child):
+                if tie is not None:
+                    tie.close()
             self._parent = None
             self._become_child()
 
@@ -292,7 +293,7 @@ class Sandbox:
         diverted, folder = self._deactivate()
         with callers.Unseen(), contextlib.suppress(OSError):
             for number in descriptors.STANDARD:
-                if self._stay.places.is_in_program(descriptors.place_of(number)):
+                if self._stay.places.is_in_program(place_of(number)):
                     self._take_stream(number)
             if line.LAUNCHER in os.environ and not streams.log_descriptors:
                 streams.copy_to_log(self._directory)
