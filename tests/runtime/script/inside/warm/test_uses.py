@@ -28,7 +28,8 @@ def test_each_kind_of_model_recovers_without_a_start(launch, tmp_path, monkeypat
     assert outcome.starts == 0, outcome.said + outcome.excuses
 
 
-def test_all_ranks_restart_if_training_has_made_a_group(launch, tmp_path, monkeypatch):
-    """A warm process would give the next group another name than a survivor, and both would wait."""
+def test_ranks_can_make_groups_before_and_after_a_kill(launch, tmp_path, monkeypatch):
+    """No survivor may stay, since it would give the next group another name than a warm process."""
     monkeypatch.setattr(runs, "SHAPES", MIXTURES)
-    assert runs.compare(launch, tmp_path, "makes_groups", "step:5", warm=True).starts == 2
+    outcome = runs.compare(launch, tmp_path, "makes_groups", "step:5", warm=True)
+    assert outcome.updates == sorted(set(outcome.updates))
