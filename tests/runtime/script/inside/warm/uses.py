@@ -224,17 +224,15 @@ def whole_graph():
     return function(torch.randn(3), dist.group.WORLD), sizes
 
 
+@use
 def broken_graph():
     def step(inputs):
         dist.all_reduce(inputs := inputs * 2, async_op=True).wait()
+        dist.barrier()
         return inputs + 1
 
     function, sizes = compiled(step)
     return [function(torch.randn(3)) for _ in range(3)], sizes
-
-
-if torch.__version__ >= "2.13":  # 2.10 crashes there with its own groups
-    use(broken_graph)
 
 
 @use
