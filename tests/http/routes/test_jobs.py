@@ -262,7 +262,8 @@ async def test_the_pid_of_a_script_job_is_the_script_s(api: Api, script_pid: int
     api.node.reports["a"] = Observed(replace(report, workers=(fact,)))
     (worker,) = (await api.get(f"/api/jobs/{job_id}")).json["workers"]
     assert (worker["pid"], worker["worker_pid"]) == (script_pid, 1000)
-    assert worker["standby"] == {"pid": 3000, "ready": True, "memory_bytes": 7}
+    no_rehearsal = {"rehearsal_pid": None, "is_warm": False, "why_no_rehearsal": ""}
+    assert worker["standby"] == {"pid": 3000, "ready": True, "memory_bytes": 7} | no_rehearsal
     (listed,) = (await api.get("/api/cluster/workers")).json["workers"]
     assert listed["pid"] == script_pid
 
