@@ -10,7 +10,7 @@ from tests.launcher.launches import OURS, TORCHRUN, until
 from tests.launcher.state.conftest import results_in
 from tests.launcher.state.test_frameworks import program_of
 
-pytestmark = pytest.mark.frameworks
+pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(500)]
 WARM = "a standby process has rehearsed, and is warm"
 TAKES_OVER = "the standby process that has rehearsed takes over"
 NONE = "no standby process rehearses: "
