@@ -15,7 +15,7 @@ from tests.launcher.launches import TIMEOUT_S, TORCHRUN
 from tests.launcher.state.conftest import results_in, updates_in
 from tests.launcher.state.test_endings import signal_all
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.slow]
+pytestmark = [pytest.mark.frameworks, pytest.mark.slow, pytest.mark.timeout(400)]
 ONCE_EACH = list(range(1, 25))
 
 

@@ -32,6 +32,7 @@ def reason_against(**members: object) -> str | None:
         "strategy": one("DDPStrategy", _start_method="popen"),
         "_val_check_time_interval": None,
         "callbacks": [],
+        "world_size": 2,
     }
     return why_not_trainer(one(**usual | members))
 

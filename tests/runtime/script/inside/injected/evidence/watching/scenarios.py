@@ -10,6 +10,7 @@ import sys
 import threading
 import traceback
 import warnings
+from types import SimpleNamespace
 from unittest import mock
 
 import torch
@@ -299,9 +300,8 @@ def run(scenario, *, is_watched):
     torch.manual_seed(0)
     if is_watched:
         weights.SHARE = math.inf
-        watching = watch.install(
-            torch, Imports(""), lambda *fields: told.append(fields), lambda: None
-        )
+        line = SimpleNamespace(tell=lambda *fields: told.append(fields), is_dry=bool)
+        watching = watch.install(torch, Imports(""), line, lambda: None)
 
         def stepped(optimizer, *_):
             if not torch.compiler.is_compiling():
