@@ -28,8 +28,9 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.worker_side.link import ControlLink, hello_of
+from distroml.runtime.script.worker.context import WorkerContext
 from distroml.runtime.script.worker.execs import start_exec
-from distroml.runtime.script.worker.generation import Departure, Membership, WorkerContext
+from distroml.runtime.script.worker.generation import Departure, Membership
 from distroml.runtime.script.worker.memory.keeper import Keeper
 from distroml.runtime.script.worker.memory.saver import StateSaver
 from distroml.runtime.script.worker.processes.alarm import Alarm

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import time
-from collections import deque
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -37,30 +36,24 @@ from distroml.runtime.control.messages import (
     Join,
     Progress,
     Rendezvous,
-    WorkerPlan,
 )
 from distroml.runtime.control.protocol import rendezvous_prefix
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.control.worker_side.barriers import NotMet
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
-from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPILED, FROM_MEMORY
 from distroml.runtime.script.inside.memory import notes
 from distroml.runtime.script.worker.compiled.carrier import Carrier
 from distroml.runtime.script.worker.compiled.transfer import lists_of
+from distroml.runtime.script.worker.context import POLL_S, WorkerContext
 from distroml.runtime.script.worker.memory import costs
-from distroml.runtime.script.worker.memory.keeper import Keeper
-from distroml.runtime.script.worker.memory.saver import PATIENCE_S, StateSaver
 from distroml.runtime.script.worker.memory.seats import seat_of
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer, RankEndpoints
-from distroml.runtime.script.worker.processes.alarm import Alarm
 from distroml.runtime.script.worker.processes.file_server import list_nodes
-from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.on_restart import lacked_save
-from distroml.runtime.script.worker.processes.orders import Orders
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.processes.standby.slot import Activity, is_due
 from distroml.runtime.script.worker.progress.ends.witness import Witness
@@ -71,40 +64,18 @@ from distroml.runtime.script.worker.progress.resuming import restart_outcome
 from distroml.runtime.script.worker.progress.status import Status
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
 from distroml.runtime.script.worker.spares.handover import Publisher
+from distroml.runtime.script.worker.stopping import GracefulStop
 from distroml.runtime.script.worker.survivors.outlook import RecoveryEvidence
-from distroml.runtime.script.worker.survivors.relay import Relay
 from distroml.runtime.script.worker.survivors.survival import Survival
-from distroml.runtime.script.worker.survivors.warm import WarmRecovery
 from distroml.runtime.training.communication.metrics import first_of
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 from distroml.runtime.workspace.workdir.restoring import Restart
 
-POLL_S = 0.2
-"""How often a script is polled while nothing happens."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """The timeouts for a survivor to finish its loop iteration: overall, and while it is idle."""
 MAX_KIND_CHARACTERS = 100
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
-
-
-class WorkerContext(NamedTuple):
-    """The objects that a script worker shares across all of its generations."""
-
-    plan: WorkerPlan
-    link: ControlLink
-    orders: Orders
-    alarm: Alarm
-    manager: ProcessManager
-    relay: Relay
-    relayed: deque[Rendezvous]
-    """Rendezvous keys of ``distroml.elastic`` that are queued for the agent.
-
-    They are sent after the status, because the agent drops keys while it considers the rank to be training.
-    """
-    keeper: Keeper
-    warm: WarmRecovery
-    saver: StateSaver | None = None
 
 
 class Departure(NamedTuple):
@@ -142,15 +113,13 @@ class Membership:
         self._owes_outcome = join.generation > 1 and join.rank == 0
         """Whether the outcome of this restart still has to be logged."""
         self._said_outcome = ""
-        self._asked_ns = 0
         self._observer: Observer | None = None
         self._native: NativeOutput | None = before._native if before else None
         if self._native is None and (launcher := context.manager.launcher) is not None:
             self._native = NativeOutput(context.plan.log_path, launcher.streams[2])
         self._kills: OomKills = before._kills if before else OomKills()
         self._witness: Witness | None = before._witness if before else None
-        self._deadline_file = deadline.file_of(context.plan.run_dir, context.plan.worker)
-        deadline.announce(self._deadline_file, None)
+        deadline.announce(deadline.file_of(context.plan.run_dir, context.plan.worker), None)
         if context.saver is not None:
             context.saver.begin(join)
         context.link.meetings.join(join.generation)
@@ -554,75 +523,16 @@ class Membership:
 
         A ``distroml.elastic`` loop stops without a signal, and so does a loop that hands over to warm spares.
         """
-        manager = self._manager
-        orders, generation, saver = self._context.orders, self._join.generation, self._context.saver
-        usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
-        self._await_last_snapshot(program, observer, usual_s)
-        if outcome := self._hand_over(observer):
-            return outcome
-        manager.standby.dismiss("the script was stopped")
-        began_s = time.monotonic()
-        ends_s = orders.deadline_s(generation) or began_s + usual_s
-        deadline.announce(self._deadline_file, ends_s - began_s)
-        joins_survivors = self._has_survivors and self._relay.progress is None
-        if self._survival.in_place or not (self._relay.attached or joins_survivors):
-            manager.terminate()
-            self._asked_ns = time.time_ns()
-        while not manager.has_terminated() and not self._has_lost_peers(observer):
-            self._check()
-            if (noticed_s := orders.deadline_s(generation)) is not None:
-                observer.signs_of_life += 1  # a silent save within the notice is not a hang
-                if noticed_s != ends_s:
-                    ends_s = noticed_s
-                    deadline.announce(self._deadline_file, ends_s - time.monotonic())
-                # Until then, the script's own save has the disk and the network to itself.
-                if saver is not None and time.monotonic() >= (began_s + ends_s) / 2:
-                    saver.store()
-            if time.monotonic() >= ends_s:
-                waited_s = max(0.0, ends_s - began_s)
-                say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
-                break
-            self._poll(observer)
-            self._context.alarm.wait(POLL_S)
-        return self._finish(observer, program.exit_code(), stopped=True)
-
-    def _hand_over(self, observer: Observer) -> WorkerOutcome | None:
-        """End only the ranks for which spares are warm, after a loop's last snapshot. Return None if all must end.
-
-        Raises:
-            NotMet: the generation has ended as after a failure, so a rank that stays keeps its script.
-        """
-        context, saver = self._context, self._context.saver
-        if saver is None or not (leaving := context.orders.leaving(self._join.generation)):
-            return None
-        self._poll(observer)  # the snapshot supersedes an earlier save
-        leaves = self._join.rank in leaving
-        if saver.agree_to_hand_over(is_able=leaves or context.warm.arm()):
-            if leaves:  # without a signal, since its handler may wait for those of the others
-                return self._finish(observer, None, stopped=True)
-            saver.await_carry(self._check, self.status.report_storing)
-        saver.listener.withdraw()  # the script waits at its snapshot
-        return None
-
-    def _await_last_snapshot(self, program: Program, observer: Observer, usual_s: float) -> None:
-        """Let a script whose state DistroML holds finish its step and take a snapshot, before it learns of its end.
-
-        Args:
-            usual_s: how long that may take without a notice.
-        """
-        saver, began_s = self._context.saver, time.monotonic()
-        if saver is None:
-            return
+        poll, survival = partial(self._poll, observer), self._survival
+        stop = GracefulStop(self._context, self._join, self.status, survival, poll, self._check)
         # After a recovery in place, the ranks connect only once the newcomers have caught up.
-        is_expected = self._survival.in_place and self._has_survivors
-        while program.exit_code() is None and saver.awaits_last(POLL_S, is_expected=is_expected):
-            self._check()
-            noticed_s = self._context.orders.deadline_s(self._join.generation)
-            patience_s = min(PATIENCE_S, (noticed_s - began_s) / 2) if noticed_s else usual_s
-            if time.monotonic() >= began_s + patience_s:
-                saver.listener.withdraw()
-                break
-            self._poll(observer)
+        stop.await_last_snapshot(program, is_expected=survival.in_place and self._has_survivors)
+        if stop.hand_over():
+            return self._finish(observer, None, stopped=True)
+        joins_survivors = self._has_survivors and self._relay.progress is None
+        signals = survival.in_place or not (self._relay.attached or joins_survivors)
+        stop.await_exit(observer, signals=signals)
+        return self._finish(observer, program.exit_code(), stopped=True, asked_ns=stop.asked_ns)
 
     def _store_state(self) -> None:
         """Store the script's last snapshot together with the other workers, if the generation was asked to stop."""
@@ -634,14 +544,6 @@ class Membership:
             saver.store()
             if self._context.keeper.has_arenas or self._is_from_memory:
                 saver.wait(self._check, self.status.report_storing)
-
-    def _has_lost_peers(self, observer: Observer) -> bool:
-        """Return whether a stopping script has lost its peers, so that waiting for it is pointless.
-
-        A script that recovers in place may still be saving, so it gets more time while it is busy.
-        """
-        is_busy = self._survival.in_place and time.monotonic() - observer.busy_s < IDLE_PARK_S
-        return bool(self._relay.broken) and not is_busy
 
     # --- when it has ended -------------------------------------------------------------------------------------
 
@@ -724,7 +626,9 @@ class Membership:
             has_raised=True,
         )
 
-    def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
+    def _finish(
+        self, observer: Observer, exit_code: int | None, *, stopped: bool, asked_ns: int = 0
+    ) -> WorkerOutcome:
         manager = self._manager
         manager.folder.pause()
         self._poll(observer, final=True)
@@ -732,7 +636,7 @@ class Membership:
         manager.standby.dismiss("the script had ended")
         manager.standby.rehearsal.forget()
         self._kill()
-        asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
+        asked_ns = asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
         chose_the_moment = exit_code is not None and exit_code >= 0
         manager.folder.finish(
             self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns

@@ -21,7 +21,7 @@ from distroml.runtime.control.worker_side.error_text import summary_of
 from distroml.runtime.control.worker_side.link import Position
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.worker.compiled import transfer
-from distroml.runtime.script.worker.generation import POLL_S, WorkerContext
+from distroml.runtime.script.worker.context import POLL_S, WorkerContext
 from distroml.runtime.script.worker.processes.program import Launch
 from distroml.runtime.script.worker.processes.standby.log_lines import log_line
 from distroml.runtime.script.worker.progress.staying import as_script_sees
