@@ -15,7 +15,7 @@ SHAPES, HABITS = runs.SHAPES, Path(__file__).with_name("habits.py")
 STEPPED = SHAPES.with_name("stepped.py")
 
 WARM = {
-    "across_functions": (SHAPES, "step:4 evaluation:1 top:2"),
+    "across_functions": (SHAPES, "step:4 top:2 evaluation:2"),
     "persistent_workers": (SHAPES, "step:4 step:7"),
     "prefetcher": (SHAPES, "step:8 evaluation:2"),
     "evaluates_first": (SHAPES, "step:8 evaluation:2"),
