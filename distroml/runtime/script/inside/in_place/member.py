@@ -36,11 +36,11 @@ from distroml.runtime.script.inside.in_place.collectives.journal import (
 )
 from distroml.runtime.script.inside.in_place.collectives.transport import Transport
 from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD, Holdings, Part
-from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainGroups
 from distroml.runtime.script.inside.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
 from distroml.runtime.script.inside.injected.imports import awaited_by
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
+from distroml.runtime.script.inside.shared.groups.plain import PlainGroups
 from distroml.runtime.script.inside.shared.snapshots.digests import checksum_of
 from distroml.runtime.script.inside.shared.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.script.inside.shared.worker_link import (

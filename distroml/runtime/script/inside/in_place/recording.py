@@ -20,7 +20,7 @@ _FORMAT = b"in place 1\n"
 """The first bytes of a recording, which tell it from that of another recovery or version."""
 
 
-class Recording(NamedTuple):
+class InPlaceRecording(NamedTuple):
     opening: dict[Section, list[Entry]]
     inputs: list[bytes]
     """The input of each dry step. It stays pickled until the script has defined its classes."""
@@ -31,11 +31,11 @@ class Recording(NamedTuple):
         return _FORMAT + pickling.dumps(self)
 
     @classmethod
-    def of_this_process(cls) -> Recording | None:
+    def of_this_process(cls) -> InPlaceRecording | None:
         """Return the recording against which this process rehearses a recovery in place, if it does."""
         if not (rehearsal.is_rehearsing() and (data := rehearsal.recording()).startswith(_FORMAT)):
             return None
-        recording: Recording = pickle.loads(memoryview(data)[len(_FORMAT) :])
+        recording: InPlaceRecording = pickle.loads(memoryview(data)[len(_FORMAT) :])
         return recording
 
 
@@ -59,7 +59,7 @@ class Recorder:
         if self._tops == DRY_STEPS + 1 and rehearsal.is_wanted():
             inputs, self.inputs = self.inputs, []
             sizes = _state_sizes(top, snapshots)
-            rehearsal.offer(Recording(journal.opening(), inputs, sizes).encode())
+            rehearsal.offer(InPlaceRecording(journal.opening(), inputs, sizes).encode())
 
     def withdraw(self, reason: str) -> None:
         if self._tops > DRY_STEPS:

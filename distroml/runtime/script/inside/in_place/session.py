@@ -23,7 +23,7 @@ from distroml.runtime.script.inside.in_place.collectives.journal import OPENING
 from distroml.runtime.script.inside.in_place.collectives.operation import Kind, Operation, tensor_of
 from distroml.runtime.script.inside.in_place.loop import Loop, ResumePoint
 from distroml.runtime.script.inside.in_place.member import Member
-from distroml.runtime.script.inside.in_place.recording import Recording
+from distroml.runtime.script.inside.in_place.recording import InPlaceRecording
 from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD
 from distroml.runtime.script.inside.in_place.state.snapshot import State
 from distroml.runtime.script.inside.shared.logs.keeper import Logs
@@ -49,7 +49,7 @@ class Session:
         self.is_between_steps = True
         self.saves = 0
         """The number of saves that all ranks have announced."""
-        self._recording: Recording | None = None
+        self._recording: InPlaceRecording | None = None
         """The recording of a rehearsal, until its end."""
         self._has_begun = False
         self._reason, self._pid = "", 0
@@ -98,7 +98,7 @@ class Session:
         if self._meet_through(member := Member(), address, timeout_s):
             self._begin(member)
 
-    def rehearse(self, recording: Recording) -> None:
+    def rehearse(self, recording: InPlaceRecording) -> None:
         """Run the script as a newcomer, against ``recording``. The rendezvous follows when it needs its resume point."""
         (member := Member()).rehearse(recording.opening)
         self._begin(member).recorder.inputs = recording.inputs

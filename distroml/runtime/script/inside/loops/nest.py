@@ -338,7 +338,7 @@ class Nest:
         if goes_on and (item := loop.cursor.fetch()) is not END:
             return (item,)
         self._objects.hooks.end_epoch()
-        self._way = _way_of(self._warm.rejoin())
+        self._way = _way_of(self._warm.rejoin(self.updates.count))
         assert self._way is not None
         dry.rewind(loop, self._others([loop]))
         if not self._way.leads_to(loop):

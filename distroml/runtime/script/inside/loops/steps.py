@@ -99,9 +99,10 @@ def _run(call: _Call, epochs: Epochs | None) -> Iterator[Any]:
         if loop and entry and not loop.is_rehearsing:
             step = next_step = _resume(loop.training, entry, epochs, about_data)
         while True:
-            rehearses = loop and step < numbers.stop and loop.wants_dry_step(step - numbers.start)
+            done = step - numbers.start
+            rehearses = loop and step < numbers.stop and loop.wants_dry_step(done)
             if loop and entry and loop.is_dry and not rehearses:
-                step = next_step = _resume(loop.rejoin(), entry, epochs)
+                step = next_step = _resume(loop.rejoin(done), entry, epochs)
             if step >= numbers.stop:
                 break
             next_step = step + 1

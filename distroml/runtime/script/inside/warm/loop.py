@@ -22,7 +22,7 @@ from distroml.runtime.script.inside.memory.training import Training
 from distroml.runtime.script.inside.shared.loaders import tracking
 from distroml.runtime.script.inside.warm.groups.link import link, store_of_generation
 from distroml.runtime.script.inside.warm.orders import HOLD_S, Orders
-from distroml.runtime.script.inside.warm.recorded import Recorded, replay_if_rehearsing
+from distroml.runtime.script.inside.warm.recorded import LoopRecording, replay_if_rehearsing
 from distroml.runtime.script.inside.warm.rejoined import Rejoined, restart
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S
@@ -67,7 +67,7 @@ class WarmLoop:
     _state: State
 
     def __init__(
-        self, training: Training | None, every: int | None, recorded: Recorded | None
+        self, training: Training | None, every: int | None, recorded: LoopRecording | None
     ) -> None:
         WarmLoop.current = self
         self._training, self._every, self._recorded = training, every, recorded
@@ -79,7 +79,7 @@ class WarmLoop:
         self._orders: Orders | None = None
         self._turn = threading.Lock()
         """Held while the process goes dry, or gives up staying."""
-        self._is_armed = self._stays = self._has_stepped = False
+        self._is_armed = self._stays = False
         self._steps = self._recoveries = 0
         self._looked_s = 0.0
         self._may_step = recorded is not None and not recorded.collectives.has_early_call
@@ -110,7 +110,6 @@ class WarmLoop:
 
     def wants_dry_step(self, done: int) -> bool:
         """Return whether a rehearsal that has made ``done`` steps should make another."""
-        self._has_stepped = done >= REHEARSED_STEPS
         is_allowed = self.is_rehearsing and self._may_step
         return is_allowed and done < REHEARSED_STEPS and not rehearsal.skips_steps()
 
@@ -142,11 +141,11 @@ class WarmLoop:
             self._looked_s = time.monotonic()
             self._consider_staying()
 
-    def rejoin(self) -> Training:
-        """Wait for the next generation, and return its training, which has yet to ``recover``."""
+    def rejoin(self, done: int) -> Training:
+        """Wait for the next generation after ``done`` steps, and return its training, which has yet to ``recover``."""
         recorded = self._recorded
         assert recorded is not None
-        if reason := self._why_not_rejoining(recorded):
+        if reason := self._why_not_rejoining(recorded, done):
             rehearsal.refuse(reason)
         self._state.settle_buckets(recorded.buckets)
         self._objects.variables.is_used = True
@@ -205,7 +204,7 @@ class WarmLoop:
             self.withdraw(reason)
             return
         orders = self._state.bucket_orders()
-        self._recorded = Recorded(link.recording, link.history, orders, self.outermost)
+        self._recorded = LoopRecording(link.recording, link.history, orders, self.outermost)
         rehearsal.offer(self._recorded.encode())
 
     def _why_not_detachable(self) -> str:
@@ -281,10 +280,10 @@ class WarmLoop:
             return "a save was being written in the background"
         return link.obstacle or self._why_not_staying()
 
-    def _why_not_rejoining(self, recorded: Recorded) -> str:
+    def _why_not_rejoining(self, recorded: LoopRecording, done: int) -> str:
         if link.history != recorded.groups:
             return "it makes other process groups than at the start"
-        if self.is_rehearsing and not self._has_stepped and recorded.has_similar_wrappers:
+        if self.is_rehearsing and done < REHEARSED_STEPS and recorded.has_similar_wrappers:
             return "it could mix up the buckets of two DDP models without making a step"
         if link.names and has_captured_graph():
             return "a CUDA graph may hold collectives of its old process groups"

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.shared.edits.lines import Lines
 from distroml.runtime.script.inside.warm.groups.link import link
-from distroml.runtime.script.inside.warm.groups.recording import Recording
+from distroml.runtime.script.inside.warm.groups.recording import RecordedCalls
 
 
-class Recorded(NamedTuple):
+class LoopRecording(NamedTuple):
     """A rank's setup and first steps."""
 
-    collectives: Recording
+    collectives: RecordedCalls
     groups: tuple[list[str], int]
     """The ``history`` of its process groups."""
     buckets: list[list[int]]
@@ -34,10 +34,10 @@ class Recorded(NamedTuple):
 
 
 @functools.cache
-def replay_if_rehearsing() -> Recorded | None:
+def replay_if_rehearsing() -> LoopRecording | None:
     """Answer this process's collectives from its recording and return that, or return None if it is a rank."""
     if not rehearsal.is_rehearsing():
         return None
-    recorded: Recorded = pickle.loads(zlib.decompress(rehearsal.recording()))
+    recorded: LoopRecording = pickle.loads(zlib.decompress(rehearsal.recording()))
     link.replay(recorded.collectives)
     return recorded

@@ -16,24 +16,21 @@ from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside.in_place.hooks import nccl_variables, objects
 from distroml.runtime.script.inside.in_place.hooks.group import WaitingGroup, needs_plain_for
 from distroml.runtime.script.inside.in_place.hooks.objects import arguments_of
-from distroml.runtime.script.inside.in_place.recording import Recording
+from distroml.runtime.script.inside.in_place.recording import InPlaceRecording
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
-from distroml.runtime.script.inside.shared import group_tables
+from distroml.runtime.script.inside.shared.groups import hooks as group_hooks
+from distroml.runtime.script.inside.shared.groups.hooks import Made, NewGroup
 from distroml.runtime.script.inside.shared.worker_link import place_in_environment
-from distroml.runtime.training import torch_compat
 
 _MARKER = "in-place"
 
 
 def install() -> None:
-    wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
-    if torch_compat.set_timeout is not None:
-        wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
+    group_hooks.install(_new_group)
     hooks: dict[str, Callable[..., Any]] = {
         "init_process_group": _init_process_group,
-        "batch_isend_irecv": _batch_isend_irecv,
         "split_group": _derive_group,
         "shrink_group": _derive_group,
         **objects.HOOKS,
@@ -49,7 +46,7 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
     options = arguments_of(init, *arguments, **named)
     if session.member is None and not session.reason:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
-        if (recording := Recording.of_this_process()) is not None:
+        if (recording := InPlaceRecording.of_this_process()) is not None:
             _is_first_to_meet()  # so that no later program is
             session.rehearse(recording)
         elif reason := _why_not(address, options):
@@ -73,34 +70,6 @@ def _timeout_of(options: dict[str, Any]) -> timedelta:
         return options["timeout"]
     is_nccl = str(options["backend"]).lower() == "nccl"
     return (is_nccl and constants.default_pg_nccl_timeout) or constants.default_pg_timeout
-
-
-def _set_timeout(
-    change: Callable[..., None], /, timeout: timedelta, group: c10d.ProcessGroup | None = None
-) -> None:
-    if isinstance(group := group or c10d.group.WORLD, WaitingGroup):
-        group.channel.timeout_s = timeout.total_seconds()
-        if group.plain is None:
-            return
-    change(timeout, group)
-
-
-def _batch_isend_irecv(start: Callable[..., Any], /, p2p_op_list: Any) -> Any:
-    """Start a batch of messages in torch's own group.
-
-    Before 2.14, torch batches only for a group of exactly its own class. One by one, NCCL's messages in a ring deadlock.
-    """
-    is_batch = isinstance(p2p_op_list, list) and all(
-        isinstance(message, c10d.P2POp) for message in p2p_op_list
-    )
-    return start(list(map(_in_plain_group, p2p_op_list)) if is_batch else p2p_op_list)
-
-
-def _in_plain_group(message: c10d.P2POp) -> c10d.P2POp:
-    if not isinstance(group := message.group, WaitingGroup):
-        return message
-    needs_plain_for("batch_isend_irecv")
-    return group_tables.in_group(message, group.plain)
 
 
 def _derive_group(derive: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -163,39 +132,15 @@ def _is_first_to_meet() -> bool:
     return True
 
 
-def _new_group(
-    make: Callable[..., Any],
-    size: int,
-    rank: int,
-    members: list[int],
-    backend: str,
-    store: c10d.Store,
-    name: Any,
-    *more: Any,
-    **named: Any,
-) -> Any:
-    member = session.member
-    place = (c10d.get_rank(), c10d.get_world_size()) if c10d.is_initialized() else (rank, size)
+def _new_group(new: NewGroup) -> Made:
+    member, place = session.member, (new.rank, new.size)
+    place = (c10d.get_rank(), c10d.get_world_size()) if c10d.is_initialized() else place
     if member is None or _is_another_world(*place):
-        return make(size, rank, members, backend, store, name, *more, **named)
-    plain, tag = None, named.get("pg_tag")
+        return new.plain()
     if session.is_active:
-        nccl_variables.prepare(backend, named.get("device_id"))
-    with session.making_groups() as has_plain:
-        if has_plain:
-            plain, store = make(size, rank, members, backend, store, name, *more, **named)
-            if isinstance(plain, WaitingGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
-                return plain, store
-            group_tables.unregister(plain)
-            member.plain_groups.add(plain)
-        elif members and member.group.rank not in members:
-            return c10d.GroupMember.NON_GROUP_MEMBER, None
-        else:
-            store = c10d.PrefixStore(f"{name}/", store)
-    description = named.get("group_desc") or "undefined"
-    group = WaitingGroup(session.channel(members), plain, backend, name, description)
-    group.channel.timeout_s = named["timeout"].total_seconds()
-    if named.get("device_id") is not None:
-        group.bound_device_id = named["device_id"]
-    group_tables.register(group, backend, store, tag)
-    return group, store
+        nccl_variables.prepare(new.backend, new.named.get("device_id"))
+    return new.wrapped(
+        session.making_groups(),
+        member.plain_groups,
+        lambda plain, _: WaitingGroup(session.channel(new.members), plain, new.names),
+    )

@@ -50,7 +50,7 @@ class GradientGroup(WaitingGroup):
 
     def __init__(self, group: WaitingGroup, parameters: Sequence[Tensor]) -> None:
         # With the name of a torch backend, DDP's logger would try to look that backend up.
-        super().__init__(group.channel, group.plain, "distroml", *group.names[1:])
+        super().__init__(group.channel, group.plain, group.names._replace(backend="distroml"))
         self._size_bytes = sum(parameter.nbytes for parameter in parameters)
         devices = {parameter.device for parameter in parameters}
         self._device = CPU

@@ -18,7 +18,7 @@ from distroml.runtime.script.inside.in_place.collectives.operation import (
 )
 from distroml.runtime.script.inside.in_place.hooks.placement import on_gpu
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.shared import group_tables
+from distroml.runtime.script.inside.shared.groups.wrapper import GroupWrapper, Names
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.threads import use_device
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
@@ -88,49 +88,29 @@ def _note_device(arguments: Sequence[Any]) -> None:
         use_device(first.device)
 
 
-class WaitingGroup(c10d.ProcessGroup):
+class WaitingGroup(GroupWrapper):
     """A process group whose collectives wait for a lost rank's replacement instead of failing.
 
     Args:
         plain: torch's own group, or None in a process that has joined survivors.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        plain: c10d.ProcessGroup | None,
-        backend: str,
-        name: str,
-        description: str,
-    ) -> None:
+    def __init__(self, channel: Channel, plain: c10d.ProcessGroup | None, names: Names) -> None:
         store = c10d.HashStore() if plain is None else torch_compat.store_of(plain)
-        try:  # native code, such as that of symmetric memory, assumes that each group has a store
-            super().__init__(store, channel.rank, len(channel.members))
-        except TypeError:  # before torch 2.14, a subclass cannot have one
-            super().__init__(channel.rank, len(channel.members))
-        self.channel, self.plain = channel, plain
-        self.names = str(backend), name, description
+        super().__init__((channel.rank, len(channel.members)), store, names)
+        self.channel = channel
         if plain is not None:
-            group_tables.adopt_backends(self, plain)
+            self.attach(plain)
 
     def getBackendName(self) -> str:  # noqa: N802
-        return self.names[0]
+        return self.names.backend
 
-    @property
-    def group_name(self) -> Any:
-        return self.names[1]
-
-    @property
-    def group_desc(self) -> str:
-        return self.names[2]
-
-    def get_group_store(self) -> c10d.Store:
-        return torch_compat.known_groups.pg_map[self][1]
-
-    def set_timeout(self, timeout: timedelta) -> None:
+    def note_timeout(self, timeout: timedelta) -> None:
         self.channel.timeout_s = timeout.total_seconds()
-        if self.plain is not None:
-            self.plain.set_timeout(timeout)
+
+    def group_for_batch(self, message: c10d.P2POp) -> c10d.ProcessGroup | None:
+        needs_plain_for("batch_isend_irecv")
+        return self.plain
 
     def shutdown(self) -> None:
         self.channel.drain()

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
-from distroml.runtime.script.inside.shared import group_tables
+from distroml.runtime.script.inside.shared.groups.wrapper import GroupWrapper, Names
 from distroml.runtime.script.inside.warm.groups import calls
 from distroml.runtime.script.inside.warm.groups.calls import Call
 from distroml.runtime.training import torch_compat
@@ -32,56 +32,32 @@ class Switch(Protocol):
     def shut_down(self, group: DetachableGroup) -> None: ...
 
 
-class DetachableGroup(c10d.ProcessGroup):
-    """A process group that passes its calls on to torch's own, or answers them with stand-ins while it is detached.
+class DetachableGroup(GroupWrapper):
+    """A process group that passes its calls on to torch's own, or answers them with stand-ins while it is detached."""
 
-    Args:
-        place: this process's rank in the group, and the group's size.
-        names: the backend that the script has asked for, and the name and the description of the group.
-    """
+    timeout: timedelta
+    """The timeout for the plain group of the next generation."""
 
     def __init__(
-        self,
-        switch: Switch,
-        place: tuple[int, int],
-        store: c10d.Store,
-        names: tuple[str, str, str],
-        timeout: timedelta,
+        self, switch: Switch, place: tuple[int, int], store: c10d.Store, names: Names
     ) -> None:
-        try:  # native code assumes that each group has a store
-            super().__init__(store, *place)
-        except TypeError:  # before torch 2.14, a subclass cannot have one
-            super().__init__(*place)
-        self._switch, self.timeout = switch, timeout
-        self.backend, self._name, self._description = names
-        self.plain: c10d.ProcessGroup | None = None
-        """Torch's own group of the latest generation; None in a rehearsal."""
-        config = distributed_c10d.BackendConfig(c10d.Backend(self.backend))
+        super().__init__(place, store, names)
+        self._switch = switch
+        config = distributed_c10d.BackendConfig(c10d.Backend(names.backend))
         self.devices = [*map(torch.device, config.get_device_backend_map())]
-
-    def attach(self, plain: c10d.ProcessGroup) -> None:
-        self.plain = plain
-        group_tables.adopt_backends(self, plain)
 
     def getBackendName(self) -> str:  # noqa: N802
         # With the name of a torch backend, DDP's logger would try to look that backend up.
         return "distroml" if self.plain is None else self.plain.name()
 
-    @property
-    def group_name(self) -> Any:
-        return self._name
-
-    @property
-    def group_desc(self) -> str:
-        return self._description
-
-    def get_group_store(self) -> c10d.Store:
-        return torch_compat.known_groups.pg_map[self][1]
-
-    def set_timeout(self, timeout: timedelta) -> None:
+    def note_timeout(self, timeout: timedelta) -> None:
         self.timeout = timeout
-        if self.plain is not None:
-            self.plain.set_timeout(timeout)
+
+    def group_for_batch(self, message: c10d.P2POp) -> c10d.ProcessGroup | None:
+        if message.tensor.is_cpu:  # Gloo sends them one by one anyway
+            return self
+        self._switch.needs_others("batch_isend_irecv of torch.distributed")
+        return self.plain
 
     def shutdown(self) -> None:
         self._switch.shut_down(self)
@@ -91,9 +67,9 @@ class DetachableGroup(c10d.ProcessGroup):
         if self.plain is not None:
             self.plain.abort()
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch_compat.never_compiled
     def monitored_barrier(self, *arguments: Any, **named: Any) -> None:
-        call = Call(self._name, self.rank(), "barrier", ())
+        call = Call(self.names.name, self.rank(), "barrier", ())
         self._switch.run(call, lambda: self._of_torch("monitored_barrier")(*arguments, **named))
 
     def backend_for(self, device: torch.device) -> Any:
@@ -107,7 +83,7 @@ class DetachableGroup(c10d.ProcessGroup):
 
 def _collective(name: str) -> Callable[..., Any]:
     def collective(self: DetachableGroup, *arguments: Any, **named: Any) -> Any:
-        call = Call(self._name, self.rank(), name, (*arguments, *named.values()))
+        call = Call(self.names.name, self.rank(), name, (*arguments, *named.values()))
         return self._switch.run(call, lambda: self._of_torch(name)(*arguments, **named))
 
     return collective
@@ -124,7 +100,7 @@ def _uncovered(name: str) -> Callable[..., Any]:
 for _each in filter(partial(hasattr, c10d.ProcessGroup), (*calls.NAMES, *_OF_TORCH)):
     # Where a collective interrupts a compiled function, Dynamo would go on to compile our code.
     _method = (_uncovered if _each in _OF_TORCH else _collective)(_each)
-    setattr(DetachableGroup, _each, torch.compiler.disable(_method))
+    setattr(DetachableGroup, _each, torch_compat.never_compiled(_method))
 for _each in filter(
     partial(hasattr, c10d.ProcessGroup), (torch_compat.backend_of.__name__, "get_backend")
 ):

@@ -7,7 +7,6 @@ import inspect
 import multiprocessing
 import os
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -18,7 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.imports import wrap
-from distroml.runtime.script.inside.shared import group_tables, mentions
+from distroml.runtime.script.inside.shared import mentions
+from distroml.runtime.script.inside.shared.groups import hooks as group_hooks
+from distroml.runtime.script.inside.shared.groups.hooks import Made, NewGroup
 from distroml.runtime.script.inside.shared.worker_link import place_in_environment
 from distroml.runtime.script.inside.warm import recorded
 from distroml.runtime.script.inside.warm.groups.group import DetachableGroup
@@ -53,55 +54,20 @@ def _is_wanted() -> bool:
 @functools.cache
 def _install() -> None:
     recorded.replay_if_rehearsing()
-    wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
+    group_hooks.install(_new_group)
     wrap(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
-    setattr(c10d, name, torch.compiler.disable(getattr(c10d, name)))
+    setattr(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
     wrap(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
     wrap(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
     torch_compat.compile_as_group(DetachableGroup)
-    if torch_compat.set_timeout is not None:
-        wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
-    wrap(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
-    c10d.batch_isend_irecv = distributed_c10d.batch_isend_irecv
 
 
-def _new_group(
-    make: Callable[..., Any],
-    size: int,
-    rank: int,
-    members: list[int],
-    backend: str,
-    store: c10d.Store,
-    name: Any,
-    *more: Any,
-    **named: Any,
-) -> Any:
-    def remake(store: c10d.Store, timeout: timedelta) -> Any:
-        options = {**named, "timeout": timeout, "pg_tag": None}
-        return make(size, rank, members, backend, store, name, *more, **options)
-
+def _new_group(new: NewGroup) -> Made:
     link.count += 1
-    if not link.is_dry and (reason := link.obstacle or _why_plain(backend)):
+    if not link.is_dry and (reason := link.obstacle or _why_plain(new.backend)):
         link.give_up(reason)
-        return make(size, rank, members, backend, store, name, *more, **named)
-    plain, tag = None, named.get("pg_tag")
-    if not link.is_dry:
-        with link.connecting():
-            plain, store = make(size, rank, members, backend, store, name, *more, **named)
-        if isinstance(plain, DetachableGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
-            return plain, store
-        group_tables.unregister(plain)
-    elif members and c10d.get_rank() not in members:
-        return c10d.GroupMember.NON_GROUP_MEMBER, None
-    else:
-        store = c10d.PrefixStore(f"{name}/", store)
-    names = str(backend), name, named.get("group_desc") or "undefined"
-    group = DetachableGroup(link, (rank, size), store, names, named["timeout"])
-    if named.get("device_id") is not None:
-        group.bound_device_id = named["device_id"]
-    link.add(group, plain, remake, tag)
-    group_tables.register(group, backend, store, tag)
-    return group, store
+        return new.plain()
+    return link.make_group(new)
 
 
 def _why_plain(backend: str) -> str:
@@ -141,32 +107,3 @@ def _register_builtin_hook(register: Callable[..., None], /, *arguments: Any, **
         "its DDP has a built-in hook, which accepts only the results of torch's own groups"
     )
     register(*arguments, **named)
-
-
-def _set_timeout(
-    change: Callable[..., None], /, timeout: timedelta, group: c10d.ProcessGroup | None = None
-) -> None:
-    if isinstance(group := group or c10d.group.WORLD, DetachableGroup):
-        group.timeout = timeout
-        if group.plain is None:
-            return
-    change(timeout, group)
-
-
-def _batch_isend_irecv(start: Callable[..., Any], /, p2p_op_list: Any) -> Any:
-    """Start NCCL's batch of messages in torch's own group. One by one, messages in a ring would deadlock."""
-    if not isinstance(p2p_op_list, list) or all(
-        not isinstance(message, c10d.P2POp) or message.tensor.is_cpu for message in p2p_op_list
-    ):
-        return start(p2p_op_list)
-    link.needs_others("batch_isend_irecv of torch.distributed")
-    return start([_in_plain_group(message) for message in p2p_op_list])
-
-
-def _in_plain_group(message: Any) -> Any:
-    group = getattr(message, "group", None)
-    return (
-        group_tables.in_group(message, group.plain)
-        if isinstance(group, DetachableGroup)
-        else message
-    )

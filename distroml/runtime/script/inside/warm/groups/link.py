@@ -4,37 +4,30 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch.distributed as c10d
 
 from distroml.runtime.script.inside import rehearsal
-from distroml.runtime.script.inside.in_place.recovery.plain_groups import PlainGroups
-from distroml.runtime.script.inside.shared import group_tables
+from distroml.runtime.script.inside.shared.groups import tables
+from distroml.runtime.script.inside.shared.groups.hooks import Made, NewGroup
+from distroml.runtime.script.inside.shared.groups.plain import PlainGroups
 from distroml.runtime.script.inside.warm.groups.calls import MESSAGES, Call
 from distroml.runtime.script.inside.warm.groups.group import DetachableGroup
-from distroml.runtime.script.inside.warm.groups.recording import NotRecorded, Recording
+from distroml.runtime.script.inside.warm.groups.recording import NotRecorded, RecordedCalls
 from distroml.runtime.script.inside.warm.groups.taint import Taint
 from distroml.runtime.script.inside.warm.groups.work import Work
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
-
-Make = Callable[[c10d.Store, timedelta], tuple[Any, Any]]
-"""Calls torch's function that makes a group, with the script's other arguments."""
-
-
-class _Made(NamedTuple):
-    make: Make
-    tag: str | None
 
 
 class Link:
     """The switch of all of a process's detachable groups."""
 
     def __init__(self) -> None:
-        self.recording = Recording()
+        self.recording = RecordedCalls()
         self.taint = Taint()
         self.is_recording = True
         self.is_dry = False
@@ -48,7 +41,7 @@ class Link:
         """Hears the group and the summary of each real collective."""
         self.count = 0
         """The number of groups that the ranks have made, from which torch derives the name of the next."""
-        self._made: dict[DetachableGroup, _Made] = {}
+        self._made: dict[DetachableGroup, NewGroup] = {}
         self._sockets: set[str] = set()
         self._plain_groups = PlainGroups()
 
@@ -71,21 +64,25 @@ class Link:
     def has_only_own_groups(self) -> bool:
         return all(group in self._made for group in list(torch_compat.known_groups.pg_map))
 
-    def replay(self, recording: Recording) -> None:
+    def replay(self, recording: RecordedCalls) -> None:
         """Answer all calls from ``recording``, as a rehearsal does from its start."""
         recording.rewind()
         self.recording, self.is_recording, self.is_dry = recording, False, True
 
     # --- for the groups ---
 
-    def add(
-        self, group: DetachableGroup, plain: c10d.ProcessGroup | None, make: Make, tag: str | None
-    ) -> None:
-        """Take charge of a new group, under which is torch's ``plain`` one unless the process rehearses."""
-        self._made[group] = _Made(make, tag)
-        if plain is not None:
-            self._plain_groups.add(plain)
-            group.attach(plain)
+    def make_group(self, new: NewGroup) -> Made:
+        """Make a detachable group, beneath which is torch's own unless the process is dry."""
+
+        def make_wrapper(plain: c10d.ProcessGroup | None, store: c10d.Store) -> DetachableGroup:
+            group = DetachableGroup(self, (new.rank, new.size), store, new.names)
+            self._made[group] = new
+            if plain is not None:
+                group.attach(plain)
+            return group
+
+        guard = nullcontext(False) if self.is_dry else self._connecting()
+        return new.wrapped(guard, self._plain_groups, make_wrapper)
 
     def shut_down(self, group: DetachableGroup) -> None:
         """Forget a group that the script has destroyed."""
@@ -94,10 +91,10 @@ class Link:
             self._plain_groups.shut_down(group.plain)
 
     @contextmanager
-    def connecting(self) -> Iterator[None]:
+    def _connecting(self) -> Iterator[bool]:
         """Note the connections that Gloo opens within the block, since nothing else could interrupt it."""
         before = open_sockets()
-        yield
+        yield True
         self._sockets |= open_sockets().keys() - before.keys()
 
     def run(self, call: Call, start: Callable[[], Any]) -> Any:
@@ -167,13 +164,14 @@ class Link:
         devices = {group: group.bound_device_id for group in self._made}
         for group in devices:  # or torch would split the new groups from the old default one
             group.bound_device_id = None
-        for group, (make, tag) in list(self._made.items()):
-            group_tables.unregister(group)  # torch would refuse the name
-            with self.connecting():
-                plain, own_store = make(store, group.timeout)
-            group_tables.unregister(plain)
-            group_tables.register(group, group.backend, own_store, tag)
-            self.add(group, plain, make, tag)
+        for group, new in list(self._made.items()):
+            tables.unregister(group)  # torch would refuse the name
+            with self._connecting():
+                plain, own_store = new.plain(store, timeout=group.timeout, pg_tag=None)
+            tables.unregister(plain)
+            new.register(group, own_store)
+            self._plain_groups.add(plain)
+            group.attach(plain)
         for group, device in devices.items():
             group.bound_device_id = device
 

@@ -31,7 +31,7 @@ class _Entry:
     """The digests of a result of the setup that is too large to record."""
 
 
-class Recording:
+class RecordedCalls:
     """A rank's results in the order of its calls. It is filled by ``expect``, and read by ``answer``."""
 
     def __init__(self) -> None:

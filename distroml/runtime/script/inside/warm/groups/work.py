@@ -10,11 +10,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol
 
-import torch
 import torch.distributed as c10d
 from torch.futures import Future
 
 from distroml.runtime.script.inside.warm.groups.calls import Call
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.threads import inside_torch
 
 
@@ -43,12 +43,12 @@ class Work(c10d.Work):
         self._call, self._real, self._outcomes, self._record = call, real, outcomes, record
         self._finishing = threading.Lock()
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch_compat.never_compiled
     def wait(self, timeout: timedelta = timedelta()) -> bool:
         real = self._real
         return real is None or self._finish(lambda: real.wait(timeout)) is not False
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch_compat.never_compiled
     def get_future(self) -> Future[Any]:
         if (real := self._real) is None:
             future = Future[Any]()

@@ -8,7 +8,11 @@ import torch
 
 from distroml.runtime.script.inside.warm.groups import recording as limits
 from distroml.runtime.script.inside.warm.groups.calls import Call
-from distroml.runtime.script.inside.warm.groups.recording import SMALL_BYTES, NotRecorded, Recording
+from distroml.runtime.script.inside.warm.groups.recording import (
+    SMALL_BYTES,
+    NotRecorded,
+    RecordedCalls,
+)
 from distroml.runtime.script.inside.warm.recorded import Recorded
 
 LARGE = SMALL_BYTES // 4 + 1
@@ -25,7 +29,7 @@ def received(value, count=LARGE, rank=1):
 
 def rehearsal_of(setup, *steps):
     """Record calls whose outputs hold their results, and return the copy that a standby process gets."""
-    recording = Recording()
+    recording = RecordedCalls()
     for number, calls in enumerate([setup, *steps]):
         for call in calls:
             if record := recording.expect(call, is_weights=call.name == "broadcast"):
@@ -90,4 +94,4 @@ def test_the_small_results_of_a_setup_are_bounded(monkeypatch):
     [([[1, 0], [0, 1]], True), ([[1, 0], [1, 0]], False), ([[1, 0], [0, 1, 2], []], False)],
 )
 def test_only_different_bucket_orders_of_one_length_could_be_swapped(orders, is_similar):
-    assert Recorded(Recording(), ([], 0), orders, None).has_similar_wrappers == is_similar
+    assert Recorded(RecordedCalls(), ([], 0), orders, None).has_similar_wrappers == is_similar

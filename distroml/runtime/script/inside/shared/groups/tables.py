@@ -29,19 +29,3 @@ def unregister(group: c10d.ProcessGroup) -> None:
         del table[group]
     for groups in known.tags_to_pg.values():
         groups[:] = [other for other in groups if other is not group]
-
-
-def adopt_backends(group: c10d.ProcessGroup, plain: c10d.ProcessGroup) -> None:
-    """Give ``group`` the backends of torch's own group, for native code that looks them up. Only the first call counts."""
-    # A group holds one backend of each kind, and the last one here becomes its default.
-    for device in sorted(torch_compat.devices_of(plain), key=lambda device: device.type != "cpu"):
-        native = torch_compat.backend_of(plain, device)
-        kind = c10d.Backend.backend_type_map.get(native.name(), group.BackendType.CUSTOM)
-        torch_compat.set_backend(group, device, kind, native)
-
-
-def in_group(message: c10d.P2POp, plain: c10d.ProcessGroup | None) -> c10d.P2POp:
-    """Return a copy of a message for ``batch_isend_irecv`` that goes through a group which c10d does not list."""
-    copy = object.__new__(type(message))  # its constructor accepts only a registered group
-    vars(copy).update(vars(message), group=plain)
-    return copy

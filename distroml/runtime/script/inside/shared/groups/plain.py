@@ -1,4 +1,4 @@
-"""The end of torch's own process groups, which exist beside DistroML's in case the script falls back."""
+"""The end of torch's own process groups, which exist beneath DistroML's."""
 
 from __future__ import annotations
 
