@@ -26,12 +26,12 @@ class Run:
         folder.mkdir()
         self.folder, self.stamps = folder, folder / "stamps"
         self.stamps.touch()
-        self._free_bytes = self._least_free_bytes = meminfo()["MemAvailable"]
+        self._most_free_bytes, self._peak_bytes = meminfo()["MemAvailable"], 0
 
     @property
     def peak_gib(self) -> float:
         """The largest drop in the host's available memory since the run started, including shared memory."""
-        return (self._free_bytes - self._least_free_bytes) / 2**30
+        return self._peak_bytes / 2**30
 
     @property
     def has_kept_survivor(self) -> bool:
@@ -87,7 +87,10 @@ class Run:
         """Wait until a rank's newest stamp satisfies ``fits`` and return its stamps, tracking peak memory."""
 
         def look(stamp: Stamp) -> bool:
-            self._least_free_bytes = min(self._least_free_bytes, meminfo()["MemAvailable"])
+            # The kernel may still have been freeing the previous run's memory when this one began.
+            free_bytes = meminfo()["MemAvailable"]
+            self._most_free_bytes = max(self._most_free_bytes, free_bytes)
+            self._peak_bytes = max(self._peak_bytes, self._most_free_bytes - free_bytes)
             return fits(stamp)
 
         return await stamps_until(self.stamps, rank, "the program's steps", look, TIMEOUT_S)
