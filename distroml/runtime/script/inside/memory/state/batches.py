@@ -69,8 +69,8 @@ class Epochs:
     def track(self) -> None:
         """Record the position from now on, for ``state_dict``."""
         self._tracked, self._length = track(self.loader, "training"), length_of(self.loader)
-        if any(map(has_persistent_workers, discovery.find({"": self.loader}, {}).values())):
-            self._tracked.keep_passes()
+        for part in filter(has_persistent_workers, discovery.find({"": self.loader}, {}).values()):
+            self._tracked.keep_passes(part)
 
     def take(self) -> Any:
         """Return the next batch.

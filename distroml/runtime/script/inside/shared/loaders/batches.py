@@ -93,6 +93,7 @@ class Batches(ABC):
         """The maximum number of batches that the framework has prefetched at a step boundary."""
         self._workers: int = vars(loader).get("num_workers") or 0
         self._is_persistent = has_persistent_workers(loader)
+        self._wrapped: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
         self._inputs = Inputs(roots_of(loader, with_attributes=self._has_own_variables))
         self._total = 0
         self.progress, self._record = Progress(), Record()
@@ -120,9 +121,10 @@ class Batches(ABC):
 
     # --- while the script runs ---------------------------------------------------------------------------------
 
-    def keep_passes(self) -> None:
+    def keep_passes(self, wrapped: object) -> None:
         """Have a replay repeat the earlier passes too, because the loader wraps one with persistent workers."""
         self._is_persistent = True
+        self._wrapped[id(wrapped)] = wrapped
 
     def begin(self) -> None:
         """Announce that the next ``iter(loader)`` begins an epoch."""
@@ -327,8 +329,9 @@ class Batches(ABC):
         return iterator, list(last) if self.ahead else []
 
     def _drop_kept_iterator(self) -> None:
-        attributes = vars(self.loader())
-        attributes.update((name, KEPT_ITERATOR[name]) for name in KEPT_ITERATOR.keys() & attributes)
+        for attributes in map(vars, (self.loader(), *self._wrapped.values())):
+            names = KEPT_ITERATOR.keys() & attributes
+            attributes.update((name, KEPT_ITERATOR[name]) for name in names)
 
     def _check_data_of_workers(self, first: Moments) -> None:
         """Call ``_differs`` if new loader workers would start with different data than the lost ones.
