@@ -38,6 +38,7 @@ MAX_RECOVERIES: Final = 100
 LOOK_S: Final = 1.0
 """The interval at which a rank checks whether it could stay."""
 LEAVING_S: Final = 5.0
+_LEFT_EARLY: Final = "it has left a marked loop before its training; leave that loop unmarked"
 _LEFT: Final = "it has left its loop in a step whose results were stand-ins"
 
 
@@ -79,7 +80,7 @@ class WarmLoop:
         self._orders: Orders | None = None
         self._turn = threading.Lock()
         """Held while the process goes dry, or gives up staying."""
-        self._is_armed = self._stays = False
+        self._is_armed = self._stays = self._has_left_early = False
         self._steps = self._recoveries = 0
         self._looked_s = 0.0
         self._may_step = recorded is not None and not recorded.collectives.has_early_call
@@ -129,6 +130,9 @@ class WarmLoop:
 
     def stepped(self) -> None:
         """Note a real step boundary. If the generation has ended, wait until the process is dry."""
+        if self._has_left_early:  # what it did in between was recorded as steps, not as its setup
+            self._has_left_early = False
+            rehearsal.decline(_LEFT_EARLY)
         if not self._is_wanted or self.is_dry:
             return
         self._steps += 1
@@ -176,6 +180,7 @@ class WarmLoop:
             timer.start()
             return
         self._stop_staying(_LEFT if self.is_dry else "it has left its loop")
+        self._has_left_early |= self._is_wanted and self._recorded is None
         self._is_wanted = link.is_recording = False
         self.training.end()
 

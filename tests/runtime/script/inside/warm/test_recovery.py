@@ -18,7 +18,6 @@ WARM = {
     "across_functions": (SHAPES, "step:4 top:2 evaluation:2"),
     "persistent_workers": (SHAPES, "step:4 step:7"),
     "prefetcher": (SHAPES, "step:8 evaluation:2"),
-    "evaluates_first": (SHAPES, "step:8 evaluation:2"),
     "flat": (SHAPES, "step:5 evaluation:2"),
     "three_levels": (SHAPES, "step:10 step:14"),
     "reshuffles": (SHAPES, "step:8"),
@@ -87,6 +86,13 @@ def test_a_setup_that_keeps_stand_ins_is_not_used(launch, tmp_path, shape, excus
     outcome = runs.compare(launch, tmp_path, shape, "step:5 step:9", warm=True)
     assert f"its setup {excuse}" in outcome.excuses
     assert outcome.updates == sorted(set(outcome.updates))
+
+
+@pytest.mark.slow
+def test_a_marked_loop_before_the_training_is_given_as_the_reason_for_a_restart(launch, tmp_path):
+    runs.SHAPES = SHAPES
+    outcome = runs.compare(launch, tmp_path, "evaluates_first", "step:8", warm=True)
+    assert "left a marked loop before its training" in outcome.excuses
 
 
 @pytest.mark.slow
