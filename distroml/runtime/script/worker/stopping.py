@@ -5,9 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from distroml.runtime.control.messages import (
-    Join,
-)
+from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.worker.context import POLL_S, WorkerContext

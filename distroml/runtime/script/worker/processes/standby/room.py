@@ -14,8 +14,10 @@ from distroml.common.host.usage import memory_in_use
 from distroml.common.text.sizes import size
 from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
 
-HEADROOM_SHARE: Final = 0.5
-"""The share of the ranks' peak that must remain free at the start, for their snapshots, evaluations and saves."""
+HEADROOM_SHARE: Final = 1 / 4
+"""The share of the ranks' peak that must remain free, for their snapshots, evaluations and saves."""
+START_FACTOR: Final = 4 / 3
+"""The multiple of that which must be free at the start, so that a rehearsal does not give way at once."""
 GROWTH_FACTOR, GROWTH_BYTES = 2, 2**30
 """A rehearsal may take this multiple of its rank's peak, and these bytes more."""
 
@@ -40,17 +42,15 @@ def needs_of(peak_bytes: int, ranks: int, used_bytes: int) -> Needs:
 
 def why_no_room(needs: Needs, room_bytes: int) -> str:
     """Return why a rehearsal cannot begin, or an empty string."""
-    if needs.peak_bytes + needs.headroom_bytes <= room_bytes:
+    spare_bytes = room_bytes - int(START_FACTOR * needs.headroom_bytes)
+    if needs.peak_bytes <= spare_bytes:
         return ""
-    spare_bytes = max(0, room_bytes - needs.headroom_bytes)
-    return (
-        f"it needs {size(needs.peak_bytes)} of memory, and its host can spare {size(spare_bytes)}"
-    )
+    return f"it needs {size(needs.peak_bytes)} of memory, and its host can spare {size(max(0, spare_bytes))}"
 
 
 def why_give_way(needs: Needs, held_bytes: int, room_bytes: int) -> str:
     """Return why a process that rehearses or is warm must end, or an empty string."""
-    if room_bytes < needs.headroom_bytes // 2:  # the ranks may use the other half undisturbed
+    if room_bytes < needs.headroom_bytes:
         return f"its host ran short of memory, so it gave back {size(held_bytes)}"
     if needs.peak_bytes and held_bytes > GROWTH_FACTOR * needs.peak_bytes + GROWTH_BYTES:
         return f"it grew to {size(held_bytes)}, although its rank has needed only {size(needs.peak_bytes)}"

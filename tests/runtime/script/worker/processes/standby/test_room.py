@@ -13,11 +13,11 @@ GIB = 2**30
 
 
 def test_room_is_left_for_the_saves_of_all_ranks_under_the_same_limit():
-    shared, own = (room.needs_of(4 * GIB, 8, used * GIB) for used in (40, 5))
-    assert (shared.headroom_bytes, own.headroom_bytes) == (16 * GIB, 2.5 * GIB)
-    assert not room.why_no_room(shared, 20 * GIB)
+    shared, own = (room.needs_of(4 * GIB, 6, used * GIB) for used in (40, 5))
+    assert (shared.headroom_bytes, own.headroom_bytes) == (6 * GIB, 1.25 * GIB)
+    assert not room.why_no_room(shared, 12 * GIB)
     refusal = "it needs 4.0 GiB of memory, and its host can spare 3.0 GiB"
-    assert room.why_no_room(shared, 19 * GIB) == refusal
+    assert room.why_no_room(shared, 11 * GIB) == refusal
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_room_is_left_for_the_saves_of_all_ranks_under_the_same_limit():
     ],
 )
 def test_a_process_gives_way_if_the_host_is_short_or_it_keeps_growing(peak, held, free, reason):
-    assert room.why_give_way(Needs(peak * GIB, 4 * GIB), held * GIB, free * GIB) == reason
+    assert room.why_give_way(Needs(peak * GIB, 2 * GIB), held * GIB, free * GIB) == reason
 
 
 @pytest.mark.parametrize(
