@@ -29,6 +29,8 @@ COMPILED_LAYERS = 2
 STEPS_PER_ROUND = 4
 """The steps that each round adds to either side of the comparison with and without a rehearsal."""
 SLOWDOWN = 0.03
+ONLY_FOR_MOVES_S = 100_000
+"""The delay of rehearsals on several hosts. A host's own are lost with it, and one machine has no memory for them all."""
 
 Launcher = Callable[
     [Sequence[str], int, Path, Mapping[str, str]], AbstractAsyncContextManager[object]
@@ -150,9 +152,10 @@ async def _measure(
     workload: Workload, bench: Bench[Scale], fault: Fault, *, hosts: int = 1, spares: int = 0
 ) -> Costs:
     lost_s, memory_gib = [], 0.0
-    async with _job(workload, bench, hosts=hosts, spares=spares) as job:
+    delay_s = 0 if hosts == 1 else ONLY_FOR_MOVES_S
+    async with _job(workload, bench, hosts=hosts, spares=spares, rehearse_after_s=delay_s) as job:
         for moment in _moments(bench.scale.kills):
-            await job.warm_up()
+            await job.warm_up(rehearses=hosts == 1)
             if not job.step_s:
                 await job.run.next()  # this step includes the pause
                 job.step_s, memory_gib = await job.run.step_s(CALM_STEPS), job.run.peak_gib

@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 from bench.launchers import MAX_LOG_LINES, Stamp, Submitted, stamps_in
@@ -15,7 +16,7 @@ from bench.live_job import until_warm
 from bench.processes import Broken, within
 from bench.real.timing import TIMEOUT_S, VICTIM_RANK, Run
 
-POLL_S = 0.5
+POLL_S, QUIET_S = 0.5, 3.0
 UNGUESSED_RANK = 0
 """The rank that a spare is the last to rehearse of its own accord."""
 _WARM_START, _PLAIN_START = "has rehearsed takes over", "the standby process takes over"
@@ -44,11 +45,12 @@ class WarmJob:
                     return found
                 await asyncio.sleep(POLL_S)
 
-    async def warm_up(self) -> None:
-        """Pause the ranks after a step until all standby processes are warm, so that those have the cores."""
-        await self.standbys("rehearsal_pid")
+    async def warm_up(self, *, rehearses: bool = True) -> None:
+        """Pause the ranks after a step until all standby processes are ready, so that those have the cores."""
+        await self.standbys("rehearsal_pid" if rehearses else "pid")
         async with self._paused():
-            await self.standbys("is_warm")
+            if rehearses:
+                await self.standbys("is_warm")
             await self.standbys("ready")
             await self._await_spares()
 
@@ -116,15 +118,17 @@ class WarmJob:
             file.unlink()
 
     async def _await_spares(self) -> None:
-        """Wait until the job's spares are warm as the rank that they have guessed."""
+        """Wait until the job's spares have done their imports, which shows only in that the cores are idle."""
         async with within(TIMEOUT_S, "the spares"):
             while wanted := (view := await self._view())["spec"]["resources"].get("spares"):
                 workers = (await self._job.client.workers())["workers"]
                 spares = filter(None, (worker.get("spare") for worker in workers))
-                current = (spare for spare in spares if spare["generation"] == view["generation"])
-                if sum(spare["readiness"] == "warm" for spare in current) == wanted:
+                current = [spare for spare in spares if spare["generation"] == view["generation"]]
+                before_s = _idle_s()
+                await asyncio.sleep(QUIET_S)
+                busy_cores = (os.cpu_count() or 1) - (_idle_s() - before_s) / QUIET_S
+                if len(current) == wanted and busy_cores < 0.5:
                     return
-                await asyncio.sleep(POLL_S)
 
     async def _start_of(self, rank: int) -> str:
         """Return the line of a rank's log that says how its process was started."""
@@ -137,6 +141,11 @@ class WarmJob:
 
     def _pids(self) -> dict[int, int]:
         return {stamp.rank: stamp.pid for stamp in stamps_in(self.run.stamps)}
+
+
+def _idle_s() -> float:
+    """Return the time that all cores together have been idle."""
+    return float(Path("/proc/uptime").read_text().split()[1])
 
 
 def time_beyond_steps_s(
