@@ -66,11 +66,11 @@ class RehearsalSlot:
             has_stepped: whether the script has made a step in this generation. Until then, it needs all cores.
         """
         if (news := running.take_recording()) is not None:
-            self.forget()
             self._trains_since_s = self._trains_since_s or time.monotonic()
             if isinstance(news, str):
+                self.forget()
                 self._give_up(news)
-            else:
+            else:  # a process stays, since a newcomer records the setup that it has replayed
                 self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
                 self._starts, self.why_none = 0, ""
         if self.program is not None and self.program.launch != launch:

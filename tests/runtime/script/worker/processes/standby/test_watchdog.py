@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -91,3 +92,12 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
     assert first.program is not None
     assert second.program is None
     assert "its host can spare" in second.why_none
+
+
+def test_a_warm_process_outlasts_the_recording_of_a_newcomer(start):
+    slot, is_warm = start(WARMS)
+    until(is_warm)
+    newcomer = SimpleNamespace(pid=os.getpid(), take_recording=lambda: Recording(b"new", {}))
+    slot.maintain(newcomer, slot.program.launch, has_stepped=False)
+    assert is_warm()
+    assert slot.recording.collectives == b"new"
