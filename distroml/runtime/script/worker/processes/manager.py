@@ -200,10 +200,7 @@ class ProcessManager:
         rehearsal = self.standby.rehearsal
         if may_be_warm and rehearsal.is_warm(launch):
             return rehearsal.take(), "the standby process that has rehearsed takes over"
-        if may_be_warm:
-            rehearsal.dismiss()  # the start needs its cores and its memory
-        else:
-            rehearsal.forget()
+        rehearsal.forget()  # the start needs its cores and its memory, and records anew
         program, why_cold = self.standby.take(launch)
         return program, f"cold start: {why_cold}" if why_cold else "the standby process takes over"
 

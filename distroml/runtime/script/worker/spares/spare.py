@@ -135,7 +135,9 @@ class Spare:
             is_current = checksum_of(notes.recording) == order.handover.recording
             if notes.recording and is_current and line.REHEARSES in launch.environment:
                 standby.rehearsal.adopt(notes.recording)
-            download.notes, download.has_failed = None, standby.rehearsal.recording is None
+            # Notes that are newer than the order are fetched again with the next one.
+            download.notes = None
+            download.has_failed = is_current and standby.rehearsal.recording is None
         if self._has_imports:
             standby.maintain_unplaced(launch, self._imports, manager.folder.code)
         if standby.rehearsal.recording is None:

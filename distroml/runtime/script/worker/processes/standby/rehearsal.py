@@ -70,7 +70,8 @@ class RehearsalSlot:
             if isinstance(news, str):
                 self.forget()
                 self._give_up(news)
-            else:  # a process stays, since a newcomer records the setup that it has replayed
+            # After a warm takeover, it is the setup that was replayed. Spares would begin again for it.
+            elif self.recording is None:
                 self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
                 self._starts, self.why_none = 0, ""
         if self.program is not None and self.program.launch != launch:

@@ -97,7 +97,8 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
 def test_a_warm_process_outlasts_the_recording_of_a_newcomer(start):
     slot, is_warm = start(WARMS)
     until(is_warm)
+    slot.recording = Recording(b"replayed", {})
     newcomer = SimpleNamespace(pid=os.getpid(), take_recording=lambda: Recording(b"new", {}))
     slot.maintain(newcomer, slot.program.launch, has_stepped=False)
     assert is_warm()
-    assert slot.recording.collectives == b"new"
+    assert slot.recording.collectives == b"replayed"
