@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 from datetime import timedelta
@@ -177,7 +178,8 @@ class WarmLoop:
         if self.is_rehearsing:  # if an error is on its way out, its traceback says more
             timer = threading.Timer(LEAVING_S, rehearsal.refuse, [_LEFT])
             timer.daemon = True
-            timer.start()
+            if not sys.is_finalizing():  # a thread's start would then wait for ever
+                timer.start()
             return
         self._stop_staying(_LEFT if self.is_dry else "it has left its loop")
         self._has_left_early |= self._is_wanted and self._recorded is None

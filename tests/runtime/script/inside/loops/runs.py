@@ -14,7 +14,7 @@ class Outcome(NamedTuple):
     said: str
     launch: Launch
     excuses: str = ""
-    """The reasons that the workers have given for having no warm process."""
+    """The reasons that the workers have given for having no warm process, or one that has made no step."""
 
     @property
     def starts(self):
@@ -68,6 +68,10 @@ def _allow_kill(one, notes, start):
 
     until(is_due, 600)
     excuses = [worker["standby"].get("why_no_rehearsal") or "" for worker in one.job()["workers"]]
+    logs = "\n".join(
+        path.read_text(errors="replace") for path in one.temporary.rglob("worker*.log")
+    )
+    excuses += [line for line in logs.splitlines() if "will rehearse only the setup" in line]
     Path(f"{notes} {start}").touch()
     return "".join(excuses)
 

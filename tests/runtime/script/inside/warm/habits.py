@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import distroml
+from distroml.runtime.script.inside import rehearsal
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "loops"))
 import shapes
@@ -138,6 +139,24 @@ def reports_to_a_service():
         return 1
 
     return loop(shapes.Trainer(), factor)
+
+
+def compiled():
+    """A rehearsal finds its rank's code in Inductor's cache, which then looks at the backend of each group."""
+    trainer, double = shapes.Trainer(), torch.compile(lambda inputs: inputs * 2)
+    for _, (inputs, targets) in distroml.steps(END, batches=trainer.loader):
+        trainer.train((double(inputs), targets))
+    return trainer
+
+
+def fails_in_a_rehearsal():
+    """Its traceback keeps the loop alive until the interpreter shuts down."""
+    trainer = shapes.Trainer()
+    steps = distroml.steps(END, batches=trainer.loader)
+    for _, batch in steps:
+        assert not rehearsal.is_rehearsing()
+        trainer.train(batch)
+    return trainer
 
 
 def has_a_bug():

@@ -26,6 +26,7 @@ WARM = {
     "wrapped_persistent_loaders": (STEPPED, "step:8 step:14"),
     "sharded": (HABITS, "step:5 step:9"),
     "keeps_equal_initial_weights": (HABITS, "step:5 step:9"),
+    "fails_in_a_rehearsal": (HABITS, "step:5"),
     "caches_a_small_sum": (HABITS, "step:5 step:9"),
 }
 
@@ -61,6 +62,12 @@ def test_rehearsals_and_discarded_steps_leave_no_trace(launch, tmp_path):
     assert (outcome.starts, outcome.restarts) == (0, 2), outcome.said + outcome.excuses
     assert outcome.results == calm.results
     assert traces(outcome) == traces(calm)
+
+
+@pytest.mark.slow
+def test_a_compiled_loop_rehearses_its_steps(launch, tmp_path):
+    outcome = runs.compare(launch, tmp_path, "compiled", "step:5", warm=True)
+    assert (outcome.starts, outcome.excuses) == (0, ""), outcome.said
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 import torch
 import torch.distributed as c10d
@@ -30,6 +30,13 @@ class Switch(Protocol):
     def needs_others(self, what: str) -> None: ...
     def give_up(self, reason: str) -> None: ...
     def shut_down(self, group: DetachableGroup) -> None: ...
+
+
+class _NoBackend:
+    """A rehearsal's backend. After each hit in its cache, Inductor looks up all backends, to find those of NCCL."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise RuntimeError("a process group has no backend while its script rehearses")
 
 
 class DetachableGroup(GroupWrapper):
@@ -73,9 +80,7 @@ class DetachableGroup(GroupWrapper):
         self._switch.run(call, lambda: self._of_torch("monitored_barrier")(*arguments, **named))
 
     def backend_for(self, device: torch.device) -> Any:
-        if self.plain is None:
-            raise RuntimeError("a process group has no backend while its script rehearses")
-        return torch_compat.backend_of(self.plain, device)
+        return _NoBackend() if self.plain is None else torch_compat.backend_of(self.plain, device)
 
     def _of_torch(self, name: str) -> Any:
         return getattr(self.plain, name)
