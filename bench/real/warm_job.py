@@ -17,8 +17,7 @@ from bench.processes import Broken, within
 from bench.real.timing import TIMEOUT_S, VICTIM_RANK, Run
 
 POLL_S, QUIET_S = 0.5, 3.0
-UNGUESSED_RANK = 0
-"""The rank that a spare is the last to rehearse of its own accord."""
+LOST_RANK = 0
 _WARM_START, _PLAIN_START = "has rehearsed takes over", "the standby process takes over"
 _STARTS = (_WARM_START, _PLAIN_START, "cold start:")
 
@@ -66,15 +65,15 @@ class WarmJob:
 
     async def lose_host(self, delay_s: float) -> float:
         cluster, before = self._job.cluster, self._pids()
-        node = cluster.nodes[(await self._view())["workers"][UNGUESSED_RANK]["node"]]
+        node = cluster.nodes[(await self._view())["workers"][LOST_RANK]["node"]]
         await asyncio.sleep(delay_s)
         lost_at_s = time.monotonic()
         node.power_off()
         try:
-            lost_s = await self._lost_s(UNGUESSED_RANK, before, lost_at_s)
+            lost_s = await self._lost_s(LOST_RANK, before, lost_at_s)
         finally:
             node.start()  # or the job could not be cancelled
-        if _PLAIN_START not in (start := await self._start_of(UNGUESSED_RANK)):
+        if _PLAIN_START not in (start := await self._start_of(LOST_RANK)):
             raise Broken(f"no spare took over that did not know its rank: {start}")
         await cluster.wait_ready(node.name)
         await until_warm(cluster, node.name)
