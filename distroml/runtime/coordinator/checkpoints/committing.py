@@ -122,7 +122,7 @@ class Committer:
         if key not in self._writing:
             self._writing.add(key)
             _log.info("job %s: checkpoint of step %d is complete", effect.job_id, effect.step)
-            self._start(self._commit(key, effect))
+            self._start(self._commit(key, effect, self._times_led))
 
     def committed(self, job_id: str) -> None:
         """Schedule an update of the run's ``LATEST`` pointer after a checkpoint was committed."""
@@ -131,8 +131,7 @@ class Committer:
             self._publishing.add(job_id)
             self._start(self._publish_latest(job_id))
 
-    async def _commit(self, key: CheckpointKey, effect: WriteManifest) -> None:
-        times_led = self._times_led
+    async def _commit(self, key: CheckpointKey, effect: WriteManifest, times_led: int) -> None:
         try:
             outcome = await self._write(effect)
             self._troubles.pop(key, None)
