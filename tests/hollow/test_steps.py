@@ -57,6 +57,13 @@ SCRIPT = f"""
             tensors += [weight, weight.grad, *optimizer.state[weight].values()]
         return repr([local(one).data_ptr() for one in tensors])
 
+    def await_discard():
+        import time
+        from distroml.runtime.script.inside.warm.groups.link import link
+
+        while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and not link.is_dry:
+            time.sleep(0.05)
+
     losses = [train(), train()]  # the warm-up of a CUDA graph
     os.environ["CAPTURED"] = addresses()  # not a variable, which a snapshot would restore
     # Kernels compute nothing, but copies do. These two small tensors stand for the values of the state.
@@ -65,6 +72,8 @@ SCRIPT = f"""
     offsets = [generator.get_offset()]
     for step in distroml.steps({STEPS}, every=1, model=model, optimizer=optimizer):
         begin_step(step)
+        if step == {FAULT_STEP} and "awaits-discard" in sys.argv:
+            await_discard()  # or its next collective would get NCCL's error first
         assert addresses() == os.environ["CAPTURED"]
         assert generator.get_offset() == offsets[-1]
         assert [loss.device for loss in losses] == [device] * (2 + step)
@@ -109,7 +118,7 @@ WARM = SHORT_DUMP | {"DISTROML_REHEARSE_AFTER": "0"}
 
 @pytest.mark.parametrize("layout", ["ddp", "fsdp2"])
 def test_a_warm_spare_joins_a_survivor_that_nccl_has_told_nothing(start, layout):
-    run = start(f"script.py {layout}", SCRIPT, TWO_HOSTS, env=WARM)
+    run = start(f"script.py {layout} awaits-discard", SCRIPT, TWO_HOSTS, env=WARM)
     run.has_warm_spare()
     kill_tree(run.launchers.pop(1).process.pid)
     until(lambda: "recovering" in run.story)

@@ -94,7 +94,8 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
     assert "its host can spare" in second.why_none
 
 
-def test_a_warm_process_outlasts_the_recording_of_a_newcomer(start):
+def test_a_warm_process_outlasts_the_recording_of_a_newcomer(start, monkeypatch):
+    monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
     slot, is_warm = start(WARMS)
     until(is_warm)
     slot.recording = Recording(b"replayed", {})
