@@ -329,7 +329,8 @@ class Batches(ABC):
         return iterator, list(last) if self.ahead else []
 
     def _drop_kept_iterator(self) -> None:
-        for attributes in map(vars, (self.loader(), *self._wrapped.values())):
+        for loader in (self.loader(), *self._wrapped.values()):
+            attributes = vars(loader)
             names = KEPT_ITERATOR.keys() & attributes
             attributes.update((name, KEPT_ITERATOR[name]) for name in names)
 
