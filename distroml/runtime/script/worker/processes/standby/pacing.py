@@ -69,6 +69,11 @@ def balance_after(balance_s: float, lap: Lap, *, ranks: int, cpus: float) -> flo
     return min(share * SAVED_S, balance_s + share * lap.length_s - caused_s)
 
 
+def pause_s(balance_s: float, *, ranks: int) -> float:
+    """Return how long a rehearsal must stand still until its balance is no longer negative."""
+    return -balance_s * ranks / BUDGET_SHARE
+
+
 class Meter:
     """The source of the laps of one rehearsal, which has only just started."""
 

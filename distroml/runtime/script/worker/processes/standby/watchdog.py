@@ -16,7 +16,7 @@ from distroml.common.text.quantities import duration
 from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.processes.standby import room
-from distroml.runtime.script.worker.processes.standby.pacing import Meter, balance_after
+from distroml.runtime.script.worker.processes.standby.pacing import Meter, balance_after, pause_s
 from distroml.runtime.script.worker.processes.standby.stopping import Stopper, held_lock
 
 LOOK_S: Final = 0.2
@@ -49,7 +49,7 @@ class Watchdog:
         self._ranks = int(program.launch.environment.get("WORLD_SIZE", 1))
         self._meter, self._stopper = Meter(limits.quota) if is_paced else None, Stopper()
         self._balance_s = self._ran_s = self._locked_s = 0.0
-        self._weighed_s = -math.inf
+        self._weighed_s = self._paused_until_s = -math.inf
         self.held_bytes = 0
         """The private memory of the process and its descendants."""
         self.reason = ""
@@ -77,15 +77,18 @@ class Watchdog:
 
     def _look(self) -> str:
         """Pace the process, and return why it must end, if so."""
-        pids = self._program.tree()
-        if len(pids) == 1 or time.monotonic() - self._weighed_s >= WEIGH_S:
-            self._weighed_s, self.held_bytes = time.monotonic(), room.tree_bytes(pids[0])
+        now_s, is_warm = time.monotonic(), self._program.is_warm
+        # Reading /proc for each thread takes the ranks' time too, so a process at rest is left alone.
+        pids = [] if is_warm or now_s < self._paused_until_s else self._program.tree()
+        if len(pids) == 1 or now_s - self._weighed_s >= WEIGH_S:
+            self._weighed_s, self.held_bytes = now_s, room.tree_bytes(self._program.pid)
         if claims.is_revoked(self._directory):
             return "a snapshot needed its memory"
         if reason := room.why_give_way(self._needs, self.held_bytes, room.room_bytes(self._limits)):
             return reason
-        if self._program.is_warm:
+        if is_warm:
             self._stopper.resume()
+        if not pids:
             return ""
         self._ran_s += 0 if self._stopper.has_stopped else LOOK_S
         if self._ran_s > MAX_RUN_S:
@@ -100,8 +103,10 @@ class Watchdog:
         if self._balance_s >= 0:
             self._stopper.resume()
             self._locked_s = 0.0
+        elif not self._stopper.stop(pids):  # no child has been missed by the last stop
+            self._paused_until_s = time.monotonic() + pause_s(self._balance_s, ranks=self._ranks)
         # Look for locks only after the stop, or it could take one in between.
-        elif self._stopper.stop(pids) and (path := held_lock(pids, self._directory.resolve())):
+        elif path := held_lock(pids, self._directory.resolve()):
             self._stopper.resume()
             self._locked_s += lap.length_s
             if self._locked_s > MAX_LOCKED_S:

@@ -16,6 +16,7 @@ from distroml.runtime.script.worker.processes.standby.pacing import (
     Times,
     balance_after,
     delay_s,
+    pause_s,
 )
 from distroml.runtime.script.worker.processes.standby.stopping import Stopper, held_lock
 
@@ -57,6 +58,11 @@ def test_under_a_quota_of_half_a_core_each_second_costs_two():
 def test_a_long_calm_buys_no_long_disturbance():
     balance_s = balance_after(0.0, Lap(3600, 3600, 0), ranks=1, cpus=2)
     assert balance_after(balance_s, Lap(1, 1, 1), ranks=1, cpus=2) < 0
+
+
+def test_a_pause_lasts_until_the_balance_is_even():
+    pause = Lap(pause_s(-0.2, ranks=8), used_s=0, delay_s=math.inf)
+    assert balance_after(-0.2, pause, ranks=8, cpus=2) == pytest.approx(0)
 
 
 def test_only_the_delay_of_threads_that_compute_counts():
