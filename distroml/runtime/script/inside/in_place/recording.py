@@ -43,26 +43,28 @@ class Recorder:
     """The maker of one process's recording, which it offers to its worker after its first steps."""
 
     def __init__(self) -> None:
-        self.inputs: list[bytes] = []
+        self._inputs: list[bytes] = []
         self._tops = 0
+        self.is_offered = False
+        """Whether the worker has a recording. It keeps the one against which this process has rehearsed."""
 
     def note_input(self, value: object) -> None:
         """Keep a copy of a step's input. A rehearsal does without one that is too large, or cannot be pickled."""
-        if self._tops <= DRY_STEPS and len(self.inputs) < DRY_STEPS and rehearsal.is_wanted():
+        if not self.is_offered and len(self._inputs) < DRY_STEPS and rehearsal.is_wanted():
             with suppress(Exception):  # the script's objects may raise anything
                 if len(data := pickling.dumps(value)) <= MAX_INPUT_BYTES:
-                    self.inputs.append(data)
+                    self._inputs.append(data)
 
     def pass_top(self, top: int, journal: Journal, snapshots: Snapshots) -> None:
         """Count step boundary ``top``, whose snapshot has been taken. No recovery may be changing the journal."""
         self._tops += 1
-        if self._tops == DRY_STEPS + 1 and rehearsal.is_wanted():
-            inputs, self.inputs = self.inputs, []
+        if self._tops > DRY_STEPS and not self.is_offered and rehearsal.is_wanted():
+            inputs, self._inputs, self.is_offered = self._inputs, [], True
             sizes = _state_sizes(top, snapshots)
             rehearsal.offer(InPlaceRecording(journal.opening(), inputs, sizes).encode())
 
     def withdraw(self, reason: str) -> None:
-        if self._tops > DRY_STEPS:
+        if self.is_offered:
             rehearsal.decline(reason)
 
 

@@ -101,14 +101,15 @@ class Session:
     def rehearse(self, recording: InPlaceRecording) -> None:
         """Run the script as a newcomer, against ``recording``. The rendezvous follows when it needs its resume point."""
         (member := Member()).rehearse(recording.opening)
-        self._begin(member).recorder.inputs = recording.inputs
+        self._begin(member).recorder.is_offered = True
         self._recording = recording
 
     def dry_inputs(self) -> Iterator[Any]:
         assert self.loop is not None
+        assert self._recording is not None
         self.loop.is_steered = True
         rehearsal.begin_steps()
-        for data in self.loop.recorder.inputs:
+        for data in self._recording.inputs:
             if not rehearsal.skips_steps():
                 yield pickling.loads(data)
 
