@@ -152,10 +152,11 @@ async def _measure(
     workload: Workload, bench: Bench[Scale], fault: Fault, *, hosts: int = 1, spares: int = 0
 ) -> Costs:
     lost_s, memory_gib = [], 0.0
-    delay_s = 0 if hosts == 1 else ONLY_FOR_MOVES_S
+    rehearses = fault is WarmJob.kill_rank
+    delay_s = 0 if rehearses else ONLY_FOR_MOVES_S
     async with _job(workload, bench, hosts=hosts, spares=spares, rehearse_after_s=delay_s) as job:
         for moment in _moments(bench.scale.kills):
-            await job.warm_up(rehearses=hosts == 1)
+            await job.warm_up(rehearses=rehearses)
             if not job.step_s:
                 await job.run.next()  # this step includes the pause
                 job.step_s, memory_gib = await job.run.step_s(CALM_STEPS), job.run.peak_gib

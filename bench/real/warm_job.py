@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 from bench.launchers import MAX_LOG_LINES, Stamp, Submitted, stamps_in
@@ -16,7 +15,7 @@ from bench.live_job import until_warm
 from bench.processes import Broken, within
 from bench.real.timing import TIMEOUT_S, VICTIM_RANK, Run
 
-POLL_S, QUIET_S = 0.5, 3.0
+POLL_S = 0.5
 LOST_RANK = 0
 _WARM_START, _PLAIN_START = "has rehearsed takes over", "the standby process takes over"
 _STARTS = (_WARM_START, _PLAIN_START, "cold start:")
@@ -117,17 +116,13 @@ class WarmJob:
             file.unlink()
 
     async def _await_spares(self) -> None:
-        """Wait until the job's spares have done their imports, which shows only in that the cores are idle."""
+        """Wait until the job's spares have done their imports."""
         async with within(TIMEOUT_S, "the spares"):
             while wanted := (view := await self._view())["spec"]["resources"].get("spares"):
                 workers = (await self._job.client.workers())["workers"]
-                spares = filter(None, (worker.get("spare") for worker in workers))
-                current = [spare for spare in spares if spare["generation"] == view["generation"]]
-                before_s = _idle_s()
-                await asyncio.sleep(QUIET_S)
-                busy_cores = (os.cpu_count() or 1) - (_idle_s() - before_s) / QUIET_S
-                if len(current) == wanted and busy_cores < 0.5:
+                if sum(_is_ready_spare(worker, view["generation"]) for worker in workers) == wanted:
                     return
+                await asyncio.sleep(POLL_S)
 
     async def _start_of(self, rank: int) -> str:
         """Return the line of a rank's log that says how its process was started."""
@@ -142,9 +137,9 @@ class WarmJob:
         return {stamp.rank: stamp.pid for stamp in stamps_in(self.run.stamps)}
 
 
-def _idle_s() -> float:
-    """Return the time that all cores together have been idle."""
-    return float(Path("/proc/uptime").read_text().split()[1])
+def _is_ready_spare(worker: Any, generation: int) -> bool:
+    spare, standby = worker["spare"], worker["standby"]
+    return bool(spare and standby and spare["generation"] == generation and standby["ready"])
 
 
 def time_beyond_steps_s(

@@ -1347,6 +1347,7 @@ class ClusterWorker(TypedDict):
     started_at: str | None
     timing: StepTiming | None
     spare: NotRequired[SpareFact | None]
+    standby: NotRequired[Standby | None]
 
 
 class NodeIncident(TypedDict):

@@ -17,7 +17,7 @@ from distroml.model.layout.script_facts import SpareFact
 from distroml.model.nodes.host_failures import Exclusion
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.loose_files import LooseFiles
-from distroml.model.reports import StepTiming
+from distroml.model.reports import Standby, StepTiming
 from distroml.runtime.coordinator.scheduling.pending_reason import named
 
 MemoryUsed = Annotated[int | None, Meta(description="memory in use, out of the node's limit")]
@@ -179,6 +179,10 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
     spare: Annotated[
         SpareFact | None,
         Meta(description="the rank for which a script's spare prepares; null for other workers"),
+    ] = None
+    standby: Annotated[
+        Standby | None,
+        Meta(description="the standby processes of a script's rank or spare; null if none"),
     ] = None
 
 
@@ -473,6 +477,7 @@ def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> Wo
                     started_at=timestamp(fact.started_at) if fact.started_at else None,
                     timing=fact.timing,
                     spare=fact.spare if fact.ended_at is None else None,
+                    standby=fact.standby if fact.ended_at is None else None,
                 )
             )
     workers.sort(key=lambda w: (w.job_id, w.generation, w.rank, w.node, w.worker))
