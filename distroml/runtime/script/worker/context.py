@@ -17,6 +17,8 @@ from distroml.runtime.script.worker.survivors.warm import WarmRecovery
 
 POLL_S = 0.2
 """How often a script is polled while nothing happens."""
+IDLE_S = 10.0
+"""How long a script may stand idle without its peers, before it counts as neither finishing its step nor saving."""
 
 
 class WorkerContext(NamedTuple):

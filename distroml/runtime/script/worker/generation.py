@@ -47,7 +47,7 @@ from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPIL
 from distroml.runtime.script.inside.memory import notes
 from distroml.runtime.script.worker.compiled.carrier import Carrier
 from distroml.runtime.script.worker.compiled.transfer import lists_of
-from distroml.runtime.script.worker.context import POLL_S, WorkerContext
+from distroml.runtime.script.worker.context import IDLE_S, POLL_S, WorkerContext
 from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.seats import seat_of
 from distroml.runtime.script.worker.processes import torchrun_env
@@ -72,8 +72,8 @@ from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 from distroml.runtime.workspace.workdir.layout import RunDirectory
 from distroml.runtime.workspace.workdir.restoring import Restart
 
-PARK_S, IDLE_PARK_S = 90.0, 10.0
-"""The timeouts for a survivor to finish its loop iteration: overall, and while it is idle."""
+PARK_S = 90.0
+"""The timeout for a survivor to finish its loop iteration."""
 MAX_KIND_CHARACTERS = 100
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
@@ -531,8 +531,8 @@ class Membership:
             return self._finish(observer, None, stopped=True)
         joins_survivors = self._has_survivors and self._relay.progress is None
         signals = survival.in_place or not (self._relay.attached or joins_survivors)
-        stop.await_exit(observer, signals=signals)
-        return self._finish(observer, program.exit_code(), stopped=True, asked_ns=stop.asked_ns)
+        asked_ns = stop.await_exit(observer, signals=signals)
+        return self._finish(observer, program.exit_code(), stopped=True, asked_ns=asked_ns)
 
     def _store_state(self) -> None:
         """Store the script's last snapshot together with the other workers, if the generation was asked to stop."""
@@ -655,7 +655,7 @@ class Membership:
                 break
             self._observer.poll(self._manager.standby.pids)
             idle_since_s = max(began_s, self._observer.busy_s)
-            if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
+            if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_S):
                 say("distroml: the script does not finish its step, and is killed")
                 break
         return False

@@ -8,15 +8,13 @@ from collections.abc import Callable
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.worker.context import POLL_S, WorkerContext
+from distroml.runtime.script.worker.context import IDLE_S, POLL_S, WorkerContext
 from distroml.runtime.script.worker.memory.saver import PATIENCE_S
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.progress.observer import Observer
 from distroml.runtime.script.worker.progress.status import Status
 from distroml.runtime.script.worker.survivors.survival import Survival
 
-IDLE_S = 10.0
-"""How long a script that recovers in place may stand idle without its peers, before it counts as not saving."""
 
 
 class GracefulStop:
@@ -40,8 +38,6 @@ class GracefulStop:
         self._survival, self._poll, self._check = survival, poll, check
         self._usual_s = deadline.GRACE_S if context.orders.stops else deadline.MOVE_GRACE_S
         """How long each stage may take without a notice."""
-        self.asked_ns = 0
-        """The time at which the script got its signal, or 0."""
 
     def await_last_snapshot(self, program: Program, *, is_expected: bool) -> None:
         """Let a script whose state DistroML holds finish its step and take a snapshot, before it learns of its end.
@@ -81,11 +77,10 @@ class GracefulStop:
         saver.listener.withdraw()  # the script waits at its snapshot
         return False
 
-    def await_exit(self, observer: Observer, *, signals: bool) -> None:
+    def await_exit(self, observer: Observer, *, signals: bool) -> int:
         """Tell the script its deadline, and wait until it has exited or that has passed.
 
-        Args:
-            signals: whether it gets a signal too.
+        With ``signals``, it gets a signal too. Return the time of that signal in nanoseconds, or 0.
         """
         context, generation = self._context, self._join.generation
         manager, orders, saver = context.manager, context.orders, context.saver
@@ -96,7 +91,7 @@ class GracefulStop:
         deadline.announce(deadline_file, ends_s - began_s)
         if signals:
             manager.terminate()
-            self.asked_ns = time.time_ns()
+        asked_ns = time.time_ns() if signals else 0
         while not manager.has_terminated():
             # Without its peers, waiting is pointless. Only a script that recovers in place may still be saving.
             is_busy = self._survival.in_place and time.monotonic() - observer.busy_s < IDLE_S
@@ -117,3 +112,4 @@ class GracefulStop:
                 break
             self._poll()
             context.alarm.wait(POLL_S)
+        return asked_ns

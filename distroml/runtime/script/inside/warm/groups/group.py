@@ -36,6 +36,7 @@ class _NoBackend:
     """A rehearsal's backend. After each hit in its cache, Inductor looks up all backends, to find those of NCCL."""
 
     def __getattr__(self, name: str) -> NoReturn:
+        # With an AttributeError, a script that asks ``hasattr`` would set itself up otherwise than its rank.
         raise RuntimeError("a process group has no backend while its script rehearses")
 
 
