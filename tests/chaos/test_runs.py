@@ -16,8 +16,8 @@ RUNS = {
     "silent-faults": "--seed 2635 --duration 25 --faults health,worker-kill --scripts none",
     "pools": "--seed 56 --duration 20 --faults pool,worker-kill",
 }
-LAUNCHER_SEEDS = "2,56,47,75"
-"""A pair that loses its endpoint, a run that torchrun plays too, an outage with a spare, and a script that starts over."""
+LAUNCHER_SEEDS = "2,56,47,75,17"
+"""A pair that loses its endpoint, a run that torchrun plays too, an outage with a spare, a script that starts over, and rehearsals."""
 
 
 @pytest.fixture
