@@ -240,6 +240,21 @@ async def test_deposed_leader_stops_retrying_a_commit(world: World) -> None:
     await until(lambda: world.committed, "another try, after what was long ago")
 
 
+async def test_an_attempt_that_a_deposed_leader_had_queued_does_not_count_in_its_next_term(
+    world: World,
+) -> None:
+    world.store.failures["read"] = [StoreError("gone")] * 2
+    world.decide()
+    world.leads = False
+    world.committer.forget_failures()
+    await until(lambda: not world.committer.writing, "the attempt to end")
+    world.now_s += 2 * committing.GIVE_UP_S
+    world.leads = True
+    world.decide()
+    await until(lambda: world.committed or world.committer.failures, "the end of the attempts")
+    assert world.committed
+
+
 def test_pauses_between_attempts_grow_to_a_limit() -> None:
     pauses = [committing.RETRY.pause_s(failures) for failures in range(1, 40)]
     assert pauses[:3] == [0.5, 1.0, 2.0]
