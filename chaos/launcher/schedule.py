@@ -205,11 +205,12 @@ class Schedule(Struct, frozen=True, kw_only=True):
             if any(fault.kind in DISASTERS for fault in self.faults):
                 line += f" --state-every {STATE_EVERY_S}s"
             line += " --no-standby" * (self.max_restarts == 0)
-        line += f" -m chaos.launcher.scripts.{'with_torch' if self.mode.uses_torch else 'sockets'}"
+        script = "with_torch" if self.mode.uses_torch else "sockets"
+        line += f" -m chaos.launcher.scripts.{'with_accelerate' if in_place else script}"
         line += f" --steps {self.steps} --timeout {self.collective_timeout_s}"
         line += f" --every {SNAPSHOT_EVERY} --ballast {BALLAST_MIB}" * self.keeps_state
         line += " --epochs" * (self.mode is Mode.EPOCHS)
-        line += " --accelerate" * in_place + " --resume" * (resumes and launcher == TORCHRUN)
+        line += " --resume" * (resumes and launcher == TORCHRUN)
         return line.split()
 
     def __str__(self) -> str:

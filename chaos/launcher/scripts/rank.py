@@ -37,7 +37,6 @@ def options() -> argparse.Namespace:
     parser.add_argument("--timeout", type=float, required=True, help="of a collective, in seconds")
     parser.add_argument("--resume", action="store_true")
     parser.add_argument("--epochs", action="store_true")
-    parser.add_argument("--accelerate", action="store_true")
     parser.add_argument("--every", type=int, default=1, help="steps between memory snapshots")
     parser.add_argument(
         "--ballast", type=int, default=0, help="MiB of state that each step changes"
