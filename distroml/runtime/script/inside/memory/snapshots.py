@@ -42,7 +42,7 @@ from distroml.runtime.script.inside.memory.plans import (
 from distroml.runtime.script.inside.memory.staging.copies import Copies
 from distroml.runtime.script.inside.memory.staging.digests import ROW_BYTES
 from distroml.runtime.script.inside.memory.staging.streams import has_streams
-from distroml.runtime.script.inside.memory.state.tensors import Captured
+from distroml.runtime.script.inside.memory.state.tensors import Captured, trained_blobs
 from distroml.runtime.script.inside.shared.snapshots.digests import digest_of, digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -146,10 +146,14 @@ class Snapshots:
         """Whether this rank's background thread is still at the last snapshot."""
         return self._mirroring is not None and not self._mirroring.done()
 
-    def recover(self) -> tuple[Label | None, bool]:
+    def recover(self, *, checks_trained: bool = True) -> tuple[Label | None, bool]:
         """Find the newest complete snapshot, and fetch the blobs that are missing on this node.
 
         Return its label (or None), and whether there were any snapshots, even incomplete ones.
+
+        Args:
+            checks_trained: whether to look for damage in this rank's models and optimizers too. Restoring them
+                finds it anyway, but too late to fetch another copy.
         """
         arena, peers, verified = self._arena, self._peers, set[Label]()
         held_bytes = sum(len(arena.buffer(digest)) for digest in arena.held)
@@ -162,7 +166,7 @@ class Snapshots:
             )
             if label is None or label in verified:
                 break
-            self._drop_damaged(label)
+            self._drop_damaged(label, () if checks_trained else self._trained_blobs(label))
             verified.add(label)
         arena.retain(label)
         self._label = label
@@ -219,10 +223,8 @@ class Snapshots:
     def blobs(self) -> tuple[Digest, Callable[[Digest], Tensor]]:
         """Return this rank's outline and a lookup function for blobs, valid from ``recover`` until the next ``take``."""
         assert self._label is not None
-        homes, rank = self._homes(), self._seat.rank
-        holdings = (arena.snapshots.get(self._label) for arena in (self._arena, *self._beside))
-        pieces = (piece for held in filter(None, holdings) for piece in held.pieces.values())
-        outline = next(piece.outlines[rank][0] for piece in pieces if rank in piece.outlines)
+        homes, outline = self._homes(), self._own_outline(self._label)
+        assert outline is not None
         return outline, lambda digest: _view(homes[digest], digest)
 
     def draft(self, step: int, captured: Captured) -> Draft:
@@ -455,9 +457,24 @@ class Snapshots:
         network = self.network
         network.busy_bytes = max(network.busy_bytes, rank_bytes * len(network.team))
 
-    def _drop_damaged(self, label: Label) -> None:
+    def _own_outline(self, label: Label) -> Digest | None:
+        rank = self._seat.rank
+        holdings = (arena.snapshots.get(label) for arena in (self._arena, *self._beside))
+        pieces = (piece for held in filter(None, holdings) for piece in held.pieces.values())
+        return next((piece.outlines[rank][0] for piece in pieces if rank in piece.outlines), None)
+
+    def _trained_blobs(self, label: Label) -> Collection[Digest]:
+        """Return the blobs of this rank's models and optimizers, or none if this node has no intact outline."""
+        homes, digest = self._homes(), self._own_outline(label)
+        if digest is None or digest not in homes:
+            return ()
+        outline = _view(homes[digest], digest)
+        return trained_blobs(outline) if digests_of([outline]) == [digest] else ()
+
+    def _drop_damaged(self, label: Label, but_for: Collection[Digest]) -> None:
         arena = self._arena
-        blobs = [*arena.snapshots[label].blobs] if label in arena.snapshots else []
+        held = arena.snapshots[label].blobs if label in arena.snapshots else set()
+        blobs = [*held.difference(but_for)]
         digests = digests_of([_view(arena, digest) for digest in blobs])
         if damaged := {digest for digest, now in zip(blobs, digests, strict=True) if digest != now}:
             arena.drop(damaged)

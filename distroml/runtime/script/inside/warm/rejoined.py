@@ -6,8 +6,10 @@ ranks restart from that same snapshot, which stays until the first step has been
 
 from __future__ import annotations
 
+import gc
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -25,6 +27,18 @@ def restart(reason: str) -> NoReturn:
     rehearsal.refuse(reason)
 
 
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Pause the garbage collector. Loading makes many short-lived objects, for which it would walk all imports."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
 class Rejoined(Training):
     """A ``Training`` that can only resume from the memory snapshot."""
 
@@ -35,7 +49,7 @@ class Rejoined(Training):
         self._first_step: FirstStep | None = None
 
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
-        label, _ = self._snapshots.recover()
+        label, _ = self._snapshots.recover(checks_trained=False)
         known = self._known_notes(label)
         if label is None or not first <= label.step <= last:
             restart("no snapshot in memory is whole, and among the steps of this loop")
@@ -51,7 +65,8 @@ class Rejoined(Training):
             restart("the script has been edited, so its processes run different versions")
 
     def resume(self, step: int, position: object = None) -> int:
-        step = super().resume(step, position)
+        with _without_collections():
+            step = super().resume(step, position)
         self._first_step = FirstStep(self._differs)
         return step
 

@@ -13,6 +13,9 @@ from torch import nn
 
 import distroml
 from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.memory.arenas import arena, keepers
+from distroml.runtime.script.inside.warm.rejoined import Rejoined
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "loops"))
 import shapes
@@ -130,6 +133,23 @@ def fails_after_a_discarded_step():
         return 1 + len(seen)
 
     return loop(shapes.Trainer(), factor)
+
+
+def damages_its_snapshot():
+    """A rehearsal flips a bit of the first weight and its moments in the snapshot, once it has become a rank."""
+    trainer = shapes.Trainer()
+    if rehearsal.is_rehearsing():
+        size = next(trainer.model.parameters()).nbytes
+        wrap(Rejoined, "recover", lambda recover, *given: (damage(size), recover(*given)))
+    return loop(trainer, lambda _: 1)
+
+
+def damage(size):
+    directory = Path(os.environ["DISTROML_PROGRAM"], "../../keeping/memory")
+    for each in map(arena.Arena, keepers.ask(directory, 0)[1]):
+        for digest in each.held:
+            if len(each.buffer(digest)) == size:
+                each.buffer(digest)[0] ^= 1
 
 
 def reports_to_a_service():

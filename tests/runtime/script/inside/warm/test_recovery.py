@@ -120,6 +120,15 @@ def test_all_ranks_restart_from_the_same_snapshot_if_hidden_state_shows(
 
 
 @pytest.mark.slow
+def test_no_process_trains_on_from_damaged_weights(launch, tmp_path):
+    outcome = runs.compare(
+        launch, tmp_path, "damages_its_snapshot", "step:5", warm=True, restarts=2
+    )
+    assert "did not take their state back unchanged" in " ".join(outcome.launch.story.split())
+    assert "no snapshot in memory is whole" in outcome.said
+
+
+@pytest.mark.slow
 def test_a_service_hears_of_no_step_that_is_rehearsed_or_discarded(launch, tmp_path):
     with socket.create_server(("127.0.0.1", 0), backlog=200) as service:
         port = str(service.getsockname()[1])

@@ -67,13 +67,22 @@ class _Outline(NamedTuple):
     trained_count: int
     """The number of leading ``tensors`` that belong to the models and optimizers."""
 
+    @property
+    def trained(self) -> set[Digest]:
+        return {blob for blob, *_ in self.tensors[: self.trained_count]}
+
+
+def trained_blobs(outline: Tensor) -> set[Digest]:
+    """Return the blobs of a manifest whose digests ``State.restore`` checks."""
+    return _decoded(outline).trained
+
 
 def position_in(outline: Digest, find: _Find) -> Any:
     """Return the ``position`` passed to ``capture``, which a loop may need before it can restore state.
 
     ``outline`` is the digest of the state's manifest, and ``find`` returns a blob by its digest.
     """
-    return pickling.loads(_outline(outline, find).position)
+    return pickling.loads(_decoded(find(outline)).position)
 
 
 def _on_own_device(
@@ -201,7 +210,7 @@ class State:
 
         It raises like ``capture``, and may then leave the objects partly restored.
         """
-        outline = _outline(digest, find)
+        outline = _decoded(find(digest))
         stored = [
             torch.empty(shape, dtype=dtype, device="cpu")
             if 0 in shape
@@ -215,7 +224,7 @@ class State:
             for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
                 wrapper.load_state_dict(order)
             self._restore_trained(state, outline, apart, targets.unshared)
-        self._check_restored({blob for blob, *_ in outline.tensors[: outline.trained_count]})
+        self._check_restored(outline.trained)
         self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
 
     def _restore_trained(
@@ -334,8 +343,8 @@ def _encoded(
     return blob
 
 
-def _outline(digest: Digest, find: _Find) -> _Outline:
-    return _Outline(*pickle.loads(find(digest).numpy().data))
+def _decoded(outline: Tensor) -> _Outline:
+    return _Outline(*pickle.loads(outline.numpy().data))
 
 
 def outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
