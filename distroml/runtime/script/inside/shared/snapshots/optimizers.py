@@ -13,6 +13,8 @@ from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 _OF_TORCH: Final = frozenset(("defaults", "param_groups", "step", "grad_scale", "found_inf"))
 """The attributes that torch, its schedulers and its scaler give to any optimizer, beside its hooks and its state."""
+_ORDER: Final = "#order"
+"""The key for the order in which parameters have got their state, on which the bytes of a script's saves depend."""
 
 
 def optimizers_within(optimizers: Iterable[Any]) -> list[Optimizer]:
@@ -38,12 +40,14 @@ def innermost(optimizer: Any) -> Optimizer:
 
 
 def states_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
-    """Return each optimizer's ``state_dict``, in an order that does not depend on its history."""
-    states = [optimizer.state_dict() for optimizer in optimizers]
-    return [
-        state | {"state": dict(sorted(state["state"].items()))} if "state" in state else state
-        for state in states
-    ]
+    """Return each optimizer's ``state_dict``, with its tensors in an order that does not depend on its history."""
+    return [_sorted(optimizer.state_dict()) for optimizer in optimizers]
+
+
+def _sorted(state: dict[str, Any]) -> dict[str, Any]:
+    if "state" not in state or (order := [*state["state"]]) == sorted(order):
+        return state
+    return state | {"state": dict(sorted(state["state"].items())), _ORDER: order}
 
 
 def restore_optimizers(
@@ -63,6 +67,8 @@ def restore_optimizers(
     for optimizer in filter(loads_as_usual, optimizers):
         optimizer.state.clear()
     for optimizer, saved in zip(optimizers, load(), strict=True):
+        if order := saved.pop(_ORDER, None):
+            saved["state"] = {index: saved["state"][index] for index in order}
         optimizer.load_state_dict(saved)
         if loads_as_usual(optimizer):
             # Torch has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
