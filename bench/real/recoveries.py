@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from bench import ft_launcher
 from bench.launchers import restarted_by_torchrun, stamps_in, submitted
@@ -29,8 +30,8 @@ COMPILED_LAYERS = 2
 STEPS_PER_ROUND = 4
 """The steps that each round adds to either side of the comparison with and without a rehearsal."""
 SLOWDOWN = 0.03
-ONLY_FOR_MOVES_S = 100_000
-"""The delay of rehearsals on several hosts. A host's own are lost with it, and one machine has no memory for them all."""
+NOT_DUE_S = 100_000
+"""A delay with which only a move begins a rehearsal."""
 
 Launcher = Callable[
     [Sequence[str], int, Path, Mapping[str, str]], AbstractAsyncContextManager[object]
@@ -99,21 +100,24 @@ async def planned_move(bench: Bench[Scale]) -> list[Row]:
 
 
 async def slowdown(bench: Bench[Scale]) -> list[Row]:
-    """Compare steps beside paced rehearsals with those of the same job once its standby processes are warm."""
-    steps = STEPS_PER_ROUND * bench.scale.kills
+    """Compare steps beside paced rehearsals with the same steps of a job that has none."""
+    count = STEPS_PER_ROUND * bench.scale.kills
     async with _job(TRAINER, bench, rehearse_after_s=1) as job:
         await job.standbys("rehearsal_pid")
         await job.standbys("ready")
-        during_s, delay = await _pace(job.run, steps)
+        first = (await job.run.next()).step + 1
+        during_s, delay = await _pace(job.run, first, count)
         if any(each["is_warm"] for each in await job.standbys("rehearsal_pid")):
             raise Broken("a rehearsal had ended before the steps beside it were timed")
-        await job.warm_up()
-        after_s, usual_delay = await _pace(job.run, steps)
+    (other := bench.directory.with_name(f"{bench.directory.name}-calm")).mkdir()
+    async with _job(TRAINER, replace(bench, directory=other), rehearse_after_s=NOT_DUE_S) as job:
+        await job.standbys("ready")
+        calm_s, usual_delay = await _pace(job.run, first, count)
     aim, what = Aim("ratio", ">=", round(1 / (1 + SLOWDOWN), 3)), "a step during the rehearsals"
     waits = "the share of the time that they make ranks wait for a core"
     return [
         compare(
-            what, "s", "lower", ours=[during_s], peer_name="after them", peer=[after_s], aim=aim
+            what, "s", "lower", ours=[during_s], peer_name="without them", peer=[calm_s], aim=aim
         ),
         alone(waits, [delay - usual_delay], unit="1", aim=Aim("ours", "<=", SLOWDOWN)),
     ]
@@ -152,8 +156,9 @@ async def _measure(
     workload: Workload, bench: Bench[Scale], fault: Fault, *, hosts: int = 1, spares: int = 0
 ) -> Costs:
     lost_s, memory_gib = [], 0.0
+    # A host's own warm processes are lost with it, and one machine has no memory for them all.
     rehearses = fault is WarmJob.kill_rank
-    delay_s = 0 if rehearses else ONLY_FOR_MOVES_S
+    delay_s = 0 if rehearses else NOT_DUE_S
     async with _job(workload, bench, hosts=hosts, spares=spares, rehearse_after_s=delay_s) as job:
         for moment in _moments(bench.scale.kills):
             await job.warm_up(rehearses=rehearses)
@@ -203,7 +208,9 @@ async def _job(
     async with nodes as cluster:
         await until_warm(cluster, *list(cluster.nodes)[-hosts:])
         run = Run(bench.directory / "ours")
-        arguments = _arguments(workload, bench, run) + ([] if workload.is_trainer else ["--steps"])
+        arguments = _arguments(workload, bench, run) + (
+            [] if workload.is_trainer else ["--steps", f"--begins={run.begins}"]
+        )
         script = PROGRAMS / f"{workload.program}.py"
         async with submitted(
             cluster,
@@ -239,8 +246,9 @@ def _environment(bench: Bench[Scale]) -> dict[str, str]:
     return {"TORCHINDUCTOR_CACHE_DIR": str(bench.directory.parent / "compiled")}
 
 
-async def _pace(run: Run, steps: int) -> tuple[float, float]:
-    """Return the mean time of the next steps, and the share of it for which the ranks wait for a core."""
+async def _pace(run: Run, after: int, steps: int) -> tuple[float, float]:
+    """Return the mean time of the steps that follow step ``after``, and the share of it for which ranks wait for a core."""
+    await run.until(lambda stamp: stamp.step >= after - 1)
     first, pids = await run.next(), {stamp.pid for stamp in stamps_in(run.stamps)}
     waited_s = _waited_s(pids)
     last = (await run.until(lambda stamp: stamp.step >= first.step + steps))[-1]

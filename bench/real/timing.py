@@ -25,7 +25,9 @@ class Run:
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         self.folder, self.stamps = folder, folder / "stamps"
+        self.begins = folder / "begins"
         self.stamps.touch()
+        self.begins.touch()
         self._most_free_bytes, self._peak_bytes = meminfo()["MemAvailable"], 0
 
     @property
@@ -48,6 +50,12 @@ class Run:
         stamps = await self.until(lambda stamp: stamp.step >= first + steps)
         times = [stamp.at_s for stamp in stamps if stamp.step >= first]
         return median([later - earlier for earlier, later in pairwise(times)])
+
+    def between_steps_s(self) -> float:
+        """Return the median time from the end of a step to the start of the next, or 0 if starts are not stamped."""
+        ends = {(stamp.pid, stamp.step + 1): stamp.at_s for stamp in stamps_in(self.stamps)}
+        begins = {(stamp.pid, stamp.step): stamp.at_s for stamp in stamps_in(self.begins)}
+        return median([begins[key] - ends[key] for key in begins.keys() & ends.keys()] or [0.0])
 
     async def kill_to_step_s(self, *, must_be_new: bool) -> float:
         """Kill a rank as it begins a step, and return the time until its replacement has completed one.

@@ -103,7 +103,9 @@ class WarmJob:
         await self.run.until(lambda stamp: stamp.step >= stamps[-1].step, 1 - rank)
         if self._pids()[1 - rank] != before[1 - rank]:
             raise Broken(f"the survivor was restarted: {await self._start_of(1 - rank)}")
-        return time_beyond_steps_s(stamps, before[rank], at_s, self.step_s)
+        # A calm step of a loop begins with a snapshot, which the first one after a recovery does without.
+        skipped_s = self.run.between_steps_s()
+        return time_beyond_steps_s(stamps, before[rank], at_s, self.step_s) + skipped_s
 
     @asynccontextmanager
     async def _paused(self) -> AsyncIterator[None]:

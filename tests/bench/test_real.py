@@ -58,6 +58,13 @@ def test_neither_a_repeated_nor_a_later_step_counts_as_time_lost(steps, at_s, lo
     assert time_beyond_steps_s(before + after, 1, at_s, step_s=4) == lost_s
 
 
+def test_the_time_between_steps_leaves_out_a_recovery(run):
+    run.stamps.write_text("[1, 7, 1, 10.0]\n[1, 7, 2, 20.0]\n")
+    assert run.between_steps_s() == 0
+    run.begins.write_text("[1, 7, 1, 5.0]\n[1, 7, 2, 12.0]\n[1, 8, 3, 90.0]\n")
+    assert run.between_steps_s() == 2
+
+
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(1800)
