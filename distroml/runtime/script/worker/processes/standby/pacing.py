@@ -18,7 +18,7 @@ from distroml.common.host.cgroups import read_text
 from distroml.common.host.process_tree import descendants_of, read_proc, threads_of
 from distroml.runtime.script.worker.processes.descendants import cpu_time_s, is_expendable
 
-BUDGET_SHARE, NOISE_SHARE = 0.025, 0.005
+BUDGET_SHARE, NOISE_SHARE = 0.02, 0.005
 """The share of the time by which ranks may be delayed, and the delay that they have even beside idle cores."""
 SAVED_S: Final = 10.0
 """The longest time over which an unused budget is saved up."""

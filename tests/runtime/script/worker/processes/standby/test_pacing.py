@@ -48,11 +48,11 @@ def test_a_rehearsal_beside_idle_cores_never_stands_still():
 @pytest.mark.parametrize("ranks", [1, 8])
 @pytest.mark.parametrize("delay_share", [1.0, 30.0, math.inf])
 def test_all_rehearsals_of_a_busy_job_share_one_budget(ranks, delay_share):
-    assert 0.02 < ranks * running_share(delay_share, ranks=ranks) < 0.03
+    assert 0.015 < ranks * running_share(delay_share, ranks=ranks) < 0.025
 
 
 def test_under_a_quota_of_half_a_core_each_second_costs_two():
-    assert 0.02 < running_share(math.inf, cpus=0.5, cores=0.5) < 0.03
+    assert 0.015 < running_share(math.inf, cpus=0.5, cores=0.5) < 0.025
 
 
 def test_a_long_calm_buys_no_long_disturbance():
