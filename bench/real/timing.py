@@ -17,6 +17,16 @@ from distroml.common.host.capacity import meminfo
 VICTIM_RANK = 1
 WARM_UP_STEPS = 2
 TIMEOUT_S = 900.0
+SETTLE_S, SETTLED_BYTES = 1.0, 32 * 2**20
+
+
+def _settled_free_bytes() -> int:
+    """Return the host's available memory, once the processes of the previous run have given theirs back."""
+    before = 0
+    while (free_bytes := meminfo()["MemAvailable"]) > before + SETTLED_BYTES:
+        before = free_bytes
+        time.sleep(SETTLE_S)
+    return free_bytes
 
 
 class Run:
@@ -28,7 +38,7 @@ class Run:
         self.begins = folder / "begins"
         self.stamps.touch()
         self.begins.touch()
-        self._most_free_bytes, self._peak_bytes = meminfo()["MemAvailable"], 0
+        self._most_free_bytes, self._peak_bytes = _settled_free_bytes(), 0
 
     @property
     def peak_gib(self) -> float:
@@ -95,7 +105,6 @@ class Run:
         """Wait until a rank's newest stamp satisfies ``fits`` and return its stamps, tracking peak memory."""
 
         def look(stamp: Stamp) -> bool:
-            # The kernel may still have been freeing the previous run's memory when this one began.
             free_bytes = meminfo()["MemAvailable"]
             self._most_free_bytes = max(self._most_free_bytes, free_bytes)
             self._peak_bytes = max(self._peak_bytes, self._most_free_bytes - free_bytes)

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from bench import launchers
-from bench.real import parts
+from bench.real import parts, timing
 from bench.real.timing import VICTIM_RANK, Run
 from bench.real.warm_job import time_beyond_steps_s
 
@@ -17,6 +17,7 @@ MINUTE_S, NEW_PID = 60, 2**30
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.setattr(launchers, "LOOK_S", 0)
+    monkeypatch.setattr(timing, "SETTLE_S", 0)
     return Run(tmp_path / "run")
 
 
@@ -56,6 +57,15 @@ def test_neither_a_repeated_nor_a_later_step_counts_as_time_lost(steps, at_s, lo
     before = [launchers.Stamp(1, 1, 6, 16), launchers.Stamp(1, 1, 7, 20)]
     after = [launchers.Stamp(1, 2, step, 30 + 4 * at) for at, step in enumerate(steps)]
     assert time_beyond_steps_s(before + after, 1, at_s, step_s=4) == lost_s
+
+
+def test_memory_that_the_previous_run_is_giving_back_hides_none_of_the_next(tmp_path, monkeypatch):
+    free_gib = iter((4, 12, 20, 20, 14))
+    monkeypatch.setattr(timing, "SETTLE_S", 0)
+    monkeypatch.setattr(timing, "meminfo", lambda: {"MemAvailable": next(free_gib) * 2**30})
+    (run := Run(tmp_path / "run")).stamps.write_text("[1, 7, 1, 10.0]\n")
+    asyncio.run(run.until(lambda _: True))
+    assert run.peak_gib == 6
 
 
 def test_the_time_between_steps_leaves_out_a_recovery(run):

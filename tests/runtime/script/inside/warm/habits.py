@@ -5,6 +5,7 @@ import socket
 import sys
 import sysconfig
 import types
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -59,7 +60,7 @@ def loop(trainer, factor=lambda step: 1):
     return trainer
 
 
-def sharded(mesh=None):
+def sharded(mesh=None, loop=loop):
     from torch.distributed.fsdp import fully_shard
 
     def wrap(model):
@@ -78,6 +79,28 @@ def sharded(mesh=None):
 def hybrid():
     names = "replicate", "shard"
     return sharded(dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=names))
+
+
+def accumulates_without_resharding():
+    """The kill comes between two micro-batches, when FSDP2 holds whole weights and gradients."""
+
+    def accumulate(trainer):
+        for step, batch in distroml.steps(END, batches=trainer.loader):
+            for is_last in (False, True):
+                trainer.model.set_requires_gradient_sync(is_last)
+                trainer.model.set_reshard_after_backward(is_last)
+                trainer.loss(batch).backward()
+                shapes.may_die("step", step)
+            trainer.update()
+        return trainer
+
+    return sharded(loop=accumulate)
+
+
+def dies_in_backward_of_a_static_graph():
+    trainer = shapes.Trainer(partial(nn.parallel.DistributedDataParallel, static_graph=True))
+    trainer.model.module[0].weight.register_hook(lambda _: shapes.may_die("step", trainer.step))
+    return loop(trainer)
 
 
 def prints_and_writes():

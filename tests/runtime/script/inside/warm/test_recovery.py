@@ -25,6 +25,8 @@ WARM = {
     "begins_within_an_epoch": (STEPPED, "step:5 step:9"),
     "wrapped_persistent_loaders": (STEPPED, "step:8 step:14"),
     "sharded": (HABITS, "step:5 step:9"),
+    "accumulates_without_resharding": (HABITS, "step:5 step:9"),
+    "dies_in_backward_of_a_static_graph": (HABITS, "step:5 step:9"),
     "keeps_equal_initial_weights": (HABITS, "step:5 step:9"),
     "fails_in_a_rehearsal": (HABITS, "step:5"),
     "caches_a_small_sum": (HABITS, "step:5 step:9"),
