@@ -72,8 +72,7 @@ class Launch(Run):
 
     def __init__(self, place: Path) -> None:
         super().__init__(place)
-        self._begins = place / "begins"
-        self.arguments = [f"--stamps={self.stamps}", f"--begins={self._begins}"]
+        self.arguments = [f"--stamps={self.stamps}", f"--begins={self.begins}"]
 
     async def measure(self, save_every: int) -> Measured:
         """Time the steps from one save to the next, and then kill a rank."""
@@ -99,7 +98,7 @@ class Launch(Run):
             stamp.step: stamp.at_s for stamp in await self.until(lambda stamp: stamp.step >= last)
         }
         begins = {
-            stamp.step: stamp.at_s for stamp in stamps_in(self._begins) if stamp.rank == VICTIM_RANK
+            stamp.step: stamp.at_s for stamp in stamps_in(self.begins) if stamp.rank == VICTIM_RANK
         }
         between_s = sum(begins[step + 1] - ends[step] for step in range(first, last))
         return between_s / (ends[last] - ends[first])

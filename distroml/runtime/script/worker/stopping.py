@@ -16,7 +16,6 @@ from distroml.runtime.script.worker.progress.status import Status
 from distroml.runtime.script.worker.survivors.survival import Survival
 
 
-
 class GracefulStop:
     """The stop of one generation's script. The caller kills what is left of it.
 

@@ -22,3 +22,16 @@ def test_a_parameter_that_was_frozen_at_first_keeps_its_late_place_in_the_state(
     restore_optimizers([new], lambda: copy.deepcopy(states_of([trained])))
     assert [*new.state_dict()["state"]] == [1, 0]
     assert saved(new) == saved(trained)
+
+
+def test_an_optimizer_may_keep_its_state_in_a_list():
+    class Several(torch.optim.SGD):
+        def state_dict(self):
+            return [super().state_dict()]
+
+        def load_state_dict(self, states):
+            super().load_state_dict(*states)
+
+    trained, new = (Several([torch.nn.Parameter(torch.ones(2))], rate) for rate in (0.5, 1))
+    restore_optimizers([new], lambda: states_of([trained]))
+    assert new.param_groups[0]["lr"] == 0.5

@@ -67,8 +67,8 @@ def restore_optimizers(
     for optimizer in filter(loads_as_usual, optimizers):
         optimizer.state.clear()
     for optimizer, saved in zip(optimizers, load(), strict=True):
-        if order := saved.pop(_ORDER, None):
-            saved["state"] = {index: saved["state"][index] for index in order}
+        if _ORDER in saved:
+            saved["state"] = {index: saved["state"][index] for index in saved.pop(_ORDER)}
         optimizer.load_state_dict(saved)
         if loads_as_usual(optimizer):
             # Torch has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
