@@ -98,6 +98,11 @@ class Launch:
             (job,) = until(lambda: client.jobs()["jobs"])
             return client.job(job["job_id"])
 
+    def worker_logs(self) -> list[str]:
+        """Return the log of each worker. A search of all folders would meet those that rehearsals delete."""
+        paths = self.temporary.glob("*/node/workers/*/worker-*.log")
+        return [path.read_text(errors="replace") for path in paths]
+
     def processes(self) -> list[int]:
         """Return all that this test's launchers have started, and themselves."""
         mark, found = f"{MARK}={self.temporary}\0".encode(), []

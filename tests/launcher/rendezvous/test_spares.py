@@ -120,7 +120,7 @@ def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
     ]
 
     def logged():
-        return "".join(path.read_text() for path in hosts[2].temporary.rglob("*.log"))
+        return "".join(hosts[2].worker_logs())
 
     def is_warm():
         with hosts[2].client() as client:

@@ -35,8 +35,7 @@ class Run:
 
     def log(self):
         """Return what the worker of rank 1 has logged."""
-        logs = (path.read_text() for path in self.ours.temporary.rglob("*.log"))
-        return "".join(log for log in logs if "update 1." not in log)
+        return "".join(log for log in self.ours.worker_logs() if "update 1." not in log)
 
     def kill_after(self, text, times=1):
         self._kills += 1

@@ -68,9 +68,7 @@ def _allow_kill(one, notes, start):
 
     until(is_due, 600)
     excuses = [worker["standby"].get("why_no_rehearsal") or "" for worker in one.job()["workers"]]
-    logs = "\n".join(
-        path.read_text(errors="replace") for path in one.temporary.rglob("worker*.log")
-    )
+    logs = "\n".join(one.worker_logs())
     excuses += [line for line in logs.splitlines() if "will rehearse only the setup" in line]
     Path(f"{notes} {start}").touch()
     return "".join(excuses)
