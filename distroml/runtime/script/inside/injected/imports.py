@@ -104,7 +104,7 @@ class Imports:
                 # The script's own import will raise the error if it matters.
                 with contextlib.suppress(Exception):
                     if self._may_run_ahead(name, stage):
-                        with _without_collections(), watched(name):
+                        with without_collections(), watched(name):
                             importlib.import_module(name)
 
     def leave_out(self, names: list[str]) -> None:
@@ -170,7 +170,7 @@ class _Hooked:
 
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
-        with _without_collections():
+        with without_collections():
             self._loader.exec_module(module)
         for hook in self._hooks:
             hook(module)
@@ -192,7 +192,7 @@ def _call_when_run(spec: Any, hook: Callable[[Any], None]) -> None:
 
 
 @contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
+def without_collections() -> Iterator[None]:
     """Disable automatic garbage collection within the block.
 
     A large library creates a million long-lived objects, and collections take a sixth of its import time.

@@ -6,14 +6,13 @@ ranks restart from that same snapshot, which stays until the first step has been
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
 from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside.injected.imports import without_collections
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.memory.training import Training
 from distroml.runtime.script.inside.warm.first_step import FirstStep
@@ -25,18 +24,6 @@ def restart(reason: str) -> NoReturn:
         with suppress(Exception):  # the script may have replaced or closed it
             stream.flush()
     rehearsal.refuse(reason)
-
-
-@contextmanager
-def _without_collections() -> Iterator[None]:
-    """Pause the garbage collector. Loading makes many short-lived objects, for which it would walk all imports."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class Rejoined(Training):
@@ -65,7 +52,8 @@ class Rejoined(Training):
             restart("the script has been edited, so its processes run different versions")
 
     def resume(self, step: int, position: object = None) -> int:
-        with _without_collections():
+        # Loading makes many short-lived objects, for which the collector would walk all imports.
+        with without_collections():
             step = super().resume(step, position)
         self._first_step = FirstStep(self._differs)
         return step
