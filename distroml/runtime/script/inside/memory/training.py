@@ -172,7 +172,7 @@ class Training:
         self.verifier = Verifier(records, self._peers, self.say)
         self._background = BackgroundSaves(log.is_saving_in_background)
         recorder = log.undo_log(seat.generation)
-        self._files = recorder and Files(recorder, self.agree)
+        self._files = None if recorder is None else Files(recorder, self.agree)
         self._keeping = keeping.connect(seat, self._snapshots, self._peers)
         self.source = "memory"
         """Where the snapshot to resume from comes from, for messages."""
