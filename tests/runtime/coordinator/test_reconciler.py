@@ -252,11 +252,22 @@ def test_survivors_go_on_at_once_with_their_ranks_and_their_steps() -> None:
     scene.change(2, phase=WorkerPhase.PARKED, step=11, has_state=True)
     decisions = scene.step(after_s=0.0)
     assert reasons(decisions) == [
-        "generation 2: 3 workers on a(2), b(1) from the 11 steps that its survivors have"
+        "generation 2: 3 workers on a(2), b(1) from the state that its survivors have"
     ]
     formed = only(decisions, c.FormGeneration).generation
     assert [(m.rank, m.node) for m in formed.members] == [(0, "a"), (1, "a"), (2, "b")]
     assert (formed.joining, formed.resume_step, formed.planned) == ((1,), 11, False)
+
+
+def test_a_recovery_does_not_pass_off_an_old_report_as_the_survivors_step() -> None:
+    scene = Scene("a", "b").running("a", "b")
+    scene.change(0, step=137)  # it trains on after this report
+    scene.dies(1)
+    scene.step()
+    formed = only(scene.step(after_s=0.0), c.FormGeneration).generation
+    assert formed.resume_step == 137
+    assert "survivors" in formed.reason
+    assert "137" not in formed.reason
 
 
 def fails_with_a_whole_checkpoint(scene: Scene, step: int, *, dead: int) -> WriteManifest:
@@ -380,7 +391,8 @@ def test_connecting_worker_with_state_is_a_survivor() -> None:
     scene.step()
     scene.turn()
     formed = only(scene.turn(after_s=1.0), c.FormGeneration).generation
-    assert "from the 10 steps that its survivors have" in formed.reason
+    assert "from the state that its survivors have" in formed.reason
+    assert formed.resume_step == 10
 
 
 def test_a_hung_worker_holds_its_slot_until_it_is_gone() -> None:

@@ -435,7 +435,8 @@ def _source_text(job: Job, placement: Placement, done: int | None) -> str:
     newest = job.origin()
     saved = job.steps_in(newest)
     if done is not None and done >= saved:
-        what = "pieces" if has_pieces(job.spec) else f"{done} steps"
+        # ``done`` is only their last report. The incident gets the exact step once they have resumed.
+        what = "pieces" if has_pieces(job.spec) else "state"
         return f" from the {what} that its survivors have"
     if newest is not None and newest is job.initial:
         source = f" from {_initial_text(job)}"

@@ -52,7 +52,8 @@ def test_the_last_survivor_is_kept_although_its_new_rank_is_that_of_the_one_that
     share = duties(scene.log.state, "b", 1, there)["run-job-1"]
     assert (share.aborted, share.retired) == ((ON_B,), ())
     formed = only(scene.step(after_s=1.0), c.FormGeneration).generation
-    assert "from the 10 steps that its survivors have" in formed.reason
+    assert "from the state that its survivors have" in formed.reason
+    assert formed.resume_step == 10
     share = duties(scene.log.state, "b", 1, there)["run-job-1"]
     assert (share.ranks, share.retired) == ({0: ON_B}, ())
 

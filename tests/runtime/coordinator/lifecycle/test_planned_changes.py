@@ -277,9 +277,11 @@ def test_an_elastic_run_takes_what_is_left_when_a_node_is_lost() -> None:
     scene = elastic("a", "a", "b", "b", workers=4)
     scene.lose("b")
     assert names(scene.step()) == ["SetNodeStatus", "FailGeneration"]
-    assert reasons(scene.step(after_s=0.0)) == [
-        "generation 2: 2 workers on a(2) from the 10 steps that its survivors have"
+    decisions = scene.step(after_s=0.0)
+    assert reasons(decisions) == [
+        "generation 2: 2 workers on a(2) from the state that its survivors have"
     ]
+    assert only(decisions, c.FormGeneration).generation.resume_step == 10
 
 
 def test_a_spare_whose_node_has_started_again_is_replaced() -> None:
