@@ -1,4 +1,4 @@
-"""The per-worker memory formulas of docs/guides/strategies.md, for four workers on one host."""
+"""The per-worker memory formulas of docs/training/strategies.md, for four workers on one host."""
 
 from __future__ import annotations
 

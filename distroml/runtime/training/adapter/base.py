@@ -96,7 +96,8 @@ class FrameworkAdapter:
         """Return the training dataset.
 
         The dataset is any object with ``__len__`` and ``__getitem__`` (or ``batch``), or an iterable without a length.
-        A ``distroml.dataset(...)`` is read as if the job had named it.
+        A ``distroml.dataset(...)`` is read as if the job had named it. The order of the samples depends on the module
+        and name of the returned object's class, unless that object has a string attribute ``digest``.
 
         The runtime orders the samples and shards them across the ranks. With an iterable, every rank reads all samples
         and collates only its own. If that is too slow, return one stream per shard from ``build_dataloader``.
@@ -170,6 +171,9 @@ class FrameworkAdapter:
         Every rank calls this at the start of each generation, including after a recovery. By then all ranks are
         connected and ``build_dataset`` has returned, but the dataset's ``len`` and ``batch`` have not been called. The
         time spent here counts toward ``start_timeout_ms``.
+
+        The method must therefore be idempotent. Test ``dist.rank`` to do something once per job, or ``dist.local_rank``
+        to do it once per node, and let the other ranks wait in ``dist.barrier``.
         """
 
     # --- models that do not fit one process --------------------------------------------------------------------
@@ -178,7 +182,11 @@ class FrameworkAdapter:
         """Initialize a module that was built on the meta device, by default with ``reset_parameters``.
 
         Random values that constructors drew on the meta device are lost. The runtime allocates one module at a time,
-        and calls this method for that module and then for each of its ancestors.
+        and calls this method for that module and then for each of its ancestors. Hooks, tied weights and constants
+        that a constructor sets are preserved. A parameter or buffer that nothing initializes fails the job.
+
+        By default, each rank initializes only some modules, so ``reset_parameters`` should only set tensors. With an
+        override, each rank initializes every module of which it holds a shard, which is slower.
         """
         meta_init.reset(module)
 
@@ -187,6 +195,9 @@ class FrameworkAdapter:
 
         The remaining parameters are gathered with the root model. None (default) selects the children of the model's
         ``ModuleList`` and ``Sequential`` containers.
+
+        Parameters that belong to no unit or to several, such as tied embeddings, stay gathered throughout a step. So
+        does a unit whose weight is read from outside. A unit must not store a view of a weight.
         """
         return None
 
@@ -196,6 +207,9 @@ class FrameworkAdapter:
         Calling the layers in order must be equivalent to calling the model. The first layer receives the model's
         arguments, and each later layer receives the previous output. The default returns the children of an
         ``nn.Sequential``, and None for other models.
+
+        An output may contain tensors and plain values in tuples, lists, dicts or dataclasses. The stages are balanced
+        by parameter count. To choose the splits, return one module per stage.
         """
         if isinstance(model, nn.Sequential) and type(model).forward is nn.Sequential.forward:
             return list(model)
@@ -206,6 +220,10 @@ class FrameworkAdapter:
 
         The styles are ``colwise``, ``colwise_gather`` and ``rowwise`` for ``nn.Linear``, and ``embedding`` for
         ``nn.Embedding``. Example: ``{"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}``.
+
+        ``colwise`` slices the output features, ``rowwise`` the input features, and ``embedding`` the vocabulary. A
+        ``colwise`` output stays sliced through activation functions and gates, so a following ``rowwise`` layer needs
+        only one sum. Use ``colwise_gather`` if the output goes directly to a ``torch.autograd.Function``.
         """
         return {}
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from distroml.common.text.suggestions import MAX_SHOWN
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, written_at
 
-GUIDE: Final = "docs/guides/frameworks/huggingface/other-tools.md"
+GUIDE: Final = "docs/training/fine-tunes.md"
 _LORA: Final = "huggingface.lora"
 _SECTIONS: Final = ("", "huggingface", ARGS, _LORA, "hyperparameters")
 _MARKS_OF_A_FINE_TUNE: Final = frozenset({"huggingface", "base_model", "model_name_or_path"})
