@@ -11,7 +11,7 @@ from pathlib import Path
 from bench import torchrun
 
 PACKAGE = "nvidia_resiliency_ext"
-HOW_TO_GET = "ft_launcher is not installed, so it is left out; docs/reference/benchmarks.md says how to add it"
+HOW_TO_GET = "ft_launcher is not installed, so it is left out; bench/README.md says how to add it"
 OPTIONS = (
     *("--ft-gpu-memory-reclaim-timeout", "0"),
     *("--ft-enable-nic-healthcheck", "false"),

@@ -26,9 +26,7 @@ SPEED_AIM, START_AIM = Aim("ratio", ">=", 0.9), Aim("ratio", ">=", 2)
 OWN_READER_AIM = Aim("ratio", ">=", 1)
 START_PEER = "litdata"
 FROM_S3 = "jsonl from S3, in a job"
-HOW_TO_GET = (
-    "docs/reference/benchmarks.md says how to install the peers, and --peers names their Python"
-)
+HOW_TO_GET = "bench/README.md says how to install the peers, and --peers names their Python"
 
 Taken = Mapping[str, Sequence[Reading]]
 Turn = Callable[[], Awaitable[Reading]]

@@ -25,7 +25,7 @@ _TOO_LARGE = {
 
 
 async def replace(cluster: LocalCluster, name: str, environ: Mapping[str, str]) -> None:
-    """Do as docs/upgrades.md says: the node comes back as a process with this environment."""
+    """Do as docs/cluster/backup.md says: the node comes back as a process with this environment."""
     node = cluster.nodes[name]
     async with cluster.client(timeout_s=PATIENCE_S) as client:
         await client.drain(name)

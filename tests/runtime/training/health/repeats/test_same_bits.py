@@ -67,7 +67,7 @@ def test_shards_stay_with_a_worker_that_is_unlike_the_others(agent, adapter):
     log = log_of_unharmed(agent, adapter)
     (line,) = (one for one in log.splitlines() if "no shard on another worker" in one)
     assert AT_HOME[adapter] in line
-    assert "audits end" not in log
+    assert "recomputation checks end" not in log
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_shards_that_continue_from_each_other_keep_their_order(agent, health):
         for one in (health, OFF)
     )
     assert (on.digest, on.ranks[0].anomalies) == (off.digest, [])
-    assert "audits end" not in agent.log(on.ranks[0])
+    assert "recomputation checks end" not in agent.log(on.ranks[0])
 
 
 def test_a_pipeline_has_no_side_effects_of_its_own(agent):

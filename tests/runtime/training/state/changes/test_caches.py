@@ -316,7 +316,9 @@ def test_audits_of_micro_batches_keep_the_result(agent, layer):
     assert_same_bits(agent, played, undisturbed(agent, spec_of(layer, accumulate=2)))
     assert not played.ranks[0].anomalies
     if isinstance(layer, list):  # no layer may spare the others a part of their audits
-        assert not re.search("compute no shard|audits end", agent.log(played.ranks[0]))
+        assert not re.search(
+            "compute no shard|recomputation checks end", agent.log(played.ranks[0])
+        )
 
 
 @pytest.mark.slow
