@@ -12,7 +12,18 @@ from distroml.spec import convert_spec
 from docs._sphinx.markdown import anchors
 
 ROOT = Path(__file__).parent.parent
-DOCUMENTS = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md")))
+BESIDE_CODE = (
+    ROOT / "dashboard" / "README.md",
+    *sorted(
+        path for top in ("chaos", "distroml", "tests") for path in (ROOT / top).rglob("README.md")
+    ),
+)
+DOCUMENTS = (
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+    *BESIDE_CODE,
+)
 EXAMPLES = sorted(
     path for path in (ROOT / "examples").iterdir() if path.suffix in (".json", ".yaml", ".toml")
 )

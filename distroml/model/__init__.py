@@ -7,6 +7,8 @@ The records cannot form cycles, so the garbage collector does not track them (``
 full collection would otherwise pause for longer than an election timeout.
 
 Times are Unix seconds, read when a command is proposed and never when it is applied.
+
+README.md says how to add a command, a field or a job status.
 """
 
 from distroml.model.jobs.events import Event

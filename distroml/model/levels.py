@@ -5,7 +5,7 @@ of its nodes know, and is raised once, by ``distroml upgrade finish``, after the
 upgraded. Until then whatever is newer is neither proposed nor written, so that nodes of both
 versions read the same log and derive the same state from it.
 
-Pure. ``CONTRIBUTING.md`` says how to add something here.
+Pure. ``README.md`` in this folder says how to add something here.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The pytest plugins that select tests and report on them. CONTRIBUTING.md explains their options."""
+"""The pytest plugins that select tests and report on them. docs/architecture/testing.md explains tiers and areas."""

@@ -2,7 +2,7 @@
 
 A command records a decision that was already made. Its proposer chooses all times, ids and random numbers, so
 ``consensus.machine.apply_entry`` is the same pure function on every node. Commands never change their meaning, and
-``levels`` records the level that introduced each (see CONTRIBUTING, "Adding a command").
+``levels`` records the level that introduced each (see ../README.md, "Adding a command").
 """
 
 from __future__ import annotations

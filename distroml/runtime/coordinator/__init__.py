@@ -2,4 +2,6 @@
 
 ``loop`` drives them. Each decision consists of commands for the log and a reason. Starting processes and communicating
 with workers belongs in ``agent``.
+
+See README.md for the design.
 """

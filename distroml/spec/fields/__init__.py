@@ -5,6 +5,16 @@
 Both go in the field's outermost ``Annotated``, where msgspec ignores them::
 
     standby: Annotated[bool, Meta(description="..."), Since(4), Scope.SCRIPTS] = True
+
+To add a field:
+
+1. Declare it with a default, a range and a description, from which the reference is generated.
+2. Add ``Since`` with the open level, and a ``Scope`` if it applies to scripts. A field without a scope inherits its
+   section's.
+3. List the values of a choice in ``CHOICES`` in ``spec.checks``, and with their level in ``VALUES`` in
+   ``model.levels``. An option of a built-in model or dataset goes into ``OPTIONS`` there.
+4. Read it where it takes effect. Checks that need the caller's identity or I/O belong in ``http.routes.job_admission``.
+5. In ``tests/spec/test_spec.py``, test that the error for a bad value names the field.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The state directories of earlier builds still open. "Changing what is stored" in CONTRIBUTING.md says what to do if not."""
+"""The state directories of earlier builds still open. "Changing what is stored" in ../README.md says what to do if not."""
 
 import pytest
 from safetensors.numpy import load_file

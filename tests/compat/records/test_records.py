@@ -1,4 +1,4 @@
-"""The records of earlier builds still give a report. "Changing what is stored" in CONTRIBUTING.md says what to do if not."""
+"""The records of earlier builds still give a report. "Changing what is stored" in ../README.md says what to do if not."""
 
 import tarfile
 

@@ -10,7 +10,7 @@ from distroml.model import STOPPED, TERMINAL, WAITING, JobStatus
 
 ROOT = Path(__file__).parents[3]
 DASHBOARD = (ROOT / "dashboard/src/model/statuses.ts").read_text()
-PICTURE = (ROOT / "docs/architecture/coordinator.md").read_text().split("```")[1]
+PICTURE = (ROOT / "docs/architecture.md").read_text().split("```text")[1].split("```")[0]
 SHOWN = {*JobStatus, STOPPED}
 """How a job stands or has ended."""
 

@@ -1,6 +1,6 @@
 """The format of a record: the API's answers about one job, and what its launchers add. It does no I/O.
 
-Later releases must read all of this. See "Changing what is stored" in CONTRIBUTING.md.
+Later releases must read all of this. See "Changing what is stored" in tests/compat/README.md.
 """
 
 from __future__ import annotations

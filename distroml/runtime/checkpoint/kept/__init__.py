@@ -1,5 +1,18 @@
 """A run's kept state: the memory snapshots of a script, stored so that a later run can continue from them.
 
 ``format`` defines the files, ``folder`` reads, writes and deletes them, and ``lease`` keeps other runs out. Nothing here
-needs torch. See docs/architecture/kept-state.md.
+needs torch.
+
+A state directory has these files, where ``NAME`` consists of the run's number, the generation, the snapshot's number
+and the step:
+
+- ``states/NAME/rank-R-of-N``: the rank's index with a checksum, its outline, and its small blobs.
+- ``packs/NAME/DIGEST``: larger blobs.
+- ``runs/N.json``, ``runs/N.finished`` and ``runs/N.failed``: the run that has taken number N, and how it ended.
+- ``runs/hosts/``: a file that each live host keeps rewriting.
+
+Each file is written under a temporary name, synced, and then published. A host that holds the copy of a missing host's
+ranks writes those too. Replicas share their packs, and a pack of the previous state is used again if most of it is
+unchanged, so frozen weights are written once. A run that was only suspended finds the next run's number before it
+publishes or deletes anything, and stops writing.
 """

@@ -5,7 +5,7 @@ A state is one **rank file** for each rank. A rank file lists the rank's blobs a
 packs, and a state is whole once it has all its rank files, so its writers need no other agreement.
 
 Later releases must read all of this, including the outline's pickles and the classes that they name. See "Changing what
-is stored" in CONTRIBUTING.md.
+is stored" in tests/compat/README.md.
 """
 
 from __future__ import annotations

@@ -9,4 +9,10 @@
 - ``roots`` and ``local.garbage`` decide which blobs are needed, and ``collector`` deletes the others.
 
 Building and unpacking trees is left to ``client`` and ``workspace.workdir``.
+
+A *blob* is a file's contents, named by their hash. A *tree* maps paths to blobs, and is itself a blob. The log holds
+only the hashes of trees, and a tree is durable before the log names it. A cluster's only voter replicates afterwards
+instead, because the log already depends on that node alone.
+
+A blob is verified on arrival and on every read. Presence checks compare only sizes, and nothing scrubs unread copies.
 """

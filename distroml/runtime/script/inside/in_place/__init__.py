@@ -2,7 +2,7 @@
 
 This package runs in the script's process. Framework integrations call ``steps``, and torch calls ``hooks``. Both lead
 to the ``session``, which has a ``member`` for its generations, a ``loop`` for its steps and a ``channel`` for each
-process group. In names, a *top* is a step boundary: the top of the training loop. See docs/architecture/in-place.md.
+process group. In names, a *top* is a step boundary: the top of the training loop. See README.md for the design.
 """
 
 from __future__ import annotations

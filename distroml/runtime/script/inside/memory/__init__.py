@@ -3,5 +3,5 @@
 A script's own loops and ``frameworks``, which handles sharded models under ``--in-place``, both drive a
 ``training``, in which ``state`` serializes the script's objects into blobs, and ``snapshots`` stores them in an
 ``arena`` as decided by ``plans`` and ``placement``. ``staging`` copies them there, and ``network`` to other nodes.
-``pace`` says when, and ``verification`` checks a resume. See docs/architecture/memory.md.
+``pace`` says when, and ``verification`` checks a resume. See README.md for the design.
 """
