@@ -14,7 +14,7 @@ from chaos.network import Impairment, Network
 from chaos.processes import ROOT, environ_of, own_mark
 from distroml.local_cluster import LocalCluster
 
-MANUAL = ROOT / "docs/operations/distance.md"
+MANUAL = ROOT / "docs/cluster/deploy.md"
 DISTANCE = 0
 """The fault number under which the delays are registered in ``Network``. Actual faults must use others."""
 

@@ -1,4 +1,4 @@
-# Three nodes with S3, PostgreSQL, Prometheus and Grafana on one machine (docs/deploy/compose.md):
+# Three nodes with S3, PostgreSQL, Prometheus and Grafana on one machine (deploy/compose/README.md):
 #   docker compose up --detach --build
 name: distroml
 
@@ -20,7 +20,7 @@ x-server: &server
 x-node: &node
   <<: [*distroml, *server]
   pull_policy: never # make-secrets builds it
-  shm_size: ${SHM_SIZE:-8gb} # a limit, for data loaders: docs/deploy/image.md
+  shm_size: ${SHM_SIZE:-8gb} # a limit, for data loaders: deploy/image/README.md
   environment:
     DISTROML_PEERS: a=a:7101,b=b:7101,c=c:7101
     DISTROML_LISTEN: 0.0.0.0:7101

@@ -1,4 +1,4 @@
-# A node of DistroML (docs/deploy/image.md). From the root of the repository:
+# A node of DistroML (deploy/image/README.md). From the root of the repository:
 #   docker build -f deploy/image/Dockerfile -t distroml .
 #   docker build -f deploy/image/Dockerfile -t distroml:cuda --build-arg TORCH_BUILD=cu130 .
 ARG BASE_IMAGE=python:3.11-slim

@@ -1,4 +1,4 @@
-# See docs/deploy/kubernetes.md. From the root of the repository:
+# See deploy/kubernetes/README.md. From the root of the repository:
 #   python -m distroml.kubernetes secrets deploy/kubernetes/secrets
 #   kubectl apply -k deploy/kubernetes
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs a job on a DistroML cluster within the allocation, or resumes it: docs/deploy/slurm.md
+# Runs a job on a DistroML cluster within the allocation, or resumes it: deploy/slurm/README.md
 #
 #   sbatch --nodes=4 --time=12:00:00 distroml.sbatch STATE_DIR job.yaml
 #   sbatch --nodes=4 --time=12:00:00 distroml.sbatch STATE_DIR --workers 4 -- python train.py

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs or upgrades a node as a service of systemd: docs/deploy/systemd.md.
+# Installs or upgrades a node as a service of systemd: deploy/systemd/README.md.
 set -euo pipefail
 umask 022
 

@@ -399,7 +399,7 @@ class TooFar(Struct, frozen=True, gc=False, kw_only=True):
     @property
     def advice(self) -> str:
         what = f"Restart all nodes with {self.flags}" if self.flags else "Move them closer together"
-        return f"{what}; see docs/operations/distance.md."
+        return f"{what}; see docs/cluster/deploy.md."
 
 
 class Condition(Struct, frozen=True, gc=False, kw_only=True):

@@ -144,15 +144,13 @@ async def test_the_commands_of_the_manual(
             "python": sys.executable,
             "&": "",
         }
-        with Procedure(
-            "operations/autoscaling.md", "Try it on one machine", cluster, local
-        ) as page:
+        with Procedure("cluster/monitoring.md", "Try it on one machine", cluster, local) as page:
             await page.start("a")
             await page.run("distroml pool set")
             assert "COMPLETED" in await page.run("distroml submit")
             shown = await page.run("distroml pool show")
         assert len(hosts.names()) == 2
         assert all(name in shown for name in hosts.names())
-        with Procedure("operations/autoscaling.md", "Pools", cluster) as page:
+        with Procedure("cluster/monitoring.md", "Pools", cluster) as page:
             _, listed, _ = await page.run_rest()
         assert "a100" in listed

@@ -137,7 +137,7 @@ async def test_a_false_alarm_is_cleared_although_the_leader_dies_while_it_probes
     check.chmod(0o755)
     async with start_gpu_cluster(1) as (cluster, _), cluster.client() as client:
         local = {"/usr/local/sbin/check-gpu": check}
-        with Procedure("operations/gpu-health.md", "The probe", cluster, local) as page:
+        with Procedure("../distroml/node/README.md", "The probe", cluster, local) as page:
             await cluster.nodes["a"].stop()
             await page.start("a")
         spec = await script_spec(client, tmp_path, FALSE_ALARM, 1)

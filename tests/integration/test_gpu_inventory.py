@@ -48,10 +48,10 @@ async def test_a_drained_gpu_stays_so_while_it_is_away_and_the_driver_is_sick(
 
         await shown("utilization_percent", [50, 50])
         assert [node["gpus"] for node in (await client.nodes())["nodes"]] == [2, 0]
-        with Procedure("operations/gpus.md", "GPUs of a cluster", cluster) as page:
+        with Procedure("cluster/operate.md", "GPUs of a cluster", cluster) as page:
             assert (await page.run(COLUMNS="300")).count("HEALTHY") == 2
         local = {"GPU-9e44a0f2": host.uuids[1][:12]}
-        page = Procedure("operations/gpus.md", "Taking one out of use", cluster, local)
+        page = Procedure("cluster/operate.md", "Taking one out of use", cluster, local)
         table = await page.run("distroml drain", COLUMNS="300")
         assert all(
             part in table for part in ("DRAINED", "drained by request: fan", "1.0 GiB of 16")

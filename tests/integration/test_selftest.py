@@ -43,7 +43,7 @@ def load():
 def documented(cluster: LocalCluster, report: object = "report.md") -> list[list[str]]:
     """The arguments of the manual's commands."""
     local = {"report.md": report}
-    with Procedure("operations/selftest.md", "Qualifying a cluster", cluster, local) as page:
+    with Procedure("cluster/operate.md", "Qualifying a cluster", cluster, local) as page:
         return [shlex.split(page.take("distroml selftest"), comments=True)[2:] for _ in range(3)]
 
 

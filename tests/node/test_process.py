@@ -14,7 +14,7 @@ from distroml.node.config.checked import NodeConfig, load
 from distroml.node.exits import NodeBroken, raise_for_dead
 from distroml.node.lifecycle import Node
 
-OPERATIONS = Path(__file__).parents[2] / "docs/operations.md"
+OPERATIONS = Path(__file__).parents[2] / "docs/cluster/operate.md"
 
 
 async def _fails() -> None:

@@ -3,7 +3,7 @@
 ::
 
     async with start_cluster(nodes=3, slots=0) as cluster:
-        with Procedure("operations.md", "Taking a node out", cluster, {"NODE": "b"}) as page:
+        with Procedure("cluster/operate.md", "For maintenance", cluster, {"NODE": "b"}) as page:
             await page.run("distroml drain")  # the next command, which must begin so
             await cluster.nodes["b"].stop()
             await page.start("b")  # the next command is a distroml-node

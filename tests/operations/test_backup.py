@@ -1,4 +1,4 @@
-"""``docs/operations/backup.md``."""
+"""``docs/cluster/backup.md``."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def rejoin(cluster: LocalCluster, founder: LocalNode, node: LocalNode) -> 
     local = {"/var/lib/distroml": node.data_dir, "a": founder.name, "b": node.name}
     local |= {"gpu-1:7101": founder.peer_address, "gpu-2:7101": node.peer_address}
     node.drop_flag("--peers")
-    with Procedure("operations/backup.md", "Bringing the others back", cluster, local) as page:
+    with Procedure("cluster/backup.md", "Bringing the others back", cluster, local) as page:
         await page.run("mv")
         await page.start(node.name)
         await page.run("distroml voter add")
@@ -104,7 +104,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         # The node that is asked has nothing itself.
         for directory in c.store_dir.iterdir():
             shutil.rmtree(directory)
-        with Procedure("operations/backup.md", "Making a backup", cluster) as page:
+        with Procedure("cluster/backup.md", "Making a backup", cluster) as page:
             assert "Not in it: the values of secrets" in await page.run(DISTROML_URL=c.url)
             assert "verified" in await page.run(DISTROML_URL="http://127.0.0.1:1")
             assert json.loads(await page.run("tar"))["jobs"] == 3
@@ -131,7 +131,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         shutil.rmtree(a.data_dir)
 
         places = {"gpu-1:7101": a.peer_address, "cluster.tar": cluster.directory / "cluster.tar"}
-        with Procedure("operations/backup.md", "Restoring", cluster, places) as page:
+        with Procedure("cluster/backup.md", "Restoring", cluster, places) as page:
             await page.start("a")
         for job_id, source in ((local, 10), (shared, 40)):
             job = await until_status(cluster, client, job_id, "COMPLETED", "FAILED")
@@ -235,7 +235,7 @@ async def test_a_drill_changes_nothing_of_the_original_until_it_is_confirmed(
             await drill.wait_ready("a")
             assert "run 'distroml restore confirm'" in drill.nodes["a"].log_tail()
 
-            with Procedure("operations/backup.md", "Confirming a restore", drill) as page:
+            with Procedure("cluster/backup.md", "Confirming a restore", drill) as page:
                 shown = await page.run()
                 assert all(
                     one in shown for one in (str(bucket), scripts[0], "Webhooks", "trackers")
@@ -328,7 +328,7 @@ async def test_later_saves_and_later_jobs_are_found_in_a_bucket(
         await client.create_project("new")
         assert (await client.project("new"))["usage"]["stored_bytes"] == sizes[scripted, "new"]
         with Procedure(
-            "operations/backup.md", "Jobs from after the backup", cluster, {"JOB": scripted}
+            "cluster/backup.md", "Jobs from after the backup", cluster, {"JOB": scripted}
         ) as page:
             assert adapter in await page.run()
             assert "step.txt" in await page.run()
@@ -358,7 +358,7 @@ async def test_a_backup_has_replicated_loose_files(
     ) as cluster:
         local = {"NODE": "a", "ID": listed["items"][0]["loose"]["loose_id"]}
         with Procedure(
-            "operations/storage.md", "Fetching or giving up loose files", cluster, local
+            "cluster/operate.md", "Files that only one node has", cluster, local
         ) as page:
             assert "replicated" in await page.run()
             await page.run_rest()
@@ -393,7 +393,7 @@ async def test_a_backup_says_which_files_no_node_gave(
         code = await client.upload_code(tmp_path / "code")
         job = await client.submit({"script": "python train.py", "code": code})
         cluster.copies(f"blobs/{trees.name_of(SCRIPT.encode())}")[0].write_text("rotten")
-        with Procedure("operations/backup.md", "Making a backup", cluster) as page:
+        with Procedure("cluster/backup.md", "Making a backup", cluster) as page:
             for _ in range(2):
                 assert f"Missing: job {job['job_id']}" in await page.run(exit_code=74)
             await page.run("tar")
@@ -419,7 +419,7 @@ async def test_one_survivor_revives_the_cluster_and_fences_the_old_voters(
         a, b, survivor = (cluster.nodes[one] for one in ("a", "b", name))
         first = (await client.submit({}))["job_id"]
         survivor.kill()
-        with Procedure("operations/backup.md", "Reviving from one survivor", cluster) as page:
+        with Procedure("cluster/backup.md", "Reviving from one survivor", cluster) as page:
             assert await ended(cluster, await page.start(name, ready=False)) == 0
             said = survivor.log_tail()
             assert "It has 1 job." in said

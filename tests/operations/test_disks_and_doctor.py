@@ -31,7 +31,7 @@ async def test_a_job_that_has_filled_the_disk_is_cancelled_and_removed(
             await cluster.until(client.health, lambda one: "full" in one["reason"], "it is back")
             local = {"JOB": job["job_id"]}
             with Procedure(
-                "operations/disks.md", "When a job has filled the disk", cluster, local
+                "cluster/operate.md", "When a job has filled the disk", cluster, local
             ) as page:
                 assert "is full" in await page.run("distroml nodes")
                 await page.run("distroml cancel")
@@ -45,7 +45,7 @@ async def test_doctor_needs_neither_a_leader_nor_any_node(start_cluster: StartCl
 
         async def doctor(exit_code: int, flag: str = "") -> str:
             local = {"doctor": f"doctor {flag}"}
-            with Procedure("operations/doctor.md", "Checking a cluster", cluster, local) as page:
+            with Procedure("cluster/operate.md", "Checking a cluster", cluster, local) as page:
                 return await page.run(exit_code=exit_code)
 
         async with cluster.client() as client:

@@ -1,4 +1,4 @@
-"""The commands of ``docs/operations/hosts.md``, on real nodes."""
+"""The commands for labels and failing hosts in ``docs/cluster/operate.md``, on real nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_a_selector_chooses_a_node_and_a_bad_host_is_set_aside(
         (cluster.directory / "train.py").write_text("import os; print('on', os.environ['HOST'])")
         await cluster.nodes["l1"].stop()
         cluster.environ["HOST"] = "the sound one"
-        with Procedure("operations/hosts.md", "Labels and selectors", cluster) as page:
+        with Procedure("cluster/operate.md", "Labels and selectors", cluster) as page:
             await page.start("l1")
             assert "on the sound one" in await page.run("distroml submit")
             assert re.search(r"l1 .* gpu=a100,zone=west,ssd", await page.run("distroml nodes"))
@@ -39,8 +39,8 @@ async def test_a_selector_chooses_a_node_and_a_bad_host_is_set_aside(
         async with aiohttp.ClientSession() as http, http.get(f"{cluster.urls[0]}/metrics") as got:
             assert 'distroml_node_set_aside{node="a"} 1.0' in await got.text()
         with Procedure(
-            "operations/hosts.md", "Hosts that are set aside", cluster, {"NODE": "a"}
+            "cluster/operate.md", "Hosts on which jobs fail", cluster, {"NODE": "a"}
         ) as page:
-            assert "set aside for project default" in await page.run("distroml nodes")
-            assert "set aside" not in await page.run("distroml drain")
+            assert "excluded for project default" in await page.run("distroml nodes")
+            assert "excluded" not in await page.run("distroml drain")
         assert await failures() == 1

@@ -1,4 +1,4 @@
-"""``docs/operations.md``. The nodes have no slots: what ranks do meanwhile is in ``tests/integration``."""
+"""Routine procedures in ``docs/cluster``. The nodes have no slots: what ranks do meanwhile is in ``tests/integration``."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def test_moving_a_voter(start_cluster: StartCluster, tmp_path: Path) -> No
         job_id, b = await submit_code(cluster), cluster.nodes["b"]
         local = addresses(cluster) | {"gpu-9:7101": f"127.0.0.1:{free_ports(1)[0]}", "PID": b.pid}
         local |= {"/var/lib/distroml": b.data_dir, "/mnt/gpu-9": tmp_path}
-        with Procedure("operations.md", "Moving a voter", cluster, local) as page:
+        with Procedure("../distroml/node/README.md", "Moving a voter", cluster, local) as page:
             await page.run("kill")
             assert await ended(cluster, b) == 0
             await page.run("cp")
@@ -107,7 +107,7 @@ async def test_replacing_a_lost_voter(start_cluster: StartCluster) -> None:
         b.kill()
         shutil.rmtree(b.data_dir)
         with Procedure(
-            "operations.md", "Replacing a lost voter", cluster, addresses(cluster)
+            "cluster/operate.md", "Replacing a lost voter", cluster, addresses(cluster)
         ) as page:
             await page.start("b")
             assert re.search(r"(?m)^b .*ALIVE", await page.run(DISTROML_URL=b.url))
@@ -117,12 +117,12 @@ async def test_replacing_a_lost_voter(start_cluster: StartCluster) -> None:
 async def test_adding_hosts_and_stopping_a_node(start_cluster: StartCluster) -> None:
     async with start_cluster(slots=0) as cluster:
         job_id, d = await submit_code(cluster), cluster.add("d")
-        with Procedure("operations.md", "Adding hosts", cluster, addresses(cluster)) as page:
+        with Procedure("cluster/operate.md", "Adding hosts", cluster, addresses(cluster)) as page:
             await page.start("d")
             assert re.search(r"(?m)^d .*ALIVE", await page.run(DISTROML_URL=d.url))
         async with cluster.client("d") as client:
             assert (await client.job(job_id))["status"] == "QUEUED"
-        with Procedure("operations.md", "Stopping a node", cluster, {"PID": d.pid}) as page:
+        with Procedure("cluster/operate.md", "Stopping a node", cluster, {"PID": d.pid}) as page:
             await page.run("kill")
             assert await ended(cluster, d) == 0
             assert re.search(r"(?m)^d .*LEFT", await page.run())
@@ -133,7 +133,7 @@ async def test_taking_a_node_out(start_cluster: StartCluster) -> None:
         await submit_code(cluster)
         node = cluster.nodes[min(holders(cluster))]
         local = {"NODE": node.name, "PID": node.pid}
-        with Procedure("operations.md", "For maintenance", cluster, local) as page:
+        with Procedure("cluster/operate.md", "For maintenance", cluster, local) as page:
             await page.run("distroml drain")
             await page.run("kill")
             await ended(cluster, node)
@@ -144,7 +144,7 @@ async def test_taking_a_node_out(start_cluster: StartCluster) -> None:
 
         leader = cluster.nodes[await cluster.leader()]
         local |= {"PID": node.pid, "http://LEADER:8101": leader.url}
-        with Procedure("operations.md", "Permanently", cluster, local) as page:
+        with Procedure("cluster/operate.md", "Permanently", cluster, local) as page:
             await page.run("distroml drain")
             await page.run_until(
                 "curl", lambda said: [float(one) for one in said.split()[1::2]] == [0, 0]
@@ -168,7 +168,9 @@ async def test_a_replaced_disk_for_checkpoints(start_cluster: StartCluster, tmp_
         b.start()
         assert await ended(cluster, b) == 2
         local = {"/var/lib/distroml": b.data_dir, "/mnt/checkpoints": b.store_dir}
-        with Procedure("operations.md", "A replaced disk for checkpoints", cluster, local) as page:
+        with Procedure(
+            "../distroml/node/README.md", "A replaced disk for checkpoints", cluster, local
+        ) as page:
             await page.run("rm")
             await page.start("b")
         await cluster.until(
@@ -186,7 +188,7 @@ async def test_names_of_the_api(start_cluster: StartCluster) -> None:
 
         assert await status("lb.example") == 421
         await cluster.nodes["a"].stop()
-        with Procedure("operations.md", "Names of the API", cluster) as page:
+        with Procedure("cluster/deploy.md", "Names of the API", cluster) as page:
             await page.start("a")
         assert [await status(f"{one}.example") for one in ("lb", "train", "x")] == [200, 200, 421]
 
@@ -203,7 +205,7 @@ async def test_object_stores(start_cluster: StartCluster, tmp_path: Path) -> Non
     async with start_cluster(nodes=1, slots=0) as cluster, RawTestServer(refuse) as server:
         await cluster.nodes["a"].stop()
         local = {"https://minio.example:9000": server.make_url(""), "/etc/distroml/s3": keys}
-        with Procedure("operations.md", "Object stores", cluster, local) as page:
+        with Procedure("cluster/deploy.md", "Object stores", cluster, local) as page:
             await page.start("a")
         async with cluster.client() as client:
             with pytest.raises(StoreError, match="do not allow it"):
@@ -220,7 +222,7 @@ async def test_traces(start_cluster: StartCluster) -> None:
             }
             await cluster.nodes["a"].stop()
             copy_sources(cluster.directory)
-            with Procedure("operations.md", "Traces of recoveries", cluster, local) as page:
+            with Procedure("cluster/monitoring.md", "Traces", cluster, local) as page:
                 assert "opentelemetry" in await page.run("pip install", **OFFLINE)
                 for _ in range(2):
                     collector.requests.clear()
@@ -234,7 +236,7 @@ async def test_traces(start_cluster: StartCluster) -> None:
 async def test_without_torch(tmp_path: Path) -> None:
     """pip resolves it against what is installed here; ``tests/test_packaging.py`` looks into the wheel."""
     copy_sources(tmp_path)
-    with Procedure("operations.md", "Without torch", LocalCluster(tmp_path)) as page:
+    with Procedure("cluster/deploy.md", "Without torch", LocalCluster(tmp_path)) as page:
         said = await page.run(**OFFLINE)
     assert re.search(r"Would install distroml.client", said)
     assert "torch" not in said.replace(str(tmp_path), "")

@@ -8,12 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.operations.procedures import DOCS, console_commands
+from tests.operations.procedures import console_commands
 
 PAGES = [
-    str(one.relative_to(DOCS))
-    for one in (DOCS / "operations.md", *sorted(DOCS.glob("operations/*.md")))
+    "cluster/deploy.md",
+    "cluster/operate.md",
+    "cluster/backup.md",
+    "cluster/monitoring.md",
+    "../distroml/node/README.md",
 ]
+INSTALLATIONS = {"cluster/deploy.md": {"Over ssh"}}
+"""The headings whose commands create a cluster. ``tests/deployments`` tests those programs, on hosts of its own."""
 
 
 def _followed() -> Iterator[tuple[object, ...]]:
@@ -33,4 +38,4 @@ def followed() -> set[tuple[object, ...]]:
 @pytest.mark.parametrize("page", PAGES)
 def test_each_console_block_has_a_test(page: str, followed: set[tuple[object, ...]]) -> None:
     tested = {heading for where, heading in followed if where == page}
-    assert set(console_commands(page)) == tested
+    assert set(console_commands(page)) == tested | INSTALLATIONS.get(page, set())

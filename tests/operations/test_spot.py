@@ -74,7 +74,7 @@ async def test_spot_notice_by_drain_command(start_cluster: StartCluster, tmp_pat
         script = Script(cluster, client, tmp_path)
         await script.submit(workers=2)
         assert await script.says("0 found ", 2) == ["nothing None"] * 2
-        with Procedure("operations/spot.md", "By command", cluster, {"NODE": "l1"}) as page:
+        with Procedure("cluster/monitoring.md", "By command", cluster, {"NODE": "l1"}) as page:
             await page.run("distroml drain NODE --deadline")
             assert all(30 < left_s <= 108 for left_s in await script.is_told(0, 2))
             await client.transfer_leadership(None)
@@ -98,7 +98,7 @@ async def test_spot_notice_by_file_and_by_signal(
         await node.stop()
         async with cluster.client() as client:
             script = Script(cluster, client, tmp_path)
-            with Procedure("operations/spot.md", "By file", cluster, local) as page:
+            with Procedure("cluster/monitoring.md", "By file", cluster, local) as page:
                 await page.start("a")
                 await script.submit(workers=1)
                 await script.says("0 found ")
@@ -126,7 +126,7 @@ async def test_spot_notice_from_cloud_metadata(start_cluster: StartCluster, tmp_
         await script.says("0 found ")
         with serving(metadata) as url:
             local = {"http://169.254.169.254": url, "/run/distroml/notice": file}
-            with Procedure("operations/spot.md", "From a cloud", cluster, local) as page:
+            with Procedure("cluster/monitoring.md", "From a cloud", cluster, local) as page:
                 arguments = page.take("python -m").split()[1:]
             copier = await asyncio.create_subprocess_exec(sys.executable, *arguments)
             try:

@@ -44,7 +44,7 @@ async def test_loose_files_are_listed_fetched_and_given_up(
 
         local = {"NODE": "a", "ID": ids["replicated"]}
         with Procedure(
-            "operations/storage.md", "Fetching or giving up loose files", cluster, local
+            "cluster/operate.md", "Files that only one node has", cluster, local
         ) as page:
             assert job["job_id"] in await page.run("distroml storage ls")
             assert ids["only-copy"] in await page.run("distroml storage copy")

@@ -1,4 +1,4 @@
-"""``docs/operations/topology.md`` on real nodes: its commands, backfill, and the loss of a whole rack."""
+"""Racks on real nodes: the commands of ``docs/cluster/operate.md``, backfill, and the loss of a whole rack."""
 
 from __future__ import annotations
 
@@ -31,9 +31,7 @@ async def test_a_job_waits_for_a_rack_and_a_short_one_fills_the_gap(
         (cluster.directory / ".distromlignore").write_text("*\n!train.py\n")
         (cluster.directory / "train.py").write_text("print('trained')")
         await cluster.nodes["l1"].stop()
-        with Procedure(
-            "operations/topology.md", "Labeling nodes and placing jobs", cluster
-        ) as page:
+        with Procedure("cluster/operate.md", "Racks", cluster) as page:
             await page.start("l1")
             printed = await page.run("distroml submit")
         assert "trained" in printed

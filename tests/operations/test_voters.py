@@ -1,4 +1,4 @@
-"""``docs/operations/voters.md``."""
+"""The procedures for voters in ``docs/cluster/operate.md`` and ``docs/cluster/backup.md``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_one_node_grows_to_five_while_a_job_trains_and_is_removed(
         nodes = [cluster.nodes["a"], cluster.add("b", slots=1), cluster.add("c")]
         local = {f"gpu-{number}:7101": one.peer_address for number, one in enumerate(nodes, 1)}
         await nodes[0].stop()
-        with Procedure("operations/voters.md", "Adding voters", cluster, local) as page:
+        with Procedure("cluster/operate.md", "Adding voters", cluster, local) as page:
             for name in "abc":
                 await page.start(name)
             async with cluster.client("b") as client:
@@ -53,7 +53,7 @@ async def test_one_node_grows_to_five_while_a_job_trains_and_is_removed(
 
             await cluster.until(statuses, lambda now: now["a"] == "LOST", "a to be lost")
             with Procedure(
-                "operations/voters.md", "Removing a voter", cluster, {"NODE": "a"}
+                "cluster/operate.md", "Removing a voter", cluster, {"NODE": "a"}
             ) as page:
                 assert "An even number" in await page.run(DISTROML_URL=cluster.nodes["e"].url)
             assert sorted(await statuses()) == list("bcde")
@@ -100,9 +100,7 @@ async def test_a_declared_rollback_counts_for_nothing_until_it_has_caught_up(
         a.kill()
         b.kill()
         local = {"/var/lib/distroml": b.data_dir}
-        with Procedure(
-            "operations/voters.md", "Restoring a data directory", cluster, local
-        ) as page:
+        with Procedure("cluster/backup.md", "Restoring a data directory", cluster, local) as page:
             await page.run("touch")
             await page.start("b", ready=False)
             told = lambda: asyncio.sleep(0, b.log_tail())  # noqa: E731
@@ -139,7 +137,7 @@ async def test_a_node_whose_state_differs_stops_and_is_repaired(
             "state of node 'b' differs from that of a, c.* move .*raft away", b.log_tail(1)
         )
         with Procedure(
-            "operations/voters.md",
+            "cluster/backup.md",
             "A node that has diverged",
             cluster,
             {"/var/lib/distroml": b.data_dir},

@@ -1,4 +1,4 @@
-# A DistroML cluster on AWS: docs/deploy/clouds.md.
+# A DistroML cluster on AWS: deploy/clouds/README.md.
 
 terraform {
   required_version = ">= 1.11"

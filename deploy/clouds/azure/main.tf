@@ -1,4 +1,4 @@
-# A DistroML cluster on Azure: docs/deploy/clouds.md.
+# A DistroML cluster on Azure: deploy/clouds/README.md.
 
 terraform {
   required_version = ">= 1.11"

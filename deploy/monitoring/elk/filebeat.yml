@@ -1,4 +1,4 @@
-# Ships what distroml-node --ecs-log-dir writes to Elasticsearch. One Filebeat on each host; see docs/deploy/logs.md.
+# Ships what distroml-node --ecs-log-dir writes to Elasticsearch. One Filebeat on each host; see deploy/monitoring/elk/README.md.
 filebeat.inputs:
   - type: filestream
     id: distroml

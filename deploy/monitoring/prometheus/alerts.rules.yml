@@ -56,7 +56,7 @@ groups:
           summary: Nodes of cluster {{ $labels.cluster }} have different replicated states.
           description: >-
             Halt any upgrade. The logs name the node that differs. Keep a copy of its data directory, then follow
-            "If the states of nodes differ" in docs/upgrades.md.
+            "A node that has diverged" in docs/cluster/backup.md.
 
       - alert: DistroMLSnapshotsFailing
         expr: increase(distroml_raft_loop_total{event="snapshots_failed"}[15m]) > 0
@@ -81,7 +81,7 @@ groups:
         annotations:
           summary: The API certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: >-
-            Renew it; see "TLS on the API" in docs/security.md. If you have, the node's log says why it refused the
+            Renew it; see "TLS on the API" in docs/cluster/security.md. If you have, the node's log says why it refused the
             new one.
 
       - alert: DistroMLLinkCertificateExpiring
@@ -96,7 +96,7 @@ groups:
           summary: The certificate or CA of the links of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: >-
             After that no node can connect with it anew. `distroml doctor` says which one it is; see "Renewing
-            certificates and keys" in docs/security.md.
+            certificates and keys" in docs/cluster/security.md.
 
       - alert: DistroMLCredentialsRefused
         expr: max by (cluster, instance) (distroml_credentials_refused) > 0
@@ -116,7 +116,7 @@ groups:
           summary: Node {{ $labels.node }} cannot write to a disk, and gets no ranks.
           description: >-
             Its running jobs cannot save there. `distroml doctor` says why. If a job has filled the disk, cancel and
-            remove it; see docs/operations/disks.md.
+            remove it; see docs/cluster/operate.md.
 
       - alert: DistroMLDiskNearlyFull
         expr: >-
@@ -128,14 +128,14 @@ groups:
           summary: A disk of node {{ $labels.node }} has {{ $value | humanizePercentage }} of its bytes or inodes left.
           description: >-
             `distroml doctor` says which. Remove old jobs with `distroml purge`, or enlarge the disk; see
-            docs/operations/disks.md.
+            docs/cluster/operate.md.
 
       - alert: DistroMLNodeSetAside
         expr: max by (cluster, node) (distroml_node_set_aside) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and not elsewhere, or it gave wrong results.
+          summary: Node {{ $labels.node }} is excluded for some jobs, since different jobs failed there and not elsewhere, or it gave wrong results.
           description: >-
             `distroml nodes` says for whom. Other jobs still use it, so check the host, and drain it if it is at fault.
 
@@ -147,7 +147,7 @@ groups:
           summary: Node {{ $labels.node }} has damaged a weight or miscalculated within the last day.
           description: >-
             `distroml node show {{ $labels.node }}` has the incidents. Check its memory and GPUs. If it happens again,
-            the node is set aside for the job that finds it.
+            the node is excluded for the job that finds it.
 
       - alert: DistroMLGpuQuarantined
         expr: |
@@ -169,7 +169,7 @@ groups:
           summary: nvidia-smi fails or hangs on node {{ $labels.node }}.
           description: >-
             `distroml gpus` shows its error. Run `distroml drain {{ $labels.node }}`, and reboot the host; see
-            docs/operations/gpus.md.
+            docs/cluster/operate.md.
 
       - alert: DistroMLNodeLost
         expr: node:distroml_node_status:max{status="LOST"}
@@ -274,7 +274,7 @@ groups:
         annotations:
           summary: "A health check of job {{ $labels.name }} has found {{ $labels.kind }}: {{ $labels.reason }}"
           description: >-
-            The job goes on. `distroml incidents {{ $labels.job_id }}` lists all findings, and docs/guides/health.md
+            The job goes on. `distroml incidents {{ $labels.job_id }}` lists all findings, and docs/training/checkpoints.md
             explains them. If it names a host, check that host's memory, GPUs and load.
 
       - alert: DistroMLJobOnFaultyHost
@@ -369,4 +369,4 @@ groups:
           summary: A voter dropped {{ $labels.kind }} before they reached PostgreSQL.
           description: >-
             Bring the database back, check the free disk space of the voters, and tell those who use the tables that
-            rows may be missing. See docs/deploy/postgres.md.
+            rows may be missing. See deploy/postgres/README.md.

@@ -1,4 +1,4 @@
-# Scrapes the nodes in nodes.yml. See docs/deploy/monitoring.md.
+# Scrapes the nodes in nodes.yml. See docs/cluster/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

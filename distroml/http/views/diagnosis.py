@@ -134,7 +134,7 @@ def _voters(facts: _Facts) -> Iterator[Finding]:
             "error",
             None,
             f"{facts.name} knows no leader; {counting} of {len(voters)} voters count, and {majority} must",
-            "Fix the voters and their links. Do not delete any data directory. If most are permanently lost, see docs/operations/backup.md."
+            "Fix the voters and their links. Do not delete any data directory. If most are permanently lost, see docs/cluster/backup.md."
             if counting < majority
             else "An election takes seconds. If this persists, fix what the link and disk checks report.",
         )
@@ -158,7 +158,7 @@ def _voters(facts: _Facts) -> Iterator[Finding]:
             "error",
             mismatch.node,
             f"its state differs from that of {facts.name} at entry {mismatch.index}",
-            "Follow 'If the states of nodes differ' in docs/upgrades.md.",
+            "Follow 'A node that has diverged' in docs/cluster/backup.md.",
         )
 
 
@@ -193,7 +193,7 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 name,
-                f"it is set aside {describe_exclusion(exclusion)}",
+                f"it is excluded {describe_exclusion(exclusion)}",
                 f"Other jobs still use it. Check the host, and if it is at fault: 'distroml drain {name}'.",
             )
         if projects := node.failures.aside_for:
@@ -201,14 +201,14 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 name,
-                f"it is set aside for {whose}, since different jobs failed there and not elsewhere",
+                f"it is excluded for {whose}, since different jobs failed there and not elsewhere",
                 f"'distroml nodes' names them. Fix the host, then {undo}.",
             )
         if projects := node.failures.faulty_for:
             yield Finding(
                 "warning",
                 name,
-                f"it is set aside for the jobs of {', '.join(projects)}, since it has given them wrong results",
+                f"it is excluded for the jobs of {', '.join(projects)}, since it has given them wrong results",
                 f"'distroml node show {name}' has the incidents. Fix the host, then {undo}.",
             )
     for name, observation in facts.heard.items():
@@ -241,7 +241,7 @@ def _gpus(facts: _Facts) -> Iterator[Finding]:
         if node.problem:
             # Many images have nvidia-smi on hosts that never had a GPU.
             has_gpus = counts[name] or facts.heard[name].report.inventory.gpus
-            advice = "Run nvidia-smi there as the node's user; see docs/operations/gpus.md."
+            advice = "Run nvidia-smi there as the node's user; see docs/cluster/operate.md."
             is_upgrading = facts.state.level < Feature.GPU_ASSIGNMENT
             severity: Severity = "warning" if has_gpus and not is_upgrading else "note"
             yield Finding(severity, name, node.problem, "" if is_upgrading else advice)
@@ -318,13 +318,13 @@ def _links(facts: _Facts) -> Iterator[Finding]:
                 "warning",
                 name,
                 f"its ranks cannot connect with those of {others}, so no job is placed on both",
-                "Open the firewall between them; see 'Addresses' in docs/operations.md.",
+                "Open the firewall between them; see 'Addresses' in docs/cluster/deploy.md.",
             )
 
 
 def _disks(facts: _Facts) -> Iterator[Finding]:
     space_advice = (
-        "Cancel or remove jobs, or delete other files there; see docs/operations/disks.md."
+        "Cancel or remove jobs, or delete other files there; see docs/cluster/operate.md."
     )
     for name, condition in facts.conditions.items():
         # The store usually shares a disk with the data directory. Report that disk only once.
@@ -362,7 +362,7 @@ def _shortage(disk: DiskFact) -> str:
 
 
 def _certificates(facts: _Facts) -> Iterator[Finding]:
-    renew = "Replace its files; see 'Renewing certificates and keys' in docs/security.md."
+    renew = "Replace its files; see 'Renewing certificates and keys' in docs/cluster/security.md."
     credentials = [
         (name, credential) for name, c in facts.conditions.items() for credential in c.credentials
     ]

@@ -155,7 +155,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     if settings.slots and sys.platform != "linux":
         raise ConfigError(
             "Workers need Linux. Give --slots 0 for a node that only votes, or train in a Linux container "
-            "(docs/guides/laptops.md).",
+            "(docs/install.md).",
             field="slots",
         )
     _check_timing(settings)
@@ -382,7 +382,7 @@ def _script_dir(settings: NodeSettings) -> str:
     if path is None:
         if settings.script_dir_set_aside:
             raise ConfigError(
-                "script_dir_set_aside needs --script-dir: elsewhere, half-written saves are set aside anyway.",
+                "script_dir_set_aside needs --script-dir: elsewhere, half-written saves are moved to .set-aside anyway.",
                 field="script_dir_set_aside",
             )
         return ""

@@ -322,7 +322,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=1000,
             le=3_600_000,
-            description="timeout for all ranks of a generation to start training, not counting while state is being initialized, read or transferred, ms",
+            description="timeout for all ranks of an attempt to start training, not counting while state is being initialized, read or transferred, ms",
         ),
     ] = 120_000
     checkpoint_wait_ms: Annotated[

@@ -133,7 +133,7 @@ def test_fields_are_those_that_elastic_defines_or_our_own(run):
         for name, value in (line | raised | traced).items():
             assert used.setdefault(name, type(value)) is type(value), name
     assert {"http.request.id", "log.logger", "process.pid"} <= used.keys()
-    page = (ROOT / "docs/deploy/logs.md").read_text()
+    page = (SHIPPED / "README.md").read_text()
     for name, kind in used.items():
         assert f"`{name}`" in page
         assert not [other for other in used if other.startswith(f"{name}.")]

@@ -39,7 +39,7 @@ def test_the_advice_names_commands_and_pages_that_exist(capsys):
         shown = capsys.readouterr().out
         assert f"Usage: distroml {words[0]} " in shown
         assert re.search(rf"Usage: .* {words[-1]} |choices:[^]]*\b{words[-1]}\b", shown), command
-    for page in re.findall(r"docs/\S+\.md", advice):
+    for page in re.findall(r"(?:docs|deploy)/\S+\.md", advice):
         assert (ROOT / page).exists()
 
 

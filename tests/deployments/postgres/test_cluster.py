@@ -135,7 +135,7 @@ async def check_tables(server, job, points):
     assert await server.ask("SELECT count(*) FROM generations") == [job["generation"]]
     assert await server.ask("SELECT count(*) FROM incidents") == [job["incidents"]]
     assert await server.ask("SELECT count(retired_at) > 0 FROM checkpoints") == [True]
-    page = (ROOT / "docs" / "deploy" / "postgres.md").read_text()
+    page = (ROOT / "deploy" / "postgres" / "README.md").read_text()
     queries = re.findall(r"```sql\n(.*?)```", page, re.DOTALL)
     assert [bool(await server.ask(query)) for query in queries] == [True] * 3
 

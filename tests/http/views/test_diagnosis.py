@@ -122,13 +122,13 @@ def found(*harms: Harm) -> list[str]:
         (seen("d", connected=False), "warning nodes d: this learner is down"),
         (
             registered("d", failures=HostFailures(aside_for=("*",))),
-            "warning nodes d: it is set aside",
+            "warning nodes d: it is excluded",
         ),
         (
             registered(
                 "d", failures=HostFailures(exclusions=(Exclusion(project="p", job_ids=("j",)),))
             ),
-            "warning nodes d: it is set aside for job j until that ends",
+            "warning nodes d: it is excluded for job j until that ends",
         ),
         (reports("d", unfit="no torch"), "error nodes d: it cannot start workers: no torch"),
         (gpus("b", state=GpuState.QUARANTINED), "warning gpus b: GPU 0 (GPU-0) is quarantined"),
