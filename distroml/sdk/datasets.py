@@ -52,19 +52,26 @@ def dataset(
 ) -> Dataset:
     """Open a registered dataset, a mix of datasets, or the files at a path or URL.
 
-    Within a job, the job's node serves registered datasets. Elsewhere, this process reads the files itself.
+    Within a job, the job's node serves registered datasets. Elsewhere, this process reads the files itself, with its
+    own credentials, and caches what it downloads below ``DISTROML_CACHE_DIR`` (default: ``~/.cache/distroml``).
+    ``DISTROML_CACHE_BYTES`` limits that cache, and 0 disables it. A reader keeps up to 1 GiB of decompressed data in
+    memory, or ``DISTROML_UNPACKED_BYTES``, and the rest in ``TMPDIR``.
 
     Args:
         reference: a version such as ``wiki@3``, a name such as ``wiki``, a mix such as ``{"wiki@3": 0.7, "code@1":
             0.3}``, or a path or URL. A name means the newest version; in a job, the newest at submission, which then
             cannot be removed. A path or URL is indexed now and needs no cluster. Defaults to the job's ``dataset``.
-        transform: a function applied to each sample, either ``f(sample)`` or ``f(sample, seed, epoch, id)``.
+        transform: a function applied to each sample, either ``f(sample)`` or ``f(sample, seed, epoch, id)``. It must
+            return exactly one sample. Before each call, the global generators of torch, NumPy and ``random`` are seeded
+            from the seed, the epoch and the sample's id. Seed a generator of your own from the arguments.
         seed: the seed for the sample order of ``batches`` and for the transform.
         url: the cluster's nodes. Defaults to the job's own node, or else to the command line's setting.
         project: the dataset's project. Defaults to the job's project, or else to ``DISTROML_PROJECT``.
         classes: for each label field, the class names in the order that defines their numbers, such as
             ``train.classes``. False leaves labels as they are stored.
         pin: for a path or URL in a job, whether a restart reads the same files that the job found there before.
+            If they were removed or rewritten, the job warns and reads the current files. A job can pin 32 paths, but
+            not a list of files that the script builds itself. A later job that continues it reads the current files.
         parsing: for a path or URL, the fields of ``distroml.model.datasets.dataset.Parsing``, such as ``format="csv"``.
 
     Raises:

@@ -65,13 +65,39 @@ class TrainingOrchestrator:
     """Barriers, agreements, shards and checkpoints for processes that Slurm, Kubernetes or torchrun start.
 
     All ranks must make the same calls in the same order. Closing is optional: the process leaves its group at exit.
+    The class does not need torch. In synchronous code, wrap each call, as in ``asyncio.run(orch.barrier())``.
+
+    The workers of one training form a named group, which owns their checkpoints. By default, the name is
+    ``DISTROML_GROUP``, or is derived from torchrun's ``--rdzv-id``, Slurm's job id or the name of the Kubernetes job.
+    Concurrent trainings need different names. A group without live workers is deleted after 90 days if it has a
+    checkpoint, and otherwise after one day. With accounts, the token needs the role ``submit``.
+
+    A thread sends heartbeats, which show only that the process is alive. A stuck process is noticed when a barrier times
+    out. After ``WorkerLost``, exit and let the launcher restart all workers. If it restarts only the lost one, the others
+    must register again and load the checkpoint::
+
+        while True:
+            await orch.register_worker()
+            try:
+                await train_from(await orch.load_checkpoint(place))
+                break
+            except distroml.WorkerLost:
+                continue
+
+    A program in another language follows the same protocol over HTTP. It posts to
+    ``/api/worker-groups/{group}/register``, sends the returned ``session`` and its ``rank`` with every request, and posts
+    to ``heartbeat`` several times per timeout. It numbers barriers and agreements in one ``round`` sequence, from 0 after
+    each registration, and repeats each waiting request until the response has ``"done": true``. If it cannot read the
+    group's checkpoint, it registers with that step as ``damaged_step``.
 
     Args:
         worker_id: the name of this process in error messages. Defaults to the host name and rank.
         coordinator_url: the cluster's nodes, as a list or separated by commas. Defaults to ``DISTROML_URL``.
-        world_size, rank, group: default to the values in the launcher's environment variables.
+        world_size, rank, group: default to the values in the launcher's environment variables. Under Kubernetes, set
+            ``WORLD_SIZE`` yourself.
         project, token: default to the command line's settings.
-        heartbeat_timeout_s: the time without a heartbeat after which this process is considered dead.
+        heartbeat_timeout_s: the time without a heartbeat after which this process is considered dead. Use at least 15,
+            because failing over from a node that hangs takes six seconds.
 
     Raises (all that wait for other ranks):
         WorkerLost: the named worker died, left or was restarted. Exit, or register again and resume.
@@ -130,7 +156,7 @@ class TrainingOrchestrator:
         return await self._run(lambda client: client.heartbeat(self._worker))
 
     async def workers(self) -> list[types.ExternalWorkerView]:
-        """Return the current generation's workers with their addresses, in rank order.
+        """Return the group's current workers with their addresses, in rank order.
 
         Only workers that have registered are listed, so call ``barrier`` first to get all of them.
         """
@@ -174,7 +200,8 @@ class TrainingOrchestrator:
         """Return this rank's data shards for an epoch, in order, without contacting the cluster.
 
         The ``samples`` samples are split into shards of ``shard_size``, and each goes to exactly one rank. The name
-        ``dataset`` only varies the shuffle.
+        ``dataset`` only varies the shuffle. Nothing is padded, so a rank may get one shard more than another, and the
+        last shard may be short.
         """
         arguments = {
             "samples": samples, "shard_size": shard_size, "epoch": epoch, "seed": seed,
@@ -201,7 +228,10 @@ class TrainingOrchestrator:
         """Write this rank's checkpoint data, and wait until all ranks have done so and the step is committed.
 
         Args:
-            place: a directory, or the URL of a store.
+            place: a directory, or the URL of a store. The nodes do not copy the files, so a worker that replaces this
+                one must be able to reach it.
+            step: a higher number than that of the committed checkpoint. To start over, use another group, or run
+                ``distroml workers rm GROUP``.
             keep_last: the number of most recent steps whose files are retained. Older files are deleted only after the
                 commit.
         """

@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 class DatasetRegistry:
     """A client that registers datasets and assigns their files to ranks. It holds no connection between calls.
 
+    Use it if your program opens the files itself. Each file belongs to the same rank in every epoch, and the ranks' sample
+    counts may differ. Files are returned whole and unverified, so a dataset's columns and filter do not apply. To read
+    each sample exactly once despite failures, use ``distroml.dataset``.
+
     Args:
         url: the cluster's nodes, such as ``host:8101``, as a list or separated by commas. Defaults to the command
             line's setting.

@@ -1,4 +1,4 @@
-"""The commands of ``docs/guides/checkpoints.md`` for a lost cluster's store and for the files of removed jobs, on real nodes."""
+"""The commands of ``docs/training/checkpoints.md`` for a lost cluster's store and for the files of removed jobs, on real nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_files_keep_their_project_and_count_until_all_nodes_have_deleted_t
             saved = committed(FileStore(node.store_dir), project="speech")
         await client.create_project("vision")
         with Procedure(
-            "guides/checkpoints.md", "After the loss of a whole cluster", cluster
+            "training/checkpoints.md", "After the loss of a whole cluster", cluster
         ) as page:
             assert "project 'speech', which this cluster does not have" in await page.run()
             assert "it belongs to project 'speech'" in await page.run()
@@ -33,7 +33,7 @@ async def test_files_keep_their_project_and_count_until_all_nodes_have_deleted_t
         await cluster.nodes["c"].stop()
         await cluster.wait_ready("a")
         with Procedure(
-            "guides/checkpoints.md", "Files of removed jobs", cluster, {"ID": JOB}
+            "training/checkpoints.md", "Files of removed jobs", cluster, {"ID": JOB}
         ) as page:
             await page.run("distroml rm")
             await page.run_until("distroml checkpoint leftovers", lambda said: JOB in said)

@@ -6,6 +6,9 @@ stored, so the same files have the same digest and sample order on a disk and in
 
 Samples are numbered from 0 across the files, sorted by name. That number is the sample's **id**.
 
+A stored index is one MessagePack map, compressed with Zstandard; ``_Packed`` lists its keys. The file table and the
+chunk table are stored by column, with the types of ``FILE_ROW`` and ``CHUNK_ROW``. A hash is 16 bytes of BLAKE3.
+
 Ten million chunks take 500 MiB, so readers memory-map large tables from a temporary file. Use ``paging.blocks`` to
 iterate over a whole table, and call ``Index.release_pages`` after looking up rows.
 """

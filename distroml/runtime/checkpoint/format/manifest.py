@@ -2,6 +2,19 @@
 
 The ranks split the replicated state with ``partition`` and each writes one shard. ``compose`` joins their reports and
 file headers into a ``Manifest``. The log stores the hash of the manifest's canonical encoding.
+
+Below a store's root, a run has these files::
+
+    JOB/RUN/checkpoints/ckpt_step_00000200/manifest.json          a ``Manifest``, as JSON
+    JOB/RUN/checkpoints/ckpt_step_00000200/worker_0.safetensors   one for each rank; see ``shard_file``
+    JOB/RUN/checkpoints/LATEST                                    names the newest manifest, as a hint for imports
+    JOB/RUN/checkpoints/ROLLBACKS                                 see ``rollbacks``
+
+A file that is written after a restart may have a name such as ``manifest.g2.json``; see ``file_names``.
+
+``format`` is 3, or 4 if tensors are stored as regions (``whole_tensors``). The regions must cover each tensor exactly
+once, and duplicates must be equal. Any other number is reported as unsupported rather than corrupt, so that the
+checkpoint is kept. Tensors have the same names under all strategies, except for those below ``STRATEGY_PREFIX``.
 """
 
 from __future__ import annotations
@@ -92,7 +105,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
     strategy: str
     backend: str
     rng: str = "keyed"
-    """Generators are seeded from (seed, step, rank) at each step: there is no generator state."""
+    """Generators are seeded from (seed, step, logical shard) at each step: there is no generator state."""
     has_optimizer: bool
     values: dict[str, Any]
     """The JSON-serializable part of the state: hyperparameters, latest metrics and user values."""

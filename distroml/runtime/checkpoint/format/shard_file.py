@@ -10,6 +10,10 @@ the manifest has the header's SHA-256. So every byte is hashed exactly once, in 
 on its own. The data uses BLAKE3 (O'Connor et al., 2020), which is several times as fast per core; the small header uses
 SHA-256, which every tool supports. A compressed tensor is one Zstandard frame per piece; other tools see it as a tensor
 of bytes.
+
+To check a full, uncompressed piece by hand, given its offset in the file::
+
+    tail -c +$((offset + 1)) worker_0.safetensors | head -c 16777216 | b3sum
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A scan depends on the file's name and contents, the options, the plan's settings
 only if all of these are unchanged, with the file's size and **stamp** (such as its ETag, or its times and inode)
 standing in for its contents. Scans are stored in **sections**, one per batch of files, and a rank decompresses only the
 sections that it needs. Data that cannot be decoded counts as a cache miss.
+
+A stamp can miss a change: a disk corrupts the file, a mount makes up times or ETags, or a program writes through
+``mmap``. ``--reread`` is for these cases. No job trains on the wrong data meanwhile, because each read checks its hash.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Parses filter expressions. They have no loops, patterns or user functions, so their length bounds their cost."""
+"""Parses filter expressions. They have no loops, patterns or user functions, so their length bounds their cost.
+
+By example::
+
+    lang == 'en' and not (0 < score <= 0.5)    # SQL's =, <> and uppercase keywords also work
+    lang in ['en', 'de'] or 'python' in tags   # also a substring: 'http' not in text
+    note is not null and len(text) >= 200      # len counts characters, items or bytes
+    meta.lang == 'en' and `first name` != ''
+    day >= '2024-05-01'                        # a date or timestamp of a table; midnight, and UTC by default
+    timestamp(created) < '2024-05-01T12:00+02:00'
+    label == 'cat'                             # a label, by the name of its class
+
+A filter may use fields that ``--columns`` omits, and sees the values after their casts.
+"""
 
 from __future__ import annotations
 

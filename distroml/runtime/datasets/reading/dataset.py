@@ -38,7 +38,12 @@ class Dataset:
 
     ``batches`` reads them in the same order as a job: shuffled, with each rank reading its own files. The object is
     also a map-style dataset for any DataLoader. In a mix, sample ids run through the members in sequence, and weights
-    apply only in ``batches`` and in jobs.
+    apply only in ``batches`` and in jobs. Access by index suits evaluation and small datasets: above 256 MiB, it fetches
+    a whole chunk for most samples.
+
+    A field has the same type in every batch: int64 for integers, and float32 for floats unless a cast says otherwise.
+    Arrays keep their type. A field is a list if it holds text or bytes, or if the batch has nulls or differing shapes in
+    it. With a transform, the values that it returns decide.
 
     Args:
         classes: the class names of each label field, in label order; any other classes are numbered after them. By

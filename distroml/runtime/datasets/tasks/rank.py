@@ -56,7 +56,7 @@ class Rank:
         )
         self._totals = {TOTAL_BYTES: sum(sizes), TOTAL_FILES: files}
         print(
-            f"Lots: {len(sizes)} in all, {len(assigned)} here, {len(assigned) - len(remaining)} of these done."
+            f"Units of work: {len(sizes)} in all, {len(assigned)} here, {len(assigned) - len(remaining)} of these done."
         )
         self._reached(0)
         for number in remaining:

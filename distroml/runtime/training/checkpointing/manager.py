@@ -82,7 +82,7 @@ class CheckpointManager:
     """Saves and restores checkpoints in any training script: nested dicts of tensors and plain values, or raw bytes.
 
     If ``torch.distributed`` is initialized, every rank must create a manager and make the same calls to ``save_async``,
-    ``wait`` and ``restore``.
+    ``wait`` and ``restore``. Other processes that share a place each need their own ``name``.
 
     Args:
         place: a directory shared by all ranks, which is created if it is missing, or the URL of a store:

@@ -35,7 +35,9 @@ is_adapter = threading.Event()
 def communicator(backend: str = "auto") -> Communicator:
     """Connect the processes of this program, and return their ``Communicator``.
 
-    Every process must call this function. Adapters use ``dist`` instead.
+    Every process must call this function. Adapters use ``dist`` instead. The result has ``rank``, ``world_size``,
+    ``device``, ``backend``, and the collectives and messages of ``dist``. It uses torch's process group, so the script
+    cannot recover in place or use ``distroml.elastic``.
 
     Args:
         backend: ``gloo``, ``nccl``, ``mpi`` or ``auto``. ``auto`` selects MPI under mpirun, otherwise NCCL if each

@@ -20,9 +20,10 @@ RENDEZVOUS_TIMEOUT_S = 120.0
 
 
 class CollectiveBroken(RuntimeError):
-    """A collective or the rendezvous failed, because another rank was lost or the agent ended the generation.
+    """A collective or the rendezvous failed, because another rank was lost or the job is restarting.
 
-    This is not a fault of this rank's code, and the worker process survives it.
+    This is not a fault of this rank's code, and the worker process survives it. An adapter must not catch it: the runtime
+    recovers, and then calls ``set_up`` again.
     """
 
 

@@ -302,7 +302,7 @@ def test_a_script_goes_on_where_it_was_with_any_number_of_ranks(tmp_path: Path) 
 
 
 def test_the_example_of_the_manual_runs_and_resumes(tmp_path: Path) -> None:
-    manual = (ROOT / "docs" / "guides" / "checkpoints.md").read_text()
+    manual = (ROOT / "docs" / "training" / "checkpoints.md").read_text()
     (code,) = [
         part.partition("```")[0]
         for part in manual.split("```python\n")

@@ -150,7 +150,7 @@ class Runner:
             warnings=_lines(agent, workers, _WARNING) + (earlier.warnings if earlier else []),
             risks=sorted(agent.risks),
             said_by_victims=_lines(agent, [w for w in workers if not w.outcome], _WARNING),
-            alarms=_lines(agent, workers, "audits end"),
+            alarms=_lines(agent, workers, "recomputation checks end"),
         )
 
     def _file(self, job: Job) -> dict[str, str] | None:

@@ -1,7 +1,8 @@
 """Renews the expiring token of a browser login by calling huggingface_hub.
 
 That library owns the token files and the lock with which processes share a renewal. It runs in a subprocess, since it
-reads its environment variables only once and may not be installed.
+reads its environment variables only once and may not be installed. A renewal can invalidate copies of the token, so each
+host needs its own login, or a long-lived access token.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Converts the common chat dataset layouts to the messages that chat templates expect."""
+"""Converts the common chat dataset layouts to the messages that chat templates expect.
+
+A chat is a list of messages, a ``prompt`` with a ``completion``, or an Alpaca row. The sample's ``system`` is used if the
+chat has no system message. Its ``tools``, ``documents`` and ``chat_template_kwargs`` are passed to the template.
+"""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ class DatasetBatches(Batches):
         if state.get("order") != self._order:
             raise DistroMLError(
                 f"The saved state has read {state.get('datasets', 'another loader')}, and the script now reads {self._names} "
-                "with other contents, lanes, batch_size, drop_last or seed. Use the previous ones, or remove the saved state."
+                "with other contents, sample order, batch_size, drop_last or seed. Use the previous ones, or remove the saved state."
             )
         self._go_to(state["taken"])
 

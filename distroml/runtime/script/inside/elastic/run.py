@@ -72,13 +72,33 @@ def elastic(
         for step in run.steps(1000):
             ...
 
+    All ranks must call ``backward()`` and ``run.mean()`` equally often in a step, and ``break`` in the same step. Seed
+    the random generators yourself, as under DDP. Put slow work such as evaluation at the top of the loop's body: a rank
+    that is lost before the gradients are summed costs only that step, and one that is lost later costs all steps since
+    the last copy of the state.
+
+    If no rank survives, the script resumes from ``elastic-state.safetensors`` in its working directory. Rank 0 writes
+    that file after the last step and every 10 seconds, or less often if saving would take more than 2% of the time.
+    Under ``distroml-run``, the file outlasts the run only with ``save_every`` or ``save_to``. After a ``break``, it
+    holds the state from before that step.
+
+    On GPUs, move the model to the GPU of ``LOCAL_RANK`` first. Bitwise identical results need
+    ``torch.use_deterministic_algorithms(True)``, no ``cudnn.benchmark``, and one model of GPU. The exchange overlaps
+    with ``backward()``, so a hook must not write to a gradient through ``.data``: that goes undetected. With Adam,
+    expect 5 to 6 times the size of the parameters in GPU memory, plus activations, and 4 times in pinned host memory.
+
+    With ``zero``, or a compression that carries its error into the next step, each rank's part of the state has a copy
+    on one other rank. If both are lost, the script resumes from the file. The job's ``distributed.strategy`` and
+    ``compression`` override the arguments.
+
     Args:
         others, named: all other objects that steps change; see ``Run.register``.
         save_every: the number of steps between saves of the state file, which is used if no rank
             survives. By default, saves are scheduled by elapsed time.
         save_to: the path of the state file. Outside a job, nothing is saved or resumed unless
             ``save_every`` or ``save_to`` is set.
-        strategy: ``"zero"`` shards the optimizer state over the ranks.
+        strategy: ``"zero"`` shards the optimizer state over the ranks. ``optimizer.state_dict()`` then
+            raises an error, but the state file has the whole state.
         compression: the gradient compression, as in a job's specification: for example ``"bf16"``
             or ``{"method": "powersgd", "rank": 2}``.
         reduction: ``"fast"`` lets the backend choose the order of summation, so a failure may
@@ -86,7 +106,8 @@ def elastic(
         copy_every: the number of steps between copies of the state to host memory. A failure during
             an optimizer update rolls back to the last copy. ``"auto"`` spaces the copies of a large
             state so that they take 2% of the time. It is the default on GPUs if the loop cannot
-            exit early; otherwise the default is 1.
+            exit early; otherwise the default is 1. Exits are found only in the loop's own source.
+            If a function that it calls ends the training, the state file may hold only the last copy.
 
     Raises:
         DistroMLError: an object cannot be preserved through a failure. The message names a remedy.
@@ -136,7 +157,11 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """This process's rank. It may change if a node is lost, so read it within the loop."""
+        """This process's rank. It may change if a node is lost, so read it within the loop.
+
+        A script that reads its rank before the loop gets a new process when the rank changes, which costs time but no
+        step. A rank that another module has read from the environment is not detected, and becomes stale.
+        """
         return self._place()[0]
 
     @property
@@ -151,12 +176,15 @@ class Run:
 
     @property
     def generation(self) -> int:
-        """The generation number, which increases with each failure or move of the job. It is 0 before the loop."""
+        """A number that increases with each failure or move of the job. It is 0 before the loop."""
         return self._member.group.generation if self._member else 0
 
     @property
     def interrupted(self) -> bool:
-        """Whether a failure has interrupted the current step, which will be rolled back and repeated."""
+        """Whether a failure has interrupted the current step, which will be rolled back and repeated.
+
+        The weights of such a step are invalid, so do not save them.
+        """
         member = self._member
         return member is not None and member.in_step and member.group.broken is not None
 
@@ -165,6 +193,11 @@ class Run:
 
         Supported objects are modules, optimizers, random generators, anything with ``state_dict`` and
         ``load_state_dict``, and dicts, lists, sets, dataclasses, namespaces, tensors or arrays of plain values.
+
+        Modules and optimizers are identical on all ranks and start from those of rank 0. Buffers are averaged after
+        each step. Everything else is per rank and is sent to all ranks in every step, so keep it small. If the job
+        shrinks, the values of the highest ranks are discarded. The global random generators, and those in modules or in
+        variables beside the loop, are registered automatically.
 
         Raises:
             DistroMLError: an object is unsupported, or the loop has started.
@@ -205,6 +238,11 @@ class Run:
         collate: Callable[[list[Any]], Any] | None = None,
     ) -> Batches:
         """Register a loader or a ``distroml.dataset``, and return an endless iterator over this rank's batches.
+
+        The iterator calls ``set_epoch`` for you, and its ``epoch`` is the current one. After a failure, a map-style
+        dataset skips to its position. A stream is read again from the start of the epoch, unless its loader has a
+        ``state_dict``. With a ``distroml.dataset``, each sample counts once per epoch even if the job shrinks; multiply
+        the loss by the iterator's ``weight``.
 
         Args:
             seed: the seed for shuffling and augmentation, which must be the same on all ranks.
@@ -257,7 +295,9 @@ class Run:
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the remaining steps of ``range(total)``, recovering from failures.
 
-        A step that a failure interrupts is rolled back and yielded again.
+        A step that a failure interrupts is rolled back and yielded again. A script can have one such loop, and the code
+        after it runs only when training is complete. Ranks wait up to 10 minutes for each other. After a failure, a
+        survivor that does not finish its step within 90 seconds is replaced.
 
         Raises:
             DistroMLError: the script has already had such a loop, or an object that steps change is not registered.

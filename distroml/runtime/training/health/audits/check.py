@@ -466,7 +466,9 @@ class Audits(RecordingCheck):
         """End audits for this run. Afterwards only non-finite steps are repeated, and only locally."""
         standing = self._standing or TrialObstacles()
         if self._every and not standing.have_ended:
-            self._say(f"audits end for this run in step {self._step}: {why}. No host is blamed")
+            self._say(
+                f"recomputation checks end for this run in step {self._step}: {why}. No host is blamed"
+            )
             self._acquit(why)
         self.context.run.control.audits_ended = True
         self._standing = standing._replace(have_ended=True)

@@ -77,7 +77,7 @@ def finding_of(
     if fault.is_sampled and fault.is_finite:
         if len(_blamed_nearby(fault, health)) >= MAX_BLAMED_NODES:
             return Finding(ends_audits=NOW_AND_THEN)
-        then = "It has probably erred in steps that were not audited, so the run returns to its last verified state"
+        then = "It has probably erred in steps that were not recomputed, so the run returns to its last verified state"
         return Finding(_anomaly(fault, then, Remedy.ROLL_BACK, is_faulty=True))
     if fault.passes == 1 and not any(suspect in marked for suspect in fault.suspects):
         return Finding(_anomaly(fault, "Training goes on with the confirmed result"))
@@ -100,7 +100,7 @@ def acquittal(
         kind=FailureKind.MISCALCULATION,
         generation=generation,
         step=step,
-        reason=f"the hosts that this run's audits have blamed are cleared: {why}",
+        reason=f"the hosts that this run's recomputation checks have blamed are cleared: {why}",
         acquits=True,
     )
 

@@ -29,5 +29,5 @@ def test_audits_of_all_steps_raise_no_alarm_and_change_no_bit(
         for every in (1, 0)
     )
     assert not node.client.incidents(audited["job_id"])["incidents"]
-    assert "audits end" not in str(node.client.logs(audited["job_id"]))
+    assert "recomputation checks end" not in str(node.client.logs(audited["job_id"]))
     assert audited["result"]["state_digest"] == calm["result"]["state_digest"]

@@ -265,7 +265,7 @@ def test_code_that_differs_by_itself_ends_audits_once_and_blames_no_host(
     spec = erring(adapter, "", ALL, workers=len(nodes))
     played = play(agent, spec, *[Kill(1, step=6)] * (len(nodes) > 1), nodes=nodes)
     log = agent.log(played.ranks[0])
-    assert (found(played), log.count("audits end for this run")) == ([], 1)
+    assert (found(played), log.count("recomputation checks end for this run")) == ([], 1)
     assert why in log
     assert adapter == "Unseeded" or played.digest == calm(agent, adapter)
 
@@ -294,7 +294,7 @@ def test_audits_leave_no_trace(agent, adapter):
     played = play(agent, erring(adapter, "", ALL, workers=TRACES[adapter]))
     assert played.digest == calm(agent, adapter, workers=TRACES[adapter])
     assert found(played) == []
-    assert "audits end" not in agent.log(played.ranks[0])
+    assert "recomputation checks end" not in agent.log(played.ranks[0])
 
 
 @pytest.mark.slow
