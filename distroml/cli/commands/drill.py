@@ -58,9 +58,9 @@ def drill(
         kill_step: the step that the kill interrupts; default: just past the middle.
         kill_rank: the rank to kill.
         lose_node: spread the ranks over two nodes, and kill that rank's whole node.
-        in_place: recover in place if the program allows it, as with 'submit --in-place'.
+        in_place: recover in place if the program allows it; distroml-run and submit do so only with --in-place.
         on_restart: arguments that are added once the script has saved something, such as --resume.
-        standby: keep standby processes, as submit does, so that the recovery time excludes imports.
+        standby: keep standby processes, as distroml-run and submit do, so that the recovery time excludes imports.
         gpus: give each rank a GPU; default: if this host has enough.
         seed: seed Python, NumPy and torch with this plus the rank, for a program that sets no seed.
         env: NAME=value for the workers, which also get this shell's variables; may be repeated.

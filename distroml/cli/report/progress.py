@@ -101,7 +101,7 @@ class JobProgress:
         steps = [worker["step"] for worker in self.job["workers"] if worker["phase"] == _TRAINING]
         if generation > self._reached_in and steps and max(steps) < self.job["step"]:
             self._reached_in, self.job["step"] = generation, max(steps)
-            reason = f"generation {generation} resumes from an earlier step"
+            reason = "the restart resumes from an earlier step"
             self.changes.append((self.status, reason))
 
     def facts(self) -> dict[str, str]:

@@ -58,7 +58,7 @@ async def _drill(request: Request, folder: Path) -> tuple[verdicts.Report, bytes
 async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
     """Run the drill, and return its report and the diff of its patch."""
     request, package = runner.request, runner.submission.package or Package()
-    terminal.note(f"Running {request.steps} steps calm")
+    terminal.note(f"Running {request.steps} steps without failures")
     calm = await runner.run("calm", observes=True)
     found: Proposal | NoPatch
     try:  # at once, since the user may go on editing
@@ -73,7 +73,9 @@ async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
     terminal.note(f"Running {calm.steps} steps again, and killing {text.victim(kill)}")
     killed, again = await runner.run("killed", kill), None
     if verdicts.needs_second_calm_run(calm, killed):
-        terminal.note("The weights differ; running calm again to see whether they always do")
+        terminal.note(
+            "The weights differ; running without failures again to see whether they always do"
+        )
         again = await runner.run("calm_again")
     report = verdicts.judge(calm, killed, again)
     if not proof.is_unprotected(calm, report):

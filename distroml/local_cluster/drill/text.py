@@ -29,8 +29,8 @@ def lines_of(report: Report) -> list[str]:
             ("Time", f"{recovery.seconds:.1f} s until the interrupted step was done"),
         ]
     weights = {
-        True: f"the same as in the calm run, bit for bit, after step {report.steps}",
-        False: f"not those of the calm run after step {report.steps}",
+        True: f"the same as without failures, bit for bit, after step {report.steps}",
+        False: f"not those of the run without failures after step {report.steps}",
         None: "not compared",
     }
     rows += [("Weights", weights[report.same_weights]), *(("Note", note) for note in report.notes)]
@@ -64,7 +64,7 @@ def _rows(patch: Patch) -> list[tuple[str, str]]:
         rows.append(
             (
                 "Proved",
-                f"killed in the same step, a patched copy repeated {lost} and had the weights of the calm run, bit for bit",
+                f"killed in the same step, a patched copy repeated {lost} and had the same weights as without failures, bit for bit",
             )
         )
         if patch.applied:

@@ -76,7 +76,11 @@ class Patch(Struct, kw_only=True):
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """The result of a drill, as ``--json`` prints it."""
+    """The result of a drill, as ``--json`` prints it.
+
+    A step is an update by a torch optimizer, and the updates of several optimizers count as one. The kill comes before the
+    step's first backward pass. The digests cover all parameters of the optimizers, after the last step's first update.
+    """
 
     verdict: Verdict
     explanation: str
@@ -178,7 +182,7 @@ def _verdict(
             "resumes only when told to, give --on-restart. A loop of your own needs no save to resume if you wrap it in "
             "distroml.epochs and distroml.batches."
         )
-    return Verdict.RECOVERED, "The job recovered, and has the weights of the calm run."
+    return Verdict.RECOVERED, "The job recovered, and has the same weights as without failures."
 
 
 def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tuple[Verdict, str]:
@@ -188,14 +192,17 @@ def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tup
     ):
         return apart
     if again is None or not again.digests:
-        return Verdict.INCONCLUSIVE, "The weights differ, and a second calm run did not finish."
+        return (
+            Verdict.INCONCLUSIVE,
+            "The weights differ, and a second run without failures did not finish.",
+        )
     if not _same_weights(calm, again):
         return _not_repeatable(calm.steps)
     report_bug = "This is a fault of DistroML; please report it with the files of --logs."
     if recovery.kind in ("in_place", "from_memory"):
         return (
             Verdict.FAULT,
-            f"Two calm runs agree, but the recovery changed the weights. {report_bug}",
+            f"Two runs without failures agree, but the recovery changed the weights. {report_bug}",
         )
     if missing := sorted({path for record in killed.records for path in record.missing}):
         lacked = f"The weights differ, and the restart lacked {missing[0]} as it was at the kill."
@@ -203,7 +210,7 @@ def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tup
             return Verdict.INCONCLUSIVE, f"{lacked} Drill without --lose-node to test the resume."
         return Verdict.FAULT, f"{lacked} {report_bug}"
     return Verdict.INEXACT_RESUME, (
-        "Two calm runs agree, and the restart had the saves as the program left them, so its own resume is inexact: "
+        "Two runs without failures agree, and the restart had the saves as the program left them, so its own resume is inexact: "
         f"{_not_restored(killed)}."
     )
 
@@ -290,7 +297,7 @@ def _notes(calm: Run, protection: Protection | None, recovery: Recovery | None) 
     notes = []
     if len(set(calm.digests)) > 1:
         notes.append(
-            "The ranks of the calm run have different weights. Unless the model is sharded, they do not train together."
+            "Even without failures, the ranks have different weights. Unless the model is sharded, they do not train together."
         )
     if calm.steps > 1 and len({record.sample for record in calm.undisturbed} - {""}) == 1:
         notes.append("The weights were not seen to change in these steps; give more --steps.")

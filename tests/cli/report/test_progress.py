@@ -67,7 +67,7 @@ def test_a_job_goes_back_with_a_reason() -> None:
     assert one.facts()["step"] == "5/20"
     one.apply(resource(2, 3))
     assert one.facts()["step"] == "3/20"
-    assert one.changes[-1] == ("RUNNING", "generation 2 resumes from an earlier step")
+    assert one.changes[-1] == ("RUNNING", "the restart resumes from an earlier step")
     one.apply(metric(4, generation=2))
     assert one.facts()["step"] == "4/20"
 

@@ -32,7 +32,7 @@ def log(
 ) -> None:
     """Record metrics of this rank, such as ``log(loss=loss)`` or ``log({"val/loss": 0.3}, step=100)``.
 
-    Outside of a script's job they are checked and dropped, so the script runs anywhere.
+    Under plain python or torchrun they are checked and dropped, so the script runs anywhere.
 
     Args:
         step: by default the number of steps that the optimizer has made.

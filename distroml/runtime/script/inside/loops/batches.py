@@ -17,7 +17,7 @@ def batches(iterable: Iterable[T], /, *, every: int | None = None, **objects: An
     """Yield the items of a training loop, and take memory snapshots between them, from which it resumes after a failure.
 
     Write ``for i, batch in distroml.batches(enumerate(loader))``, around whatever the loop iterates. A loop over epochs
-    around it needs ``distroml.epochs``. Outside of a job it only yields the items.
+    around it needs ``distroml.epochs``. Under plain python or torchrun it only yields the items.
 
     Args:
         every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 1.5% of the

@@ -24,7 +24,7 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
     """Yield the items of the loop over epochs, and skip the finished ones after a failure.
 
     Write ``for epoch in distroml.epochs(range(start, end))``, and wrap the loop inside it in ``distroml.batches``.
-    Outside of a job it only yields the items. The keywords are those of ``distroml.batches``.
+    Under plain python or torchrun it only yields the items. The keywords are those of ``distroml.batches``.
 
     Numbers in place of the iterable stand for ``range(stop)`` or ``range(start, stop)``. In a script without
     ``distroml.batches`` that is a plain range, which lets an Accelerate loop recover with ``--in-place``.

@@ -53,15 +53,26 @@ def steps(
 ) -> Iterator[Any]:
     """Yield the remaining step numbers, and take memory snapshots from which training resumes after a failure.
 
-    Write ``for step in distroml.steps(1000, model=model, optimizer=optimizer)`` instead of ``range(1000)``. Outside a
-    job, it yields the same numbers as that range.
+    Write ``for step in distroml.steps(1000, model=model, optimizer=optimizer)`` instead of ``range(1000)``. Under plain
+    python or torchrun, it yields the same numbers as that range.
+
+    It counts the steps itself, so it also serves a script whose updates cannot be seen, such as those in a CUDA graph.
+    Only the first such loop of a script is protected, and it cannot be combined with ``distroml.batches``.
+
+    With ``start`` and ``batches``, a ``DataLoader`` over a map-style dataset skips to its position without loading samples,
+    and other loaders read the skipped batches. Nothing is skipped if the script has restored the position itself. The
+    order of an unbroken run cannot be recovered in this way if the sampler shuffles with torch's global generator, and
+    neither can the random numbers of loader workers. The log says what was done.
 
     Args:
-        bounds: ``stop``, or ``start`` and ``stop``, as for ``range``.
+        bounds: ``stop``, or ``start`` and ``stop``, as for ``range``. A script that has loaded a checkpoint passes its
+            step as ``start``, and the loop resumes from the checkpoint or the snapshot, whichever is newer.
         every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 1.5% of the
             time.
         batches: a data loader. Each item is then ``(step, batch)``, and the loader is iterated again after each epoch.
             The batches begin where an unbroken run would be at ``start``, in the epoch that the script has set, if any.
+            The loop calls ``set_epoch`` on the loader, its dataset and its samplers. Pass the loader itself: a wrapper
+            around one with persistent workers is read again from its first epoch after a failure.
         objects: models, optimizers, and any other objects with ``state_dict`` and ``load_state_dict``.
 
     Raises:
