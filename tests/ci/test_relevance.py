@@ -21,7 +21,7 @@ IMPORTED = frozenset({"distroml/errors.py", "tests/http/test_helpers.py"})
         (FILE, "distroml/runtime/script/inside/memory/plans.py", Distance.AREA),
         (FILE, "tests/launcher/test_options.py", None),
         (FILE, "distroml/http/routes/jobs.py", None),
-        (FILE, "docs/guides/run.md", None),
+        (FILE, "docs/run/distroml-run.md", None),
         ("tests/docs/test_walkthroughs.py", "README.md", Distance.FOLDER),
         ("tests/dashboard/test_jobs.py", "dashboard/src/pages/jobs.tsx", Distance.PART),
         ("tests/deployments/test_systemd.py", "deploy/systemd/install.sh", Distance.PART),

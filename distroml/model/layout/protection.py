@@ -23,7 +23,9 @@ from distroml.model.layout.state_writes import StateWrite, state_write_of
 from distroml.model.reports import WorkerFact
 from distroml.spec import JobSpec
 
-_GENERAL_ADVICE: Final = "keep to what docs/guides/scripts/in-place.md lists, or use distroml.epochs and distroml.batches"
+_GENERAL_ADVICE: Final = (
+    "keep to what docs/run/frameworks.md lists, or use distroml.epochs and distroml.batches"
+)
 _RESUME_ADVICE: Final = "have the script load its newest save, or name that with --on-restart"
 _FROM_STATE_DIR: Final = "it would resume from the state in its --state-dir"
 _NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "raise max_restarts")

@@ -91,7 +91,7 @@ def test_llama_factory_is_told_to_resume_in_its_own_syntax():
         (None, (SINCE, 40, "a first step")),
         (ScriptFact(), (SINCE, 40, "a first step")),
         (ScriptFact(recovery=Recovery.SURVIVORS, risk=Risk("x")), (SINCE, 40, "x (on rank 1)")),
-        (ScriptFact(recovery=Recovery.RESTART, risk=Risk("x")), (SINCE, 40, "in-place.md")),
+        (ScriptFact(recovery=Recovery.RESTART, risk=Risk("x")), (SINCE, 40, "frameworks.md")),
     ],
 )
 def test_recovery_in_place_needs_every_rank(other, expected):
