@@ -20,7 +20,7 @@ from distroml import __version__
 from distroml.cli.context import STDIN, Context
 from distroml.cli.terminal import prepare
 from distroml.common.text.printable import printable
-from distroml.errors import DistroMLError, StoreError
+from distroml.errors import DistroMLError, InvalidRequest, StoreError
 
 DEFAULT_TIMEOUT_S = 30.0
 """The client's default timeout, repeated here to avoid importing the client for every command."""
@@ -64,7 +64,7 @@ Environment:
 
 app = App(
     name="distroml",
-    help="Train models on a cluster that can lose any of its nodes.",
+    help="Run distributed PyTorch training on hosts that may fail. The commands run, drill and report need no cluster.",
     version=__version__,
     help_format="plaintext",
     help_epilogue=EPILOGUE,
@@ -73,11 +73,14 @@ app = App(
 )
 # heading -> what to import -> one line of help; the modules are only imported for the command that is called
 _GROUPS = {
-    "Run jobs": {
-        "run:run": "Run a script here, without a cluster: distroml-run, which replaces torchrun.",
-        "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
+    "Start here": {
+        "run:run": "Run a script as torchrun does, and recover from failures. The same as distroml-run.",
+        "drill:drill": "Test a script's recovery: run a few steps, then repeat them with a kill.",
+        "report:report": "Explain the last run or a job, and write its page as an HTML file.",
+        "submit:submit": "Send a job to a cluster: a command such as '-- python train.py', or a file.",
+    },
+    "Manage a cluster's jobs": {
         "resubmit:resubmit": "Resubmit a script with its files, and changed code or arguments.",
-        "drill:drill": "Test a program's recovery locally: run a few steps, then repeat with a kill.",
         "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
         "pausing:pause": "Save a job's state and free its slots.",
         "pausing:resume": "Resume a paused job.",
@@ -96,7 +99,6 @@ _GROUPS = {
         "dashboard:dashboard": "Open the dashboard, or a demo of it that needs no cluster.",
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
-        "report:report": "Explain the last run or a job, and write its page as an HTML file.",
         "stacks:stacks": "Show the Python stack traces of a job's ranks.",
         "replay:replay": "Replay a past step locally with the job's code, and find NaN or infinity.",
         "execute:exec": "Run a command in a job's directory and environment.",
@@ -108,7 +110,7 @@ _GROUPS = {
     "Results": {
         "files:files": "List or download the files that a script has written.",
         "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
-        "storage:storage": "List stored data; fetch, copy or discard loose files.",
+        "storage:storage": "List stored data; fetch, copy or discard files outside checkpoints.",
         "experiments:experiments": "Search runs by metrics, parameters and tags.",
         "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
         "experiments:compare": "Show runs side by side.",
@@ -199,6 +201,12 @@ def _launch(
         json: print the API's JSON; one document per line for streams.
         timeout: request timeout in seconds, including all retries.
     """
+    # main() takes a line that begins with 'run'. Here, the script's own options were parsed as ours.
+    if tokens[:1] == ("run",):
+        raise InvalidRequest(
+            "'run' must be the first word: it needs no cluster, and takes no global options. "
+            "To use a cluster, see 'distroml submit --help'."
+        )
     command, bound, ignored = app.parse_args(tokens, exit_on_error=False, print_error=False)
     if "ctx" in ignored:
         bound.arguments["ctx"] = Context(url=url, json=json, timeout_s=timeout)

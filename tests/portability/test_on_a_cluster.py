@@ -28,7 +28,7 @@ prepare()
 """
 EVERY_COMMAND = """
 codes = {name: run([name, "--help"]) for name in app if not name.startswith("-")}
-assert {name for name, code in codes.items() if code} == {"up", "down", "slurm", "replay", "drill"}, codes
+assert {name for name, code in codes.items() if code} == {"run", "up", "down", "slurm", "replay", "drill"}, codes
 assert run(["certs", "key", "--out", "key"]) == 0
 import distroml
 for name in ("submit", "Job"):
