@@ -34,7 +34,7 @@ def test_example_specs_are_valid(path: Path) -> None:
     convert_spec(read_spec(str(path)))
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/cluster/start.md"])
 def test_examples_that_newcomers_are_shown_exist(page: str) -> None:
     for name in re.findall(r"examples/([\w.]+\.(?:json|yaml|toml))", (ROOT / page).read_text()):
         assert (ROOT / "examples" / name).is_file()

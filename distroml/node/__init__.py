@@ -15,7 +15,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     """
     if sys.platform == "win32":
         sys.exit(
-            "distroml-node: a node does not run on Windows. Run it in WSL or in a Linux container (docs/guides/laptops.md)."
+            "distroml-node: a node does not run on Windows. Run it in WSL or in a Linux container (docs/install.md)."
         )
     from distroml.node import process
 

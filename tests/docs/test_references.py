@@ -61,7 +61,7 @@ def test_every_endpoint_is_listed() -> None:
     assert requests <= set(re.findall(r"^### `(.+)`", reference("endpoints"), re.MULTILINE))
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/cluster/start.md"])
 def test_the_first_pages_name_commands_and_flags_that_exist(page: str) -> None:
     text = (ROOT / page).read_text()
     known = reference("commands") + reference("node-settings")

@@ -1,4 +1,4 @@
-"""The bash blocks of the README and the tutorial, run as a reader would paste them."""
+"""The bash blocks of the README, the tutorial and the first cluster, run as a reader would paste them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from tests.suite.scratch import scratch_directory
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 ROOT = Path(__file__).parents[2]
-INSTALLS = ("pip install .\n", "make venv\n. .venv/bin/activate\n")
+TUTORIAL, CLUSTER = "docs/tutorial.md", "docs/cluster/start.md"
+INSTALL = "pip install .\n"
+"""The one block that is not run: the tests' environment has the package already."""
+END_OF_BLOCK = "=== end of a block ==="
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 RUN_TIMEOUT_S = 900
 EXIT_TIMEOUT_S = 60
@@ -42,6 +45,8 @@ class Terminal:
             **{key: one for key, one in os.environ.items() if not key.startswith("DISTROML_")},
             "HOME": str(directory),
             "TMPDIR": str(directory),
+            "XDG_CACHE_HOME": str(directory / ".cache"),
+            "XDG_STATE_HOME": str(directory / ".local" / "state"),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
             "DISTROML_CREDENTIALS_FILE": os.environ["DISTROML_CREDENTIALS_FILE"],
@@ -106,7 +111,7 @@ def terminal() -> Iterator[Terminal]:
 
 def _blocks(page: str) -> list[str]:
     found = re.findall(r"^```bash\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
-    return [block for block in found if block not in INSTALLS]
+    return [block for block in found if block != INSTALL]
 
 
 def test_the_readme_trains_recovers_and_leaves_nothing_running(terminal: Terminal) -> None:
@@ -118,8 +123,53 @@ def test_the_readme_trains_recovers_and_leaves_nothing_running(terminal: Termina
     assert not terminal.left_running()
 
 
-def test_the_tutorial_survives_its_kills_and_cleans_up(terminal: Terminal) -> None:
-    output = terminal.paste(*_blocks("docs/tutorial.md"))
+def _one(pattern: str, output: str) -> str:
+    """What the pattern's group matches, which must be the same wherever it is found."""
+    found = {*re.findall(pattern, " ".join(output.split()))}
+    assert len(found) == 1, (pattern, output)
+    return str(found.pop())
+
+
+def _epochs(output: str) -> list[int]:
+    return [int(epoch) for epoch in re.findall(r"\bepoch (\d+): loss", output)]
+
+
+def test_every_run_of_the_tutorial_ends_with_the_same_weights(terminal: Terminal) -> None:
+    output = terminal.paste(*(f"{block}echo {END_OF_BLOCK}\n" for block in _blocks(TUTORIAL)))
+    plain, _, killed, protected, stopped, continued, report, two_hosts, with_spare, *_ = (
+        output.split(END_OF_BLOCK)
+    )
+    finished = (plain, killed, protected, continued, two_hosts, with_spare)
+    assert len({_one(r"weights: (\w{16})", run) for run in finished}) == 1
+    assert _epochs(plain) == _epochs(two_hosts) == [*range(1, 9)]
+    assert "distroml-run: dashboard at http://" in plain
+
+    for run in (killed, protected):
+        assert re.search(r"rank 1 on host \S+ was killed by SIGKILL", run)
+    assert _epochs(killed).count(1) == 2
+    for run in (protected, with_spare):
+        assert _epochs(run).count(1) == 1
+        assert int(_one(r"training again from step (\d+)", run)) in range(60, 200, 10)
+    resumed = int(_one(r"training again from step (\d+)", protected))
+    assert int(_one(r"a failure after step (\d+)", protected)) - resumed <= 10
+
+    assert "exit code 1" in stopped
+    step = _one(r"the same command continues from step (\d+)", stopped)
+    assert _one(r"the state of step (\d+) comes from", continued) == step
+    assert _epochs(stopped) + _epochs(continued) == [*range(1, 9)]
+    assert re.search(r"2 runs continued one state up to step 200, .* no step repeated", report)
+    assert re.search(rf"run 1, .* steps 0 to {step} in .*; was ended by SIGTERM", report)
+    assert re.search(rf"run 2, .* steps {step} to 200 in .*; completed", report)
+    assert report.strip().endswith(".html")
+
+    assert not terminal.left_running()
+    assert not list(terminal.clone.glob("*.*"))
+    assert not list(terminal.clone.parent.glob("tmp.*"))
+    assert list(terminal.clone.parent.glob(".local/state/distroml/records/*"))
+
+
+def test_the_first_cluster_survives_its_kills_and_cleans_up(terminal: Terminal) -> None:
+    output = terminal.paste(*_blocks(CLUSTER))
     assert "SIGKILL" in output
     calm, crash = re.findall(r"state_digest: (\w+)", output)
     assert calm == crash
@@ -129,7 +179,7 @@ def test_the_tutorial_survives_its_kills_and_cleans_up(terminal: Terminal) -> No
 
 
 @pytest.mark.parametrize(
-    ("page", "call", "status"), [("README.md", "", 0), ("docs/tutorial.md", "start a\n", 1)]
+    ("page", "call", "status"), [("README.md", "", 0), (CLUSTER, "start a\n", 1)]
 )
 def test_the_wait_ends_with_the_reason_if_the_node_cannot_start(
     terminal: Terminal, page: str, call: str, status: int

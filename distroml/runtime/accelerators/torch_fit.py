@@ -131,7 +131,7 @@ def _remedy(build: Build, supported: int, capabilities: Collection[Capability]) 
     pip = shlex.join(
         [sys.executable, "-m", "pip", "install", wanted, "--index-url", f"{INDEX}/{_tag(cuda)}"]
     )
-    return f"{first}Run '{pip}', or give {_tag(cuda)} to its installer (docs/deploy/torch.md); then restart the node."
+    return f"{first}Run '{pip}', or give {_tag(cuda)} to its installer (docs/install.md); then restart the node."
 
 
 def _has_kernels(build: Build, cuda: str, capability: Capability) -> bool:
