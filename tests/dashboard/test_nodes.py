@@ -42,7 +42,7 @@ async def test_a_node_shows_its_labels_and_why_it_is_set_aside(api: Api, tab: Ta
     harms.reports("gpu-2", unfit="torch is missing", torch_warning="its torch is old")(api.node)
     lose(api, "gpu-3")
     await tab.page.goto(f"{api.base}/#/nodes")
-    for text in ("gpu=a100", MARKUP, "Set aside: different jobs failed here"):
+    for text in ("gpu=a100", MARKUP, "Excluded: different jobs failed here"):
         await expect(tab.rows("Nodes", "gpu-1")).to_contain_text(text)
     await expect(tab.rows("Nodes", "gpu-2")).to_contain_text(
         "Cannot start workers: torch is missingIts torch is old"

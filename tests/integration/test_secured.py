@@ -20,7 +20,7 @@ from tests.security.provider import CLIENT_ID, USER_CODE, running_provider
 
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[2] / "docs" / "security.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "cluster" / "security.md"
 
 
 @pytest.fixture(autouse=True)
@@ -104,7 +104,7 @@ async def test_signing_in_at_an_identity_provider(
             await shell(login)
             assert USER_CODE in capsys.readouterr().err
             async with AsyncClient() as client:
-                assert await client.upload_code(MANUAL.parent / "guides" / "scripts")
+                assert await client.upload_code(MANUAL.parent)
                 job = await client.submit({"name": "signed-in"})
                 assert job["submitted_by"] == "researcher"
                 await asyncio.to_thread(lambda: Job(job["job_id"]).cancel())

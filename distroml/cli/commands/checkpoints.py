@@ -89,7 +89,9 @@ def show_checkpoints(page: types.CheckpointList) -> None:
     if (step := page.get("best_step")) is not None:
         say(f"Step {step} is the best checkpoint: it has the {page['best_by']}.")
     if (step := page.get("verified_step")) is not None:
-        say(f"Step {step} is the last verified state: a failed audit goes back to it.")
+        say(
+            f"Step {step} is the last verified state: the job goes back to it if a recomputed step differs."
+        )
 
 
 @checkpoint.command(sort_key=1)
@@ -238,6 +240,8 @@ def export(
     ctx: Ctx,
 ) -> int:
     """Write a checkpoint's weights as one file that any tool can open, or the model in its framework's own form.
+
+    For a job on a cluster, the node assembles the file in its data directory, and needs room for it there.
 
     Args:
         output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True). For the frameworks huggingface and jax

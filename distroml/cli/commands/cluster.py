@@ -90,7 +90,7 @@ def drain(
 
     Args:
         node: name of the node; it may be down.
-        undo: schedule workers on it again, even if it was set aside.
+        undo: schedule workers on it again, even if it was excluded after failures.
         deadline: such as 2m. Workers get that time to save, and stop even if no other node can take them.
         gpu: only this GPU of the node: its index or UUID, as 'distroml gpus' shows them.
         reason: with --gpu: why, for 'distroml gpus'.
@@ -133,7 +133,7 @@ def print_nodes(page: types.NodeList) -> None:
             "STATUS",
             "ROLE",
             "SLOTS",
-            "INCARNATION",
+            "STARTS",
             "CPU",
             "MEMORY",
             "HTTP",
@@ -158,7 +158,7 @@ def print_nodes(page: types.NodeList) -> None:
             for row in page["nodes"]
         ),
         empty="No node is registered yet.",
-        right=("SLOTS", "INCARNATION", "CPU", "MEMORY"),
+        right=("SLOTS", "STARTS", "CPU", "MEMORY"),
     )
 
 
@@ -209,7 +209,7 @@ def _loose_files(row: types.NodeView) -> str:
     if not row.get("only_copies"):
         return ""
     what = "is handing over" if row.get("handing_over") else "has the only copy of"
-    return f"it {what} loose files ('distroml storage ls --node {row['name']}')"
+    return f"it {what} some files ('distroml storage ls --node {row['name']}')"
 
 
 def _percent(value: float | None) -> str | None:

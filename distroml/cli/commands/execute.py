@@ -28,7 +28,9 @@ def exec(
 ) -> int:
     """Run a command in a job's directory and environment, as in 'distroml exec ID -- ls -l'.
 
-    Standard input is forwarded, without a terminal, and the command's exit code is returned.
+    Standard input is forwarded, without a terminal, and the command's exit code is returned. Files that it writes in the
+    working directory become the job's files. The command ends with the job, on Ctrl-C, or 15 seconds after this client
+    has died. A rank can run 16 commands at once.
 
     Args:
         rank: the rank on whose node it runs.

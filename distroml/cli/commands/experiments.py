@@ -38,6 +38,10 @@ def experiments(
 ) -> int:
     """List runs with their metrics and the parameters in which they differ.
 
+    A filter joins conditions with 'and'. A condition uses =, !=, <, <=, >, >=, in, not in, like, ilike, is null or is not
+    null. Its field is metrics.NAME (the latest value), params.NAME, tags.NAME, or an attribute such as name, status, step,
+    loss, restarts, duration_s or created_at. A missing field matches only 'is null', and is sorted last.
+
     Args:
         filter: such as "metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'".
         sort: such as metrics.loss or "metrics.accuracy desc"; default: newest first.

@@ -26,6 +26,9 @@ def resubmit(
 ) -> int:
     """Resubmit a finished script as a new job, which starts with its files and resumes from them.
 
+    --on-restart applies at its first start. Steps, metrics, logs, restarts and the time limit start again from zero. The
+    job reads the same version of its dataset, unless you pass --set dataset=NAME@VERSION.
+
     Args:
         job_id: id, id prefix or name of a finished job. Its settings are kept unless an option overrides them; after --, give
             another command, or arguments to add to the old one.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 MAX_NAMED = 5
 WARNING_TIMEOUT_S = 3.0
-LooseId = Annotated[str, Parameter(name="ID", help="id of the loose files, from 'storage ls'")]
+LooseId = Annotated[str, Parameter(name="ID", help="id of the files, from 'storage ls --loose'")]
 
 storage = with_subcommands("storage")
 
@@ -44,8 +44,8 @@ def list_storage(
 
     Args:
         project: only this project.
-        node: only the loose files of this node.
-        loose: only loose files, which no checkpoint or commit covers.
+        node: only this node's files outside checkpoints and saves.
+        loose: only the files on nodes that are outside checkpoints and saves.
         limit: maximum number of rows.
     """
     page = ctx.run(
@@ -55,7 +55,7 @@ def list_storage(
         print_json(page)
         return 0
     columns = ("OWNER", "PROJECT", "KIND", "SIZE", "ID", "STATUS", "WHERE")
-    empty = "No loose files." if loose or node else "Nothing is stored."
+    empty = "No files are outside checkpoints and saves." if loose or node else "Nothing is stored."
     print_table(columns, map(_row, page["items"]), empty=empty, right=("SIZE",))
     for item in page["items"]:
         if (record := item["loose"]) and record["problem"]:
@@ -86,7 +86,7 @@ def get(
     force: Switch = False,
     ctx: Ctx,
 ) -> int:
-    """Download loose files. They are replicated first.
+    """Download files that are outside checkpoints and saves. They are replicated first.
 
     Args:
         path: download only this file or directory.
@@ -106,10 +106,10 @@ def get(
 
 @storage.command(name="copy", sort_key=2)
 def copy(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
-    """Replicate loose files, so that they outlive their node and backups hold them.
+    """Replicate files that are outside checkpoints and saves, so that they outlive their node and backups hold them.
 
     Args:
-        node: instead of ids, select all loose files that exist only on this node.
+        node: instead of ids, select all such files that exist only on this node.
     """
 
     async def work(client: AsyncClient) -> list[str]:
@@ -126,10 +126,10 @@ def copy(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
 
 @storage.command(name="discard", sort_key=3)
 def discard(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
-    """Permanently delete loose files.
+    """Permanently delete files that are outside checkpoints and saves.
 
     Args:
-        node: instead of ids, select all loose files that exist only on this node.
+        node: instead of ids, select all such files that exist only on this node.
     """
 
     async def work(client: AsyncClient) -> list[str]:

@@ -45,7 +45,7 @@ def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:
         GaugeMetricFamily(f"distroml_job_{name}", help_, labels=JOB_LABELS)
         for name, help_ in (
             ("skipped_steps", "Steps whose batches are skipped."),
-            ("audits_all", "1 while every step is audited because the job needs a faulty host."),
+            ("audits_all", "1 while every step is recomputed because the job needs a faulty host."),
         )
     )
     for job in jobs:

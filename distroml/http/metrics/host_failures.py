@@ -1,4 +1,4 @@
-"""The Prometheus metric of hosts that are set aside (excluded from placement after failures)."""
+"""The Prometheus metric of hosts that are excluded from placement after failures."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from distroml.consensus.state import ClusterState
 
 
 def set_aside(state: ClusterState) -> Metric:
-    """Return a gauge of whether each node is set aside after failures in any project."""
+    """Return a gauge of whether each node is excluded after failures in any project."""
     gauge = GaugeMetricFamily(
         "distroml_node_set_aside",
-        "1 if the node is set aside for some jobs, after several failed or got wrong results on it.",
+        "1 if the node is excluded for some jobs, after several failed or got wrong results on it.",
         labels=("node",),
     )
     for name, node in sorted(state.nodes.items()):

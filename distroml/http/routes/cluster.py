@@ -194,7 +194,7 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
     """Drain a node, or return it to service.
 
     Draining moves the node's ranks to other nodes at a step boundary. With ``deadline_s``, the ranks leave within that
-    time even if they have nowhere to go. ``{"drain": false}`` lets a node that was drained or set aside run ranks
+    time even if they have nowhere to go. ``{"drain": false}`` lets a node that was drained or excluded run ranks
     again. For a node that is down, the change applies when it returns.
     """
     shape = '{"drain": true} or {"drain": false}'

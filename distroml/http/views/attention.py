@@ -147,7 +147,7 @@ def of_cluster(found: Diagnosis, state: ClusterState, now: float) -> Iterator[Tr
 
 
 def of_nodes_for_member(state: ClusterState, caller: Caller) -> Iterator[Trouble]:
-    """Yield a warning for each node that is set aside for the caller's projects. This is for non-admins."""
+    """Yield a warning for each node that is excluded for the caller's projects. This is for non-admins."""
     for name, node in sorted(state.nodes.items()):
         if aside := set_aside_view(node, caller):
             problem = f"it is {aside.reason.partition('. ')[0]}"

@@ -31,7 +31,7 @@ Cpus = Annotated[float | None, Meta(description="CPUs that the node may use")]
 
 
 class SetAsideView(Struct, frozen=True, kw_only=True):
-    """The reason why a node is set aside after failures, and the projects whose new ranks avoid it."""
+    """The reason why a node is excluded after failures, and the projects whose new ranks avoid it."""
 
     reason: str
     projects: Annotated[list[str], Meta(description="projects of the affected jobs; '*' means all")]
@@ -90,7 +90,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     set_aside: Annotated[
         SetAsideView | None,
         Meta(
-            description="details if the node is set aside for a project visible to the caller; otherwise null"
+            description="details if the node is excluded for a project visible to the caller; otherwise null"
         ),
     ] = None
     marks: Annotated[
@@ -369,7 +369,7 @@ def node_view(
 
 
 def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
-    """Describe why a node is set aside for projects visible to the caller, or return None if it is not."""
+    """Describe why a node is excluded for projects visible to the caller, or return None if it is not."""
     failures = node.failures
     is_for_all = ALL_PROJECTS in failures.aside_for
     projects = [
@@ -383,7 +383,7 @@ def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
     scope = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
     job_list = f" ({named(jobs)})" if jobs else ""
     reason = (
-        f"set aside{scope}: different jobs failed here and not on other nodes{job_list}. "
+        f"excluded{scope}: different jobs failed here and not on other nodes{job_list}. "
         f"'distroml drain {node.name} --undo' takes it back"
     )
     projects += [project for project in faulty_for if not failures.is_aside_for(project)]
@@ -400,7 +400,7 @@ def _excluded_view(node: Node, caller: Caller) -> SetAsideView | None:
         return None
     scope = "; and ".join(map(describe_exclusion, exclusions))
     return SetAsideView(
-        reason=f"set aside {scope}. 'distroml drain {node.name} --undo' takes it back sooner",
+        reason=f"excluded {scope}. 'distroml drain {node.name} --undo' takes it back sooner",
         projects=sorted({exclusion.project for exclusion in exclusions}),
         jobs=list(
             dict.fromkeys(job_id for exclusion in exclusions for job_id in exclusion.job_ids)
@@ -409,7 +409,7 @@ def _excluded_view(node: Node, caller: Caller) -> SetAsideView | None:
 
 
 def describe_exclusion(exclusion: Exclusion) -> str:
-    """Describe for whom a host is set aside, for how long and why."""
+    """Describe for whom a host is excluded, for how long and why."""
     jobs = named(exclusion.job_ids)
     if exclusion.user is None:
         return f"for job {jobs} until that ends: it got wrong results here repeatedly"
@@ -422,7 +422,7 @@ def _faulty_view(node: Node, projects: list[str]) -> SetAsideView:
     jobs = list(dict.fromkeys(mark.job_id for mark in marks))
     job_list = f" ({named(jobs)})" if jobs else ""
     reason = (
-        f"set aside for project{'s'[: len(projects) > 1]} {', '.join(projects)}: it has given wrong results "
+        f"excluded for project{'s'[: len(projects) > 1]} {', '.join(projects)}: it has given wrong results "
         f"repeatedly{job_list}. 'distroml drain {node.name} --undo' takes it back"
     )
     return SetAsideView(reason=reason, projects=projects, jobs=jobs)

@@ -130,7 +130,7 @@ class GenerationView(Struct, frozen=True, kw_only=True):
 VerifiedStep = Annotated[
     int | None,
     Meta(
-        description="step of the checkpoint that a failed audit would roll back to; null if none yet"
+        description="step of the checkpoint to roll back to if a recomputed step differs; null if none yet"
     ),
 ]
 
@@ -296,7 +296,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     ] = []
     audits_all: Annotated[
         bool,
-        Meta(description="whether every step is audited because the job has to use a faulty host"),
+        Meta(
+            description="whether every step is recomputed because the job has to use a faulty host"
+        ),
     ] = False
     protection: Annotated[
         Protection | None,

@@ -91,7 +91,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(
             ge=0,
             le=MAX_WORKERS,
-            description="prepared processes that replace a lost worker at once",
+            description="number of standby processes, each in a slot of its own, that replace a lost worker at once",
         ),
         Scope.BOTH,
     ] = 0
@@ -584,7 +584,7 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             Meta(
                 ge=0,
                 le=MAX_INTERVAL_STEPS,
-                description="steps per audit, which recomputes a step on other nodes and compares; 1: every step, 0: none; "
+                description="steps per recomputation, which repeats a step on other nodes and compares; 1: every step, 0: none; "
                 f"null: {AUDIT_EVERY_N_STEPS}, or none if the adapter has its own train_step",
             ),
         ]

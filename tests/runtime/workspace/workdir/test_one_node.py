@@ -53,7 +53,7 @@ def test_a_file_that_is_half_rewritten_goes_back(
     assert (rank.folder.path / "out/ckpt.pt").stat().st_mtime_ns == written_ns
     assert rank.folder.saved
     assert "out/ckpt.pt was being written" in said()
-    assert "set aside, see 'distroml files job-1': out/ckpt.pt" in said()
+    assert "moved to .set-aside, see 'distroml files job-1': out/ckpt.pt" in said()
     until(lambda: world.set_aside == {"1/a/out/ckpt.pt": "half of the next"}, "the commit")
     until(lambda: not rank.run.set_aside.exists(), "its room to be freed")
 

@@ -31,4 +31,4 @@ def log_paths(paths: Collection[str], what: str) -> None:
 
 
 def log_set_aside(paths: Collection[str], job_id: str) -> None:
-    log_paths(paths, f"set aside, see 'distroml files {job_id}'")
+    log_paths(paths, f"moved to .set-aside, see 'distroml files {job_id}'")

@@ -67,7 +67,7 @@ async def test_a_standby_joins_a_hung_rank_goes_and_a_failed_newcomer_restarts_a
     )
     assert why in gave_up["reason"]
     assert await job.lines("distroml: all ranks restart from what the script has saved: ") == [why]
-    assert not await job.lines("distroml: set aside")
+    assert not await job.lines("distroml: moved to .set-aside")
 
     await job.workers(lambda worker: 0 < worker["step"] < reached, TIMEOUT_S)
     await job.client.pause(job.id)
