@@ -85,6 +85,8 @@ def test_what_is_published_is_the_package_with_its_licence_and_nothing_else(tmp_
     assert {name.split("/")[0].removesuffix(".dist-info") for name in names} == {
         "distroml",
         unpacked.name,
+        "distroml_torchrun.pth",
+        "_distroml_torchrun.py",
     }
 
 

@@ -3,22 +3,27 @@
 The package index has PySyncObj as a source distribution only, which some hosts may not or cannot build. So a wheel has the
 unmodified library with it, under its own licence, and does not ask for it. ``distroml-client`` is the same package for
 who does not train: it asks for less. It is built with ``--config-settings client=yes``.
+
+Every install but the client's also gets the start-up hook of ``DISTROML_TORCHRUN``. Setuptools cannot put files at the top
+of ``site-packages`` in an editable install, so they are added to the finished wheel.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import hashlib
 import re
 import shutil
 import tempfile
 import tomllib
+import zipfile
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from setuptools import build_meta
 from setuptools.build_meta import (
-    build_editable,
     build_sdist,
     get_requires_for_build_editable,
     get_requires_for_build_sdist,
@@ -39,6 +44,12 @@ LIBRARY = "pysyncobj"
 FOR_TRAINING = ("numpy", "nvidia-ml-py", "safetensors", "torch")
 """What a client does without; ``distroml.common.missing_packages`` tells its users, and a node what it lacks for NVML."""
 SOURCES = ("LICENSE", "README.md", "distroml", "pyproject.toml")
+HOOK = "distroml/launcher/started_by/torchrun/hook.py"
+CALL_OF_HOOK = (
+    'import os; os.environ.get("DISTROML_TORCHRUN", "") not in ("", "0")'
+    ' and __import__("_distroml_torchrun").install()\n'
+)
+"""The line that Python runs at each start. Without the variable, it does nothing."""
 
 Settings = dict[str, Any] | None
 
@@ -63,7 +74,19 @@ def build_wheel(
         client = bool((config_settings or {}).get("client"))
         project.write_text(changed(project.read_text(), client=client))
         with contextlib.chdir(tree):
-            return str(build_meta.build_wheel(target))
+            wheel = str(build_meta.build_wheel(target))
+    if not client:
+        _add_start_hook(Path(target, wheel))
+    return wheel
+
+
+def build_editable(
+    wheel_directory: str, config_settings: Settings = None, metadata_directory: str | None = None
+) -> str:
+    """Build the wheel for ``pip install -e``; returns the name of the file."""
+    wheel = str(build_meta.build_editable(wheel_directory, config_settings, metadata_directory))
+    _add_start_hook(Path(wheel_directory, wheel))
+    return wheel
 
 
 def changed(project: str, *, client: bool) -> str:
@@ -73,6 +96,29 @@ def changed(project: str, *, client: bool) -> str:
     project = project.replace('license = "Apache-2.0"', 'license = "Apache-2.0 AND MIT"')
     project = project.replace('["LICENSE"]', f'["LICENSE", "LICENSE.{LIBRARY}"]')
     return project.replace('name = "distroml"', 'name = "distroml-client"') if client else project
+
+
+def _add_start_hook(wheel: Path) -> None:
+    """Add the hook's files to a wheel, and to the record by which installers check and remove them."""
+    files = {
+        "_distroml_torchrun.py": Path(HOOK).read_bytes(),
+        "distroml_torchrun.pth": CALL_OF_HOOK.encode(),
+    }
+    records = "".join(f"{name},{_digest(data)},{len(data)}\n" for name, data in files.items())
+    with zipfile.ZipFile(wheel) as built:
+        entries = [(entry, built.read(entry)) for entry in built.infolist()]
+    with zipfile.ZipFile(wheel, "w") as rebuilt:
+        for name, data in files.items():
+            added = zipfile.ZipInfo(name, entries[0][0].date_time)
+            added.external_attr = 0o100644 << 16
+            rebuilt.writestr(added, data)
+        for entry, data in entries:
+            is_record = entry.filename.endswith(".dist-info/RECORD")
+            rebuilt.writestr(entry, records.encode() + data if is_record else data)
+
+
+def _digest(data: bytes) -> str:
+    return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode().rstrip("=")
 
 
 def _pin() -> str:

@@ -8,7 +8,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run ``distroml-run`` and exit. The implementation is imported late because it requires Linux."""
     if sys.platform != "linux":
         sys.exit(
-            "distroml-run: ranks need Linux. Use torchrun here, or a Linux container (docs/guides/laptops.md)."
+            "distroml-run: ranks need Linux. Use torchrun here, or a Linux container (docs/install.md)."
         )
     from distroml.launcher import command
 

@@ -26,6 +26,10 @@ class NoRendezvous(ConfigError):
     """The options, the key or the endpoint allow no rendezvous. A run on a single host can do without one."""
 
 
+class OtherCommands(Exception):
+    """The launchers that a scheduler has started together have different commands, so they form no run."""
+
+
 class RendezvousRestart(Exception):
     """This host has lost its cluster, and must return to the rendezvous with a new node."""
 
@@ -44,6 +48,24 @@ class Ended(Exception):
         self.exit_code, self.number = exit_code, number
 
 
+@dataclass(frozen=True, kw_only=True)
+class Allotment:
+    """What a scheduler has settled for a launcher, beyond its options. By default, that is nothing."""
+
+    cpus: Sequence[tuple[int, ...]] = ()
+    """The CPUs of each local rank, if the scheduler has started a task for each."""
+    variables: Sequence[Mapping[str, str]] = ()
+    """The variables in which each of these tasks differs from the launcher."""
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    """The scheduler's variables that must follow the rank, each with the variable of torchrun whose value it gets."""
+    command: str = ""
+    """A digest that all launchers must have in common, if no option says that they belong together."""
+    has_all_hosts: bool = False
+    """Whether all launchers were started at once, so that none will come to replace a lost one."""
+    may_lose_host: bool = False
+    """Whether the run can finish without a launcher, whose task then needs to learn of that."""
+
+
 @dataclass(frozen=True)
 class Host:
     """A launcher's local host: its private directory, number of ranks and environment."""
@@ -54,6 +76,7 @@ class Host:
     environ: Mapping[str, str]
     cpus: Sequence[tuple[int, ...]] = ()
     """The CPUs of each local rank, if the ranks are bound."""
+    allotment: Allotment = field(default_factory=Allotment)
 
 
 class LocalHost(Protocol):

@@ -4,43 +4,77 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, InvalidSpec
 from distroml.launcher import console, one_host, options, signals
-from distroml.launcher.cluster import Cluster, Ended, Host, NoRendezvous, RendezvousRestart
+from distroml.launcher.cluster import (
+    Allotment,
+    Cluster,
+    Ended,
+    Host,
+    NoRendezvous,
+    RendezvousRestart,
+)
 from distroml.launcher.console import FAILED_EXIT, USAGE_EXIT, say
 from distroml.launcher.help_text import HELP
 from distroml.launcher.private_node.handle import PrivateNode
 from distroml.launcher.ranks.devices import count_ranks, cpus_of_ranks
+from distroml.launcher.started_by.slurm import plan, step
 from distroml.spec.frameworks.torchrun import Line
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run a command line, and return the exit code that torchrun would have."""
     _open_standard_streams()
+    environ = dict(os.environ)
     try:
-        line = options.parse(arguments, os.environ)
+        line = options.parse(arguments, environ)
     except DistroMLError as error:
         say(error.detail)
         return USAGE_EXIT
     if line.help:
         console.write(1, HELP.encode())
         return 0
+    return _exit_code_of(lambda: _start(line, arguments, environ))
+
+
+def _exit_code_of(act: Callable[[], int]) -> int:
+    """Call a function, and turn the errors that a user can cause into a message and an exit code."""
     try:
-        signals.raise_on(line.signals_to_handle)
-        signals.leave_to_ranks(line.signals_to_handle)
-        options.check_program(line)
-        for notice in (*options.without_effect(line, os.environ), *options.unprotected(line)):
-            say(notice)
-        _share_ranks_within_a_job(line)
-        return _launch_until_ended(line)
+        return act()
     except signals.Signalled as received:
         say(f"ended by {received.number.name}")
     except (DistroMLError, OSError) as error:
         say(str(error))
     return FAILED_EXIT
+
+
+def _start(line: Line, arguments: Sequence[str], environ: Mapping[str, str]) -> int:
+    """Launch the line, after completing it from Slurm if that has started this process."""
+    signals.raise_on(line.signals_to_handle)
+    signals.leave_to_ranks(line.signals_to_handle)
+    options.check_program(line)
+    for notice in (*options.without_effect(line, environ), *options.unprotected(line)):
+        say(notice)
+    _share_ranks_within_a_job(line)
+
+    def launch(line: Line, allotment: Allotment) -> int:
+        return _exit_code_of(lambda: _launch_until_ended(line, environ, allotment))
+
+    try:
+        if own_step := step.current(environ):
+            from distroml.launcher.started_by.slurm.task import (
+                SlurmTask,
+            )  # imported late: it is slow
+
+            return SlurmTask(line, arguments, own_step, environ).run(launch)
+        console.tell(plan.outside_a_step(line, environ))
+    except InvalidSpec as error:
+        say(error.detail)
+        return USAGE_EXIT
+    return launch(line, Allotment())
 
 
 def _share_ranks_within_a_job(line: Line) -> None:
@@ -50,12 +84,12 @@ def _share_ranks_within_a_job(line: Line) -> None:
         launchers.share_ranks(line.command(sys.executable), line.nnodes, ranks)
 
 
-def _launch_until_ended(line: Line) -> int:
-    environ, after = dict(os.environ), None
+def _launch_until_ended(line: Line, environ: Mapping[str, str], allotment: Allotment) -> int:
+    after = None
     _forget_other_clusters()
     while True:
         try:
-            return _launch(line, environ, after)
+            return _launch(line, environ, allotment, after)
         except RendezvousRestart as again:
             say(str(again))
             after = again
@@ -71,11 +105,14 @@ def _forget_other_clusters() -> None:
     os.environ["DISTROML_CREDENTIALS_FILE"] = os.path.join(os.devnull, "absent")
 
 
-def _launch(line: Line, environ: Mapping[str, str], after: RendezvousRestart | None) -> int:
+def _launch(
+    line: Line, environ: Mapping[str, str], allotment: Allotment, after: RendezvousRestart | None
+) -> int:
     with ExitStack() as held:
         node = held.enter_context(closing(PrivateNode(environ)))
         ranks = count_ranks(line.nproc_per_node)
-        host = Host(node.directory, ranks, environ, cpus_of_ranks(line.numa_binding, ranks))
+        cpus = cpus_of_ranks(line.numa_binding, ranks) or allotment.cpus
+        host = Host(node.directory, ranks, environ, cpus, allotment)
         admitted = state = None
         if "state_dir" in line.given:
             from distroml.launcher.state import (  # imported late: few runs need it

@@ -7,6 +7,8 @@ usage: distroml-run [OPTIONS] SCRIPT [ARGUMENTS]
 
 Runs a script as torchrun does, and recovers from killed ranks and lost hosts.
 Options are also read from the environment: --nproc-per-node from PET_NPROC_PER_NODE.
+Under srun, Slurm supplies the hosts, ranks, endpoint and run id that are not given.
+With DISTROML_TORCHRUN=1, torchrun and the tools that call it start this program instead.
 
 Ranks:
   --nproc-per-node N      ranks on this host: a number, gpu, cpu or auto (default: 1)
@@ -55,12 +57,15 @@ Beyond torchrun:
                           so that the same command continues from it
   --state-every TIME      also write it this often (default: 5m, or more if that is slow)
   --accept-changes        continue from it despite changed arguments, values or ranks
+  --requeue               requeue the Slurm job once the state is kept before its time limit
+  --spares N              under srun, keep N of the hosts back to replace lost ones
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save
   --set-aside             rename a save that a failure left incomplete
   --hang-limit TIME       restart after this long without a step or output, such as 10m
   --no-standby            keep no standby processes
   --dashboard-port PORT   on 127.0.0.1 (default: a free one)
-  --key-file FILE         the key that all hosts share (default: $DISTROML_RUN_KEY)
+  --key-file FILE         the key that all hosts share (default: $DISTROML_RUN_KEY, or
+                          under srun one in your home directory)
   --insecure              allow a rendezvous without a shared key
   -h, --help              print this text
 

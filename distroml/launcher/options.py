@@ -14,6 +14,7 @@ from typing import Any, Final
 from distroml.cli.durations import parse_duration
 from distroml.errors import InvalidSpec
 from distroml.launcher.console import PROGRAM
+from distroml.launcher.started_by.torchrun import VARIABLE as OPT_IN
 from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.torchrun import Line
 from distroml.spec.scripts import rehearsal_delay_s
@@ -39,9 +40,11 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
     for dest in ("hang_limit", "state_every"):
         duration_s(line, dest)
     rehearsal_delay_s(environ)
+    if (opt_in := environ.get(OPT_IN, "")) not in ("", "0", "1"):
+        raise InvalidSpec(f"{OPT_IN} must be 0 or 1, not {opt_in!r}.")
     if "state_dir" in line.given and not line.extra["state_dir"].strip():
         raise InvalidSpec(f"{line.given['state_dir']} is empty; name a folder or a bucket.")
-    for dest in ("state_every", "accept_changes"):
+    for dest in ("state_every", "accept_changes", "requeue"):
         if line.extra.get(dest) and "state_dir" not in line.given:
             raise InvalidSpec(f"{line.given[dest]} has no effect without --state-dir.")
     return line

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from string import Template
 
 from distroml.errors import InvalidSpec
 from distroml.launcher import options
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
+from distroml.launcher.started_by import torchrun
 from distroml.runtime.accelerators.interfaces import with_defaults
 from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, IN_PLACE, LAUNCHER, RUN_ID
 from distroml.runtime.script.inside.memory.kept import wire
@@ -47,22 +48,27 @@ def greeting_for(
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to
         common["TORCHELASTIC_TIMER_FILE"] = os.devnull
     program, *words = line.command(python)
+    # The socket may be that of a run around this one.
+    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE
+    of_tasks = host.allotment.variables
     ranks = [
         LocalRank(
             [program, *(Template(word).safe_substitute(local_rank=rank) for word in words)],
             common | (_only_gpu(rank, host.environ) if line.virtual_local_rank else {}),
             host.cpus[rank] if host.cpus else (),
+            _without(hidden, of_tasks[rank]) if of_tasks else {},
         )
         for rank in range(host.ranks)
     ]
-    hidden = KEY_VARIABLE, wire.SOCKET_VARIABLE  # the second may be that of a run around this one
-    inherited = {name: value for name, value in host.environ.items() if name not in hidden}
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
-    environment = with_defaults(defaults | cluster.variables, inherited)
-    return Greeting(
-        environment, ranks, cluster.store, role, has_state, cluster.rank_counts is not None
-    )
+    environment = with_defaults(defaults | cluster.variables, _without(hidden, host.environ))
+    takes_spares, aliases = cluster.rank_counts is not None, dict(host.allotment.aliases)
+    return Greeting(environment, ranks, cluster.store, role, has_state, takes_spares, aliases)
+
+
+def _without(names: Collection[str], environ: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environ.items() if name not in names}
 
 
 def _endpoint_port(line: Line) -> int:

@@ -12,7 +12,14 @@ from distroml.common.files import write_durably
 from distroml.consensus.transport.frames import Address
 from distroml.errors import ConfigError, Unavailable
 from distroml.launcher import one_host
-from distroml.launcher.cluster import Cluster, Ended, Host, NoRendezvous, RendezvousRestart
+from distroml.launcher.cluster import (
+    Cluster,
+    Ended,
+    Host,
+    NoRendezvous,
+    OtherCommands,
+    RendezvousRestart,
+)
 from distroml.launcher.console import say
 from distroml.launcher.rendezvous import network
 from distroml.launcher.rendezvous.knowledge import RendezvousState
@@ -42,15 +49,17 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
         ConfigError: the key or the options differ from those of the other hosts.
         Unavailable: the other hosts did not arrive in time.
         Ended: the run that this launcher was cut off from has finished.
+        OtherCommands: the launchers were required to have the same command, and do not.
     """
+    allotment = host.allotment
     try:
-        options = options_of(line)
+        options = options_of(line, has_all_hosts=allotment.has_all_hosts)
         access = access_of(line, host, options.endpoint.host)
     except ConfigError as error:
         raise NoRendezvous(error.detail) from None
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
-    notes = Notes(host.environ, options)
+    notes = Notes(host.environ, options, notes_success=allotment.may_lose_host)
     lost = after if isinstance(after, Displaced) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
@@ -66,10 +75,11 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             port=contact.getsockname()[1],
             node_port=for_node.getsockname()[1],
         )
+        words = [allotment.command] if allotment.command else [line.script, *line.script_args]
         status = Status(
             peer=peer,
             terms=options.terms,
-            command=command_of([line.script, *line.script_args], peer.host, access.key),
+            command=command_of(words, peer.host, access.key),
             lost_job=lost.lost_job if lost else "",
         )
         former = lost.run if lost else notes.voters.read()
@@ -78,6 +88,9 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
         run = _admitted(calls, options)
+        if allotment.command and run.command != status.command:
+            _await_admissions(calls, options)
+            raise OtherCommands
         security = _link_security(access, host)
         member = Member(
             lambda status: _node_settings(status, options, access) | security,
@@ -117,6 +130,18 @@ def _admitted(calls: StatusExchange, options: Options) -> Run:
         if received.number == signal.SIGINT:
             calls.interrupt()
         raise
+
+
+def _await_admissions(calls: StatusExchange, options: Options) -> None:
+    """Stay until the endpoint has shown the run to all launchers, so that each sees that their commands differ."""
+    wait, admitted = Wait(options.close_timeout_s), set[str]()
+    while calls.status.listens and len(admitted) < options.most - 1:
+        with calls.knowledge() as state:
+            admitted.update(state.uninformed(time.monotonic()))
+        if wait.overdue("the other hosts", quietly=True):
+            break
+        time.sleep(POLL_S)
+    time.sleep(4 * options.pause_s)
 
 
 def _node_settings(member: Status, options: Options, access: Access) -> dict[str, Any]:

@@ -82,7 +82,7 @@ class Member(Cluster):
         self._next_look_s = 0.0
         self._had_quorum = self._is_spare = self._is_safe = self._is_suspended = False
         self._for_quorum = Wait(options.quorum_timeout_s, "read_timeout")
-        self._for_hosts = Wait(options.join_timeout_s, "join_timeout")
+        self._for_hosts = Wait(options.replacement_timeout_s, "join_timeout")
         self._for_outage = Wait(max(options.join_timeout_s, OUTAGE_S), "join_timeout")
         self._for_placement = Wait(max(options.join_timeout_s, PLACEMENT_S), "join_timeout")
         self._for_node, self._for_leader = Wait(CATCH_UP_S), Wait(CATCH_UP_S)

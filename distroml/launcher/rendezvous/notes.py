@@ -1,6 +1,6 @@
 """The files through which a new launcher finds a run while the endpoint is down, or its name resolves late.
 
-They are only hints about whom to contact, so disk errors are ignored.
+They are only hints, so disk errors are ignored.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ class VoterCache:
     def read(self) -> Run | None:
         """Return the cached run or ``None``, after deleting stale files left by killed runs."""
         with contextlib.suppress(OSError):
-            for path in self._path.parent.glob("*.voters"):
-                if time.time() - path.stat().st_mtime > KEEP_S:
+            for path in self._path.parent.iterdir():
+                is_note = path.suffix in (".voters", ".finished")
+                if is_note and time.time() - path.stat().st_mtime > KEEP_S:
                     path.unlink()
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=Run)
@@ -124,6 +125,27 @@ class ContactFile:
                 write_durably(self._path, msgspec.json.encode(peers), mode=0o600, overwrite=True)
 
 
+class SuccessFile:
+    """The empty file that tells the task of a lost launcher that its run has finished."""
+
+    def __init__(self, directory: Path, options: Options) -> None:
+        self._path = directory / f"{_name_of(options)}.finished"
+
+    def exists(self) -> bool:
+        # NFS remembers that a name is missing, but not beyond a listing of its folder.
+        with contextlib.suppress(OSError):
+            return self._path in self._path.parent.iterdir()
+        return False
+
+    def write(self) -> None:
+        with contextlib.suppress(OSError):
+            self._path.touch(0o600)
+
+    def remove(self) -> None:
+        with contextlib.suppress(OSError):
+            self._path.unlink()
+
+
 def _name_of(options: Options) -> str:
     # Hosts may share a directory, and a loopback endpoint is a different one on each host.
     host = options.endpoint.host
@@ -133,9 +155,13 @@ def _name_of(options: Options) -> str:
 
 
 class Notes:
-    """Both files of one launcher."""
+    """The files of one launcher."""
 
-    def __init__(self, environ: Mapping[str, str], options: Options) -> None:
+    def __init__(
+        self, environ: Mapping[str, str], options: Options, *, notes_success: bool = False
+    ) -> None:
+        self._notes_success = notes_success
+        self.success = SuccessFile(cache_directory(environ), options)
         self.voters = VoterCache(cache_directory(environ), options)
         self.contacts = ContactFile(Path.cwd(), options)
 
@@ -146,5 +172,7 @@ class Notes:
     def close(self, member: Status) -> None:
         """Delete what no other launcher needs, now that this one leaves its run."""
         if member.end and not member.end.successor:
+            if self._notes_success and member.end.exit_code == 0:
+                self.success.write()  # first, since the missing voters say that the run is over
             self.voters.remove()
         self.contacts.remove()

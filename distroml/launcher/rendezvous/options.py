@@ -15,6 +15,8 @@ from distroml.spec.frameworks.torchrun import C10D_PORT, STATIC_PORT, Line
 RUN_ID: Final = "--rdzv-id"
 NODE_TIMEOUTS_S: Final = (3.0, 600.0)
 """The range to which the timeout for an unresponsive host is clamped."""
+RETURN_TIMEOUT_S: Final = 60.0
+"""How long a lost host may take to return, if no new one can come. The allocation is paid for meanwhile."""
 _YES: Final = ("1", "true", "t", "yes", "y")
 _NO: Final = ("0", "false", "f", "no", "n")
 
@@ -36,6 +38,8 @@ class Options:
     terms: dict[str, str]
     """The settings that must match on all hosts, keyed by their user-facing names."""
     join_timeout_s: float
+    replacement_timeout_s: float
+    """How long a run that has lost too many hosts waits for new ones."""
     last_call_s: float
     close_timeout_s: float
     quorum_timeout_s: float
@@ -60,8 +64,11 @@ class Options:
         return self.node_timeout_s / 2
 
 
-def options_of(line: Line) -> Options:
+def options_of(line: Line, *, has_all_hosts: bool = False) -> Options:
     """Check the rendezvous options of a command line, and fill in torchrun's defaults.
+
+    Args:
+        has_all_hosts: whether a scheduler has started all launchers at once, and will start no other.
 
     Raises:
         ConfigError: one of them is malformed, or asks for a service that is not supported.
@@ -86,6 +93,8 @@ def options_of(line: Line) -> Options:
     usual_timeout_s = _take_number(conf, "timeout", 900 if is_static else 600)
     silence_s = _take_number(conf, "keep_alive_interval", 5)
     silence_s *= _take_number(conf, "keep_alive_max_attempt", 3)
+    is_hopeless = has_all_hosts and not {"timeout", "join_timeout"} & line.rdzv_conf.keys()
+    join_timeout_s = _take_number(conf, "join_timeout", usual_timeout_s)
     return Options(
         endpoint=_endpoint(line, is_static),
         fewest=fewest,
@@ -95,7 +104,8 @@ def options_of(line: Line) -> Options:
         local_addr=_with_port(line.local_addr, 1, "--local-addr").host if line.local_addr else "",
         max_restarts=line.max_restarts if "max_restarts" in line.given else None,
         terms=_terms(line),
-        join_timeout_s=_take_number(conf, "join_timeout", usual_timeout_s),
+        join_timeout_s=join_timeout_s,
+        replacement_timeout_s=RETURN_TIMEOUT_S if is_hopeless else join_timeout_s,
         last_call_s=_take_number(conf, "last_call_timeout", 30),
         close_timeout_s=_take_number(conf, "close_timeout", 30),
         quorum_timeout_s=_take_number(conf, "read_timeout", 60),

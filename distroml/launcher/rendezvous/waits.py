@@ -35,7 +35,8 @@ class Wait:
             self._since_s = self._said_s = now_s
         left_s = self._since_s + self._limit_s - now_s
         if left_s <= 0:
-            return f"Gave up after {self._limit_s:g} s (--rdzv-conf {self._key}) of waiting for {what}."
+            setting = f" (--rdzv-conf {self._key})" if self._key else ""
+            return f"Gave up after {self._limit_s:g} s{setting} of waiting for {what}."
         if not quietly and now_s - self._said_s >= (REPEAT_S if what == self._said else SILENT_S):
             self._said, self._said_s = what, now_s
             say(f"waiting up to {math.ceil(left_s)} s for {what}")

@@ -16,7 +16,7 @@ from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.signals import Signalled
-from distroml.launcher.state import admission, failures, scheduler, timing
+from distroml.launcher.state import admission, failures, requeue, scheduler, timing
 from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
@@ -62,10 +62,11 @@ class StateDirectory:
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
         self._directory = host.directory
-        self._step, self._waiting_s = 0, 0.0
+        self._step, self._step_before_write, self._waiting_s = 0, 0, 0.0
         self._stepped_s = self._written_s = time.monotonic()
         self._left_s: float | None = None
-        self._is_near_deadline = self._is_suspect = False
+        self._requeues = bool(line.extra.get("requeue"))
+        self._is_near_deadline = self._has_last_write = self._is_suspect = False
         self._is_warned = self._is_closing = self._has_said_not_held = False
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=admission.arguments_of(line))
@@ -178,9 +179,11 @@ class StateDirectory:
         """Ask for a snapshot at each interval, before a deadline, and after a warning."""
         self._grace_s = scheduler.kill_wait_s(self._environ) or self._grace_s
         self._sleep(lambda: self._listener.is_training)
+        if self._requeues and self._leads():
+            requeue.warn_if_refused(self._environ)
         self._stepped_s = time.monotonic()
         while self._await_turn():
-            began_s = time.monotonic()
+            began_s, self._step_before_write = time.monotonic(), self._step
             if not self._is_stalled() and self._listener.ask(timing.STALL_S):
                 self._waiting_s = time.monotonic() - began_s
             else:
@@ -192,12 +195,17 @@ class StateDirectory:
 
         Without steps no request is answered, so then each host acts by itself.
         """
-        began_s, announced_at = time.monotonic(), scheduler.announced_at(self._environ)
+        began_s, known = time.monotonic(), (scheduler.announced_at(self._environ), self._leads())
         last_s = self._time_of_last_write()
+        if self._requeues and self._has_last_write:
+            self._requeues = False
+            requeue.requeue(
+                self.folder, self._admitted_step, self._step_before_write, self._environ
+            )
 
         def is_turn() -> bool:
-            nonlocal announced_at, last_s
-            if announced_at != (announced_at := scheduler.announced_at(self._environ)):
+            nonlocal known, last_s
+            if known != (known := (scheduler.announced_at(self._environ), self._leads())):
                 self._is_near_deadline = False
                 last_s = self._time_of_last_write()
             now_s, interval_s = time.monotonic(), timing.interval_s(self._every_s, self._cost)
@@ -223,7 +231,8 @@ class StateDirectory:
             return None
         ahead_s, was_near = left_s - timing.lead_s(self._cost), self._is_near_deadline
         self._is_near_deadline = ahead_s <= timing.interval_s(self._every_s, self._cost)
-        return None if ahead_s <= 0 and was_near else time.monotonic() + ahead_s
+        self._has_last_write = ahead_s <= 0 and was_near
+        return None if self._has_last_write else time.monotonic() + ahead_s
 
     def _sleep(self, is_over: Callable[[], bool]) -> None:
         while not (self._is_closing or is_over()):

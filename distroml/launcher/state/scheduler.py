@@ -40,6 +40,13 @@ def kill_wait_s(environ: Mapping[str, str]) -> float | None:
     return float(match[1]) if match else None
 
 
+def may_requeue(environ: Mapping[str, str]) -> bool:
+    """Return False if Slurm says that it will not requeue the job."""
+    job = environ.get("SLURM_JOB_ID", "")
+    text = _ask(environ, "scontrol", "--oneliner", "show", "job", job)
+    return not re.search(rf"^JobId={re.escape(job)} .* (Requeue|BatchFlag)=0", text, re.MULTILINE)
+
+
 def _in_slurm(environ: Mapping[str, str]) -> float | None:
     """Ask Slurm, since a limit may be changed. The variable serves in containers without its commands."""
     if not (job := environ.get("SLURM_JOB_ID")):

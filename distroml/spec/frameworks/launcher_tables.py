@@ -79,9 +79,9 @@ _DISTROML_RUN: Final = _TORCHRUN | _options(
     ("--in-place", Effect.SETTING, "in_place"),
     ("--no-standby", Effect.SETTING, "no_standby"),
     ("--on-restart=", Effect.SETTING, "on_restart"),
-    ("--hang-limit=", Effect.REFUSED, "give it to 'distroml submit'"),
+    ("--hang-limit= --spares=", Effect.REFUSED, "give it to 'distroml submit'"),
     (
-        "--state-dir= --state-every= --accept-changes",
+        "--state-dir= --state-every= --accept-changes --requeue",
         Effect.REFUSED,
         "leave it out, since the cluster stores the state with the job when that is stopped or moved",
     ),

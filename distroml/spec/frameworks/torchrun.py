@@ -239,6 +239,8 @@ OWN_OPTIONS: Final = (
     Option("state-dir", str),
     Option("state-every", str),
     Option("accept-changes"),
+    Option("requeue"),
+    Option("spares", _count, "an integer of 0 or more"),
     Option("on-restart", str),
     Option("set-aside"),
     Option("hang-limit", str),

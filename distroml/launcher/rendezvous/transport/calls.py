@@ -18,7 +18,7 @@ from distroml.launcher.rendezvous import network
 from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.options import difference
-from distroml.launcher.rendezvous.transport.keys import HOW_TO_GIVE, Access
+from distroml.launcher.rendezvous.transport.keys import Access
 from distroml.launcher.rendezvous.transport.wire import Channel, KeyMismatch
 
 TICK_S: Final = 0.1
@@ -148,7 +148,7 @@ class StatusExchange:
             async with self._connection(endpoint) as channel:
                 reply = await self._exchange(channel)
         except KeyMismatch as error:
-            self._refuse(f"The rendezvous at {endpoint} {error}: {HOW_TO_GIVE}.")
+            self._refuse(f"The rendezvous at {endpoint} {error}: {self._access.advice}.")
         except (OSError, EOFError) as error:
             why = network.described(error) + cannot_listen
             is_taken = bool(cannot_listen) and not isinstance(error, ConnectionRefusedError)
@@ -184,7 +184,7 @@ class StatusExchange:
                         break
                     await channel.pause(pause_s)
         except KeyMismatch as error:
-            self._refuse(f"The run on {peer.host} {error}: {HOW_TO_GIVE}.")
+            self._refuse(f"The run on {peer.host} {error}: {self._access.advice}.")
         except ConnectionRefusedError:
             has_exited = True
         except (EOFError, ConnectionResetError, BrokenPipeError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ HOW_TO_GIVE: Final = (
     f"give all hosts the same {KEY_VARIABLE} or --key-file ('openssl rand -hex 32' makes a key), "
     "or --insecure on a network that you trust"
 )
+_NO_SHARED_HOME: Final = f"the hosts do not seem to share your home directory, so {HOW_TO_GIVE}"
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,8 @@ class Access:
     """The shared key, which is empty with ``--insecure``."""
     only_at: str = ""
     """The loopback address to listen on, if other machines are kept out."""
+    advice: str = HOW_TO_GIVE
+    """What to do if another host has a different key."""
 
     def admin_token(self, job_key: str) -> str:
         """Derive a run's admin token. All hosts need the same one, since idempotency keys are scoped per caller."""
@@ -46,7 +50,8 @@ def access_of(line: Line, host: Host, endpoint_host: str) -> Access:
         ConfigError: there is neither a usable key nor ``--insecure``.
     """
     if path := line.extra.get("key_file"):
-        return Access(_first_key(Path(path)))
+        is_in_home = Path(path) == _key_file({})
+        return Access(_first_key(Path(path)), advice=_NO_SHARED_HOME if is_in_home else HOW_TO_GIVE)
     if text := host.environ.get(KEY_VARIABLE, "").strip():
         return Access(parse_key(text, KEY_VARIABLE, hint="'openssl rand -hex 32' makes a good one"))
     if line.extra.get("insecure"):
@@ -54,15 +59,28 @@ def access_of(line: Line, host: Host, endpoint_host: str) -> Access:
     if is_loopback(endpoint_host):
         with contextlib.suppress(OSError):
             address = "127.0.0.1" if endpoint_host == "localhost" else endpoint_host
-            return Access(_own_key(cache_directory(host.environ) / "key"), only_at=address)
+            return Access(_first_key(_created(_key_file(host.environ))), only_at=address)
     raise ConfigError(f"Several hosts need a shared key: {HOW_TO_GIVE}.")
 
 
-def _own_key(path: Path) -> bytes:
-    make_directory(path.parent, 0o700)
-    with contextlib.suppress(FileExistsError):
-        write_durably(path, new_key().encode(), mode=0o600, overwrite=False)
-    return _first_key(path)
+def home_key() -> Path:
+    """Return the user's own key file for hosts that share a home directory, after creating it if it is missing.
+
+    ``XDG_CACHE_HOME`` is ignored, since clusters often point it at a local disk.
+    """
+    return _created(_key_file({}))
+
+
+def _key_file(environ: Mapping[str, str]) -> Path:
+    return cache_directory(environ) / "key"
+
+
+def _created(path: Path) -> Path:
+    if not path.exists():  # a home may be read-only on compute hosts
+        make_directory(path.parent, 0o700)
+        with contextlib.suppress(FileExistsError):
+            write_durably(path, new_key().encode(), mode=0o600, overwrite=False)
+    return path
 
 
 def _first_key(path: Path) -> bytes:

@@ -35,7 +35,9 @@ class LocalRank(Struct, frozen=True):
     variables: dict[str, str]
     """Environment variables that override those set by the worker."""
     cpus: tuple[int, ...] = ()
-    """The CPUs to which ``--numa-binding`` binds the rank, if any."""
+    """The CPUs to which the rank is bound, if any."""
+    inherited: dict[str, str] = {}
+    """The variables in which the rank's own Slurm task differs from the launcher. The worker's override them."""
 
 
 class Greeting(Struct, frozen=True):
@@ -51,6 +53,8 @@ class Greeting(Struct, frozen=True):
     """Whether ``--state-dir`` has a state to resume from."""
     takes_spares: bool = False
     """Whether other hosts can join the run as spares."""
+    aliases: dict[str, str] = {}
+    """The scheduler's variables that follow the rank, each with the variable of torchrun whose value it gets."""
 
 
 class LogFiles(Struct, frozen=True):

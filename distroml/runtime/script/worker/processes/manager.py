@@ -289,13 +289,20 @@ class ProcessManager:
         own = launcher.greeting.ranks[join.local_rank]
         rank_variables = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
         defaults = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
+        aliases = launcher.greeting.aliases
+        rank_variables |= {alias: rank_variables[name] for alias, name in aliases.items()}
         return Launch(
             own.command,
-            defaults | launcher.greeting.environment | rank_variables | own.variables,
+            defaults
+            | launcher.greeting.environment
+            | own.inherited
+            | rank_variables
+            | own.variables,
             self.folder.path,
             bool(self._plan.spec.on_restart),
             self.view,
             streams=launcher.streams,
+            of_place=torchrun_env.of_place(aliases),
         )
 
     def launch_of(self, join: Join) -> Launch:

@@ -80,6 +80,8 @@ class Launch(Struct, frozen=True):
     """The descriptors of the launcher's stdin, stdout and stderr, under ``distroml-run``."""
     is_placed: bool = True
     """Whether ``environment`` has the variables of the rank's place."""
+    of_place: tuple[str, ...] = OF_PLACE
+    """The names of these variables."""
 
     @property
     def view(self) -> View:
@@ -91,7 +93,9 @@ class Launch(Struct, frozen=True):
 
     def unplaced(self) -> Launch:
         """Return the launch of a spare's process that can become any rank with this local rank."""
-        known = {name: value for name, value in self.environment.items() if name not in OF_PLACE}
+        known = {
+            name: value for name, value in self.environment.items() if name not in self.of_place
+        }
         return msgspec.structs.replace(self, environment=known, is_placed=False)
 
 
@@ -248,7 +252,7 @@ class Program:
                 command=self.launch.command,
                 code=list(code),
                 has_late_words=self.launch.has_late_words,
-                late=LATE if self.launch.is_placed else LATE + OF_PLACE,
+                late=LATE if self.launch.is_placed else LATE + self.launch.of_place,
                 imports=imports.fileno(),
             )
             self._spawn_held(orders, imports.fileno())

@@ -37,6 +37,11 @@ OF_PLACE: Final = (
 _OTHER_FRAMEWORKS: Final = ("JAX_", "KERAS_", "TF_")
 
 
+def of_place(aliases: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the variables that a spare learns only with its rank, including a scheduler's other names for them."""
+    return (*OF_PLACE, *(alias for alias, name in aliases.items() if name in OF_PLACE))
+
+
 def as_under_torchrun(variables: Mapping[str, str]) -> dict[str, str]:
     """Drop the variables that torchrun would not set, and that libraries would act on."""
     return {

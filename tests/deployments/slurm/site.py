@@ -22,7 +22,7 @@ UNSHARE = ("unshare", "--net", "--uts", "--pid", "--mount-proc", "--fork", "--ki
 CONFIGURATION = """
 ClusterName=test
 SlurmctldHost=login(127.0.0.1)
-AuthInfo=socket={root}/munge.socket
+AuthInfo=socket={root}/munge.socket,cred_expire=10
 StateSaveLocation={root}/controller
 SlurmctldPidFile={root}/controller.pid
 SlurmctldLogFile={root}/controller.log
@@ -177,9 +177,29 @@ class Site:
         return found
 
     def kill_jobs(self):
-        """As a power cut: no process sees another one die."""
-        while processes := self.job_processes():
-            for number in (signal.SIGSTOP, signal.SIGKILL):
-                for pid in processes:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(pid, number)
+        _kill_at_once(self.job_processes)
+
+    def lose(self, host):
+        """Kill a host with its daemons, and have Slurm notice that without waiting for its timeout."""
+        daemon = self.call("cat", self.root / f"{host}.pid").strip()
+        space = self.call("readlink", f"/proc/{daemon}/ns/uts").strip()
+
+        def processes():
+            found = []
+            for process in Path("/proc").glob("[0-9]*"):
+                with contextlib.suppress(OSError):
+                    if os.readlink(process / "ns/uts") == space:
+                        found.append(int(process.name))
+            return found
+
+        _kill_at_once(processes)
+        self.call("scontrol", "update", f"nodename={host}", "state=down", "reason=lost")
+
+
+def _kill_at_once(find):
+    """As a power cut: no process sees another one die."""
+    while processes := find():
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in processes:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)

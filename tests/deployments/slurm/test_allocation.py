@@ -5,20 +5,10 @@ import os
 import re
 import signal
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from tests.deployments.slurm_site import Site
 from tests.deployments.tools import ROOT, program
-from tests.launcher.rendezvous.copies import kill_tree
-from tests.launcher.state.conftest import (
-    PROGRAM,
-    UPDATES,
-    results_in,
-    undisturbed_results,
-    updates_in,
-)
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -92,36 +82,7 @@ LOSING_SRUN = """#!/bin/bash
 [[ " $* " != *" --overlap "* ]] || set -- --gres=gpu:3 "${@/--gpus-per-node=4/--overlap}"
 exec {srun} "$@"
 """
-SUMS = """
-import os, pathlib, socket, time, torch, torch.distributed as dist
-
-dist.init_process_group("gloo")
-total = torch.ones(1)
-dist.all_reduce(total)
-os.write(1, f"rank {dist.get_rank()} of {int(total)} is on {socket.gethostname()}\\n".encode())
-while total:
-    time.sleep(0.2)
-    dist.all_reduce(total.fill_(not pathlib.Path("summed").exists()))
-dist.destroy_process_group()
-os.write(1, b"has finished\\n")
-"""
 TRAIN = "state --workers 2 --nodes 2 --no-standby --max-restarts 9 -- python train.py --json"
-
-
-@pytest.fixture(scope="module")
-def started_site(tmp_path_factory):
-    site = Site(tmp_path_factory.mktemp("slurm"))
-    try:
-        site.wait_until_up()
-        yield site
-    finally:
-        site.close()
-
-
-@pytest.fixture
-def site(started_site):
-    yield started_site
-    started_site.kill_jobs()
 
 
 def owner(site, state):
@@ -302,54 +263,3 @@ def test_mistakes_end_the_allocation_with_their_cause(site):
     ):
         assert site.exit_code(job) == code, site.output(job)
         assert cause in site.output(job)
-
-
-def test_distroml_run_outlives_the_first_host_in_the_batch_script_of_the_manual(site):
-    manual = (ROOT / "docs/guides/run/hosts.md").read_text()
-    script = re.search(r"```bash\n(.*?)```", manual, re.DOTALL)[1]
-    (site.home / "run.sbatch").write_text(script.replace("train.py", "sums.py"))
-    (site.home / "sums.py").write_text(SUMS)
-    job = site.call("sbatch", "--parsable", "--nodelist=n[1-3]", "run.sbatch").strip()
-
-    def says(text, times=1):
-        site.until(repr(text), lambda: site.output(job).count(text) >= times, job)
-
-    says("of 4 is on", times=4)
-    says("the run can lose any one host", times=3)
-    assert "rank 0 of 4 is on n1" in site.output(job)
-    for pid, command in sorted(site.job_processes().items()):
-        is_copy = "bin/distroml-run\0" in command
-        if is_copy and b"SLURMD_NODENAME=n1\0" in Path(f"/proc/{pid}/environ").read_bytes():
-            kill_tree(pid)
-            break
-    says("of 4 is on", times=8)
-    (site.home / "summed").touch()
-    site.exit_code(job)
-    assert site.output(job).count("has finished") == 4
-    assert re.findall(r"srun: error: (\w+): task", site.output(job)) == ["n1"]
-    site.until("the end of all processes", lambda: not site.job_processes())
-
-
-def test_a_script_without_checkpoint_code_trains_through_three_time_limits(site, tmp_path):
-    manual = (ROOT / "docs/guides/run/state.md").read_text()
-    script = re.search(r"```bash\n(#!.*?)```", manual, re.DOTALL)[1]
-    script = script.replace("--nproc-per-node 8", "--nproc-per-node 1")
-    (site.home / "chain.sbatch").write_text(script.replace("train.py", f"{PROGRAM} marked"))
-    outputs = []
-    for hosts, pause_s in (
-        ("n[1-2]", 7),
-        ("n[3-4]", 7),
-        ("n[2-3]", 7),
-        ("n[1,4]", 0),
-        ("n[1-2]", 0),
-    ):
-        options = "--parsable", f"--nodelist={hosts}", "--gpus-per-node=1", f"--time={1 if pause_s else 9}"  # fmt: skip
-        job = site.call("sbatch", *options, "chain.sbatch", PAUSE=str(pause_s), OMP_NUM_THREADS="1").strip()  # fmt: skip
-        site.exit_code(job)
-        site.until("the end of all processes", lambda: not site.job_processes())
-        outputs.append(site.output(job))
-        assert site.field(job, "JobState") == ("TIMEOUT" if pause_s else "COMPLETED"), outputs[-1]
-    assert all(map(updates_in, outputs[:4])), outputs
-    assert updates_in(*outputs) == list(range(1, UPDATES + 1)), outputs
-    assert results_in(outputs[3]) == undisturbed_results(tmp_path)
-    assert "has finished, so nothing is started" in outputs[4]

@@ -1,0 +1,1 @@
+"""``distroml slurm`` and ``srun distroml-run`` under a real Slurm."""

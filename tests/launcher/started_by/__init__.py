@@ -1,0 +1,1 @@
+"""``distroml-run`` under ``srun``, and in place of torchrun. ``tests/deployments/slurm`` has a real Slurm."""
