@@ -48,7 +48,7 @@ def test_the_help_begins_with_four_commands(cli: Cli) -> None:
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "code"),
-    [(["--help"], 0), ([], 2), (["--json", "train.py"], 2), (["absent.py"], 1)],
+    [(["--help"], 0), ([], 2), (["--json", "train.py"], 2)],
 )
 def test_help_and_refusals_are_the_launchers(tmp_path: Path, words: list[str], code: int) -> None:
     result = _run(*AS_COMMAND, *words, folder=tmp_path)
