@@ -62,6 +62,8 @@ class Allotment:
     """A digest that all launchers must have in common, if no option says that they belong together."""
     has_all_hosts: bool = False
     """Whether all launchers were started at once, so that none will come to replace a lost one."""
+    shares_output: bool = False
+    """Whether all launchers print to the same file, so that only one should tell what concerns the whole run."""
     may_lose_host: bool = False
     """Whether the run can finish without a launcher, whose task then needs to learn of that."""
 
@@ -130,6 +132,10 @@ class Cluster:
 
         ``job`` is ``None`` if the node did not respond.
         """
+
+    def has_other_narrator(self, client: Client) -> bool:
+        """Return whether another launcher prints the run's news to the same file as this one."""
+        return False
 
     def signalled(self, number: signal.Signals) -> None:
         """Tell the other hosts of a signal, before this host's ranks get it."""

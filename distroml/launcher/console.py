@@ -33,10 +33,15 @@ def say(text: str) -> None:
     tell([text])
 
 
-def tell(lines: Sequence[str]) -> None:
-    """Print lines that belong together with one write, so that no rank's output comes between them."""
+def tell(lines: Sequence[str], *, is_repetition: bool = False) -> None:
+    """Print lines that belong together with one write, so that no rank's output comes between them.
+
+    Args:
+        is_repetition: whether another launcher prints them to the same file. They then only go into this host's record.
+    """
     if lines:
         _said.append((time.time(), tuple(lines)))
+    if lines and not is_repetition:
         text = "".join(f"{PREFIX}{line}\n" for line in lines)
         write(2, text.encode(errors="backslashreplace"))
 

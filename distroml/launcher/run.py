@@ -18,7 +18,7 @@ from distroml.common.host.process_tree import state_of
 from distroml.errors import Unavailable
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
-from distroml.launcher.console import FAILED_EXIT, say
+from distroml.launcher.console import FAILED_EXIT, say, tell
 from distroml.launcher.private_node.handle import PrivateNode
 from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.ranks.logs import Logs
@@ -57,7 +57,10 @@ class Run:
         self._state, has_state = state, state is not None and state.has_state
         greeting = greeting_for(line, host, cluster, sys.executable, has_state=has_state)
         self._logs = Logs(line, host, cluster.run_id)
-        self._teller, self._suspension = Teller(line.script), Suspension()
+        self._teller, self._suspension = (
+            Teller(line.script, cluster.has_other_narrator),
+            Suspension(),
+        )
         self._ranks = RankServer(
             host.directory,
             greeting,
@@ -136,7 +139,8 @@ class Run:
         except Unavailable:
             node.check()  # if the node has exited, its log explains more
             raise
-        say(f"dashboard at {node.url_with_ticket}, token in {node.token_file}")
+        text = f"dashboard at {node.url_with_ticket}, token in {node.token_file}"
+        tell([text], is_repetition=self._cluster.has_other_narrator(self._client))
         return job_id
 
     def _watch(self, job_id: str) -> JobView:

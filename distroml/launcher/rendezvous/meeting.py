@@ -99,6 +99,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             calls,
             notes,
             stack.pop_all(),
+            shares_output=allotment.shares_output,
         )
     if options.most > 1:
         member.variables = network.gloo_variables(calls.status.peer.address)

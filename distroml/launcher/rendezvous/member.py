@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from distroml.errors import DistroMLError, KeyReused, Unauthorized, Unavailable
 from distroml.launcher.cluster import Cluster, Ended, LocalHost, RendezvousRestart
-from distroml.launcher.console import FAILED_EXIT, say
+from distroml.launcher.console import FAILED_EXIT, say, tell
 from distroml.launcher.ranks.successors import are_awaited
 from distroml.launcher.rendezvous.knowledge import Quorum
 from distroml.launcher.rendezvous.messages import End, Run, Status
@@ -64,11 +64,14 @@ class Member(Cluster):
         calls: StatusExchange,
         notes: Notes,
         held: contextlib.ExitStack,
+        *,
+        shares_output: bool = False,
     ) -> None:
         status = calls.status
         super().__init__(run_id=options.terms[RUN_ID], settings=settings_for(status), token=token)
         self._name, self._settings_for = status.peer.name, settings_for
         self._options, self._calls, self._notes, self._held = options, calls, notes, held
+        self._shares_output = shares_output
         self._node_run = status.run
         """The run whose cluster the local node belongs to."""
         if (run := status.run) is not None:
@@ -139,9 +142,17 @@ class Member(Cluster):
         self._for_quorum.reset()
         self._for_revival.reset()
         if job is not None:
-            self._check_hosts(job)
+            self._check_hosts(client, job)
             if any(node["leader"] and node["self"] for node in self._nodes):
                 self._maintain_voters(client)
+
+    def has_other_narrator(self, client: Client) -> bool:
+        """Leave the news to the first host that stays. The node is asked anew, since the news may be that host's loss."""
+        if not self._shares_output:
+            return False
+        self._refresh(client)
+        with self._calls.knowledge() as state:
+            return any(name < self._name and not state.is_leaving(name) for name in self._alive())
 
     def signalled(self, number: signal.Signals) -> None:
         """Let Ctrl-C end the run on all hosts. After any other signal, and on a spare, only this host leaves."""
@@ -328,7 +339,7 @@ class Member(Cluster):
             why, run, lost_job=run.job_key if self._job else self._calls.status.lost_job
         )
 
-    def _check_hosts(self, job: JobView) -> None:
+    def _check_hosts(self, client: Client, job: JobView) -> None:
         if missing := self._missing_hosts(job):
             self._for_placement.reset()
             why = self._wait_for_hosts(missing)
@@ -341,7 +352,7 @@ class Member(Cluster):
         else:
             for wait in (self._for_hosts, self._for_outage, self._for_placement):
                 wait.reset()
-            self._announce_role(job)
+            self._announce_role(client, job)
             return
         if why:
             with self._calls.knowledge() as state:
@@ -357,7 +368,7 @@ class Member(Cluster):
         is_short = job["status"] in _WAITING and len(alive) < self._options.fewest
         return shortage(len(alive), self._options) if is_short else ""
 
-    def _announce_role(self, job: JobView) -> None:
+    def _announce_role(self, client: Client, job: JobView) -> None:
         if job["status"] != "RUNNING" or not job["workers"]:
             return
         is_spare = self._name not in self._working()
@@ -371,7 +382,8 @@ class Member(Cluster):
         can_lose_voter = self._may_fail > 0 and len(run.voters) == run.voter_count
         is_safe = has_reserve and can_lose_voter and self._may_restart()
         if is_safe and not self._is_safe:
-            say(f"{len(alive)} hosts take part, and the run can lose any one host")
+            text = f"{len(alive)} hosts take part, and the run can lose any one host"
+            tell([text], is_repetition=self.has_other_narrator(client))
         self._is_spare, self._is_safe = is_spare, is_safe
 
     def _announce_end(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,7 +21,9 @@ PARTS_S: Final = timing.MARGIN_S / 2
 
 def warn_if_refused(environ: Mapping[str, str]) -> None:
     """Say at the start, and not only hours later, that Slurm will not requeue this job."""
-    if not scheduler.may_requeue(environ):
+    if shutil.which("scontrol", path=environ.get("PATH")) is None:
+        say("--requeue will fail, since Slurm's scontrol is missing here; in a container, mount it, or chain jobs with --dependency=singleton")  # fmt: skip
+    elif not scheduler.may_requeue(environ):
         say("--requeue will fail, since Slurm requeues only batch jobs that allow it; add '#SBATCH --requeue'")  # fmt: skip
 
 

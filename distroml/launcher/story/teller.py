@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.story import Story, pointer_to
@@ -27,9 +27,11 @@ class Teller:
 
     Args:
         script: the script as the command line names it.
+        has_other_narrator: returns whether another launcher prints the same news to the same file.
     """
 
-    def __init__(self, script: str) -> None:
+    def __init__(self, script: str, has_other_narrator: Callable[[Client], bool]) -> None:
+        self._has_other_narrator = has_other_narrator
         host = host_name()
         self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
         self._script, self._stalls = script, Stalls(COLUMNS)
@@ -48,11 +50,12 @@ class Teller:
             return None
         self._job, self.incidents = job, self.incidents if incidents is None else incidents
         for message in self._story.about(job, incidents, time.monotonic(), timeline):
-            tell(message)
+            self._tell(client, message)
         for text in self._notices.about_wait(job, time.monotonic()):
-            tell(wrapped(text, COLUMNS))
+            self._tell(client, wrapped(text, COLUMNS))
         # The run may be healthy, so nothing is risked for a look at it.
-        tell(self._stalls.about(job, time.monotonic(), lambda: self._stacks(client, force=False)))
+        stall = self._stalls.about(job, time.monotonic(), lambda: self._stacks(client, force=False))
+        self._tell(client, stall)
         return job
 
     def note_signal(self, client: Client) -> None:
@@ -89,7 +92,11 @@ class Teller:
             lines = (lines or wrapped(why, COLUMNS)) + self._stalls.closing
         if lines and hint:
             lines += pointer_to(hint, COLUMNS)
-        tell(lines)
+        self._tell(client, lines)
+
+    def _tell(self, client: Client, lines: Sequence[str]) -> None:
+        if lines:
+            tell(lines, is_repetition=self._has_other_narrator(client))
 
     def _stacks(self, client: Client, *, force: bool) -> StacksView | None:
         with contextlib.suppress(Conflict, *_NO_ANSWER):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import secrets
 import subprocess
 import sys
 from pathlib import Path
@@ -52,12 +53,10 @@ def test_the_runtimes_pods_recover_from_a_kill(tmp_path, is_from_sdk):
     (container,) = replicated["template"]["spec"]["template"]["spec"]["containers"]
     command = [*container["command"], *JOB["spec"]["trainer"]["args"]]
     (tmp_path / "train.py").write_text(DIES_ONCE)
+    key = secrets.token_hex(32)
     with bound("127.0.0.1", 0) as reserved:
         environ = {
-            **{
-                variable["name"]: variable.get("value", "c0ffee12" * 8)
-                for variable in container["env"]
-            },
+            **{variable["name"]: variable.get("value", key) for variable in container["env"]},
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(tmp_path),
             "PET_NNODES": "2",

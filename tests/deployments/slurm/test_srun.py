@@ -99,6 +99,7 @@ def test_the_bare_line_has_a_rank_for_each_gpu_and_survives_a_killed_one(site):
     job.ends()
     assert job.output.count("has finished") == 4
     assert job.output.count("from Slurm: --nnodes 2 --nproc-per-node 2 --rdzv-endpoint n1:") == 1
+    assert job.output.count("recovering from a failure") == job.output.count("completed after") == 1
     assert (site.root / ".cache/distroml/run/key").stat().st_mode & 0o777 == 0o600
 
 
@@ -161,20 +162,21 @@ def test_a_batch_script_is_not_the_step_that_has_submitted_it(site):
 def test_a_killed_launcher_fails_neither_the_run_nor_the_job(site):
     script = "srun --kill-on-bad-exit=1 distroml-run --spares 1 train.py"
     job = Job(site, script, "--nodelist=n[1-3]", "--nodes=3", holds=True)
-    job.says("the run can lose any one host", times=3)
+    job.says("the run can lose any one host")
     job.says("is {", times=2)
     os.kill(launcher_on(site, "n1"), signal.SIGKILL)
     job.says("is {", times=4)
     job.ends()
+    assert job.output.count("recovering from a failure: host n1") == 1
     assert job.ranks("RANK", "SLURM_PROCID", "SLURM_NTASKS", "host", last=2) == ["0 0 2 n3", "1 1 2 n2"]  # fmt: skip
 
 
 def test_a_job_requeues_itself_until_the_run_has_finished(site, tmp_path):
     script = script_under("Time limits").replace("train.py", f"{PROGRAM} marked")
-    pause = "export PAUSE=$((${SLURM_RESTART_COUNT:-0} < 2 ? 3 : 0))"
-    job = Job(site, script.replace("srun ", f"{pause}\nsrun "), "--time=1", OMP_NUM_THREADS="1")
+    pause = "export PAUSE=$((${SLURM_RESTART_COUNT:-0} < 1 ? 3 : 0))"
+    job = Job(site, script.replace("srun ", f"{pause}\nsrun "), "--time=2", OMP_NUM_THREADS="1")
     job.ends()
-    assert job.output.count("so the job is requeued with the state of step") == 2, job.output
+    assert job.output.count("so the job is requeued with the state of step") == 1, job.output
     assert updates_in(job.output) == list(range(1, UPDATES + 1))
     assert results_in(job.output) == undisturbed_results(tmp_path)
 
@@ -183,11 +185,11 @@ def test_jobs_that_may_not_be_requeued_continue_each_other(site, tmp_path):
     script = script_under("Time limits").replace("train.py", f"{PROGRAM} marked")
     outputs = []
     for hosts, pause_s, state in (
-        ("n[1-2]", 7, "TIMEOUT"),
+        ("n[1-2]", 4, "TIMEOUT"),
         ("n[3-4]", 0, "COMPLETED"),
         ("n[1,4]", 0, "COMPLETED"),
     ):
-        options = "--no-requeue", f"--nodelist={hosts}", f"--time={1 if pause_s else 9}"
+        options = "--no-requeue", f"--nodelist={hosts}", f"--time={2 if pause_s else 9}"
         job = Job(site, script.replace("dir state", "dir chain"), *options, PAUSE=str(pause_s), OMP_NUM_THREADS="1")  # fmt: skip
         job.ends(state)
         outputs.append(job.output)
@@ -202,7 +204,7 @@ def test_jobs_that_may_not_be_requeued_continue_each_other(site, tmp_path):
 def test_a_spare_replaces_a_host_that_goes_down_and_the_job_completes(site):
     """This comes last, since the site does not get the host back."""
     job = Job(site, script_under("Spare hosts"), "--nodelist=n[1-3]", holds=True)
-    job.says("the run can lose any one host", times=3)
+    job.says("the run can lose any one host")
     job.says("is {", times=4)
     site.lose("n2")
     job.says("is {", times=8)

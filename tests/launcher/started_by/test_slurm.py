@@ -140,6 +140,7 @@ def test_neighbouring_jobs_and_steps_get_different_ports():
     [
         ("", [task(0), task(1)], Layout.PER_HOST),
         ("--nproc-per-node 2", [task(0), task(1)], Layout.PER_HOST),
+        ("--nproc-per-node gpu", [task(0), task(1)], Layout.PER_HOST),
         ("--nproc-per-node 1", [task(0), task(1)], Layout.PER_TASK),
         ("", [task(0, "0"), task(1, "1")], Layout.PER_TASK),
         ("", [task(0, "0", devices=("a",)), task(1, "0", devices=("b",))], Layout.PER_TASK),
@@ -148,7 +149,8 @@ def test_neighbouring_jobs_and_steps_get_different_ports():
     ],
 )
 def test_which_tasks_become_launchers(words, tasks, layout):
-    assert plan.layout_of(line_of(words), replace(STEP, tasks=(2, 2, 2)), tasks) is layout
+    pairs = replace(STEP, tasks=(2, 2, 2), gpus=2)
+    assert plan.layout_of(plan.with_gpus_counted(line_of(words), pairs), pairs, tasks) is layout
 
 
 def test_all_tasks_of_a_spare_host_are_spares():

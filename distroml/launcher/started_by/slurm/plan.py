@@ -71,6 +71,12 @@ def spares_of(line: Line) -> int:
     return int(line.extra.get("spares", 0))
 
 
+def with_gpus_counted(line: Line, step: Step) -> Line:
+    """Turn ``--nproc-per-node gpu`` into a number if a host has several tasks, so that it can be compared with theirs."""
+    is_by_gpu = line.nproc_per_node in ("gpu", "auto") and step.gpus > 0 and max(step.tasks) > 1
+    return replace(line, nproc_per_node=step.gpus) if is_by_gpu else line
+
+
 def layout_of(line: Line, step: Step, tasks: Sequence[Task]) -> Layout:
     """Decide from the tasks of one host. Hosts that Slurm has set up alike come to the same answer."""
     if len({task.command for task in tasks}) > 1:

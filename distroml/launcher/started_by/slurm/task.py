@@ -65,7 +65,7 @@ class SlurmTask:
                 verdict = neighbours.await_verdict(connection)
             return verdict if isinstance(verdict, int) else self._run_alone(verdict, launch)
         others = neighbours.Neighbours(step, self._own)
-        layout = plan.layout_of(line, step, others.tasks)
+        layout = plan.layout_of(plan.with_gpus_counted(line, step), step, others.tasks)
         if layout is Layout.PER_HOST:
             try:
                 exit_code = self._run_in(layout, others.tasks, launch)
@@ -81,8 +81,9 @@ class SlurmTask:
         line = plan.with_node_rank(self._line, self._step)
         if line.standalone or (line.nnodes[1] == 1 and not plan.spares_of(line)):
             return launch(line, Allotment())
-        may_lose = sum(self._step.tasks) > line.nnodes[0]
-        return self._launch(self._with_key(line), Allotment(may_lose_host=may_lose), launch)
+        launchers = sum(self._step.tasks)
+        allotment = Allotment(shares_output=launchers > 1, may_lose_host=launchers > line.nnodes[0])
+        return self._launch(self._with_key(line), allotment, launch)
 
     def _run_alone(self, layout: Layout, launch: Launch) -> int:
         """Be a launcher for this task only."""
@@ -97,13 +98,14 @@ class SlurmTask:
         step = self._step
         launchers = plan.count_launchers(step, layout)
         address = self._first_address() if launchers > 1 else ""
-        line = plan.completed(self._line, step, layout, address)
+        line = plan.completed(plan.with_gpus_counted(self._line, step), step, layout, address)
         if plan.launcher_index(step, layout) == 0:
             tell(plan.summary(line, step, layout))
         allotment = Allotment(
             aliases=plan.aliases(line, step, layout),
             command=self._own.command if plan.is_inferred(line) else "",
             has_all_hosts=True,
+            shares_output=True,
             may_lose_host=launchers > line.nnodes[0],
         )
         if len(tasks) > 1:
