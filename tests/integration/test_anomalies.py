@@ -107,7 +107,7 @@ async def test_ranks_leave_slow_and_faulty_hosts_and_stay_where_they_must(
         fault = found(5, "none", "miscalculation", suspects=blamed, is_faulty=True)
         needs_all = await ended(client, fault, pace_s=0.05)
         assert (needs_all["status"], needs_all["generation"]) == ("COMPLETED", 2)
-        assert "so every step is audited" in needs_all["current_generation"]["reason"]
+        assert "so every step is recomputed" in needs_all["current_generation"]["reason"]
         node = needs_all["listed"][0]["cause"]["node"]
         shown = (await client.node(node))["node"]
         assert shown["marks"][-1]["kind"] == "miscalculation"

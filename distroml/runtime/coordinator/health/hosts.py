@@ -75,6 +75,6 @@ def remark_on_hosts(turn: Turn, job: Job, generation: Generation) -> str:
     faulty = faulty_hosts(turn.nodes, job, generation) if turn.survey.marked else []
     if not faulty:
         return ""
-    audits = "so every step is audited" if audit_interval(job.spec) else "and audits nothing"
+    audits = "so every step is recomputed" if audit_interval(job.spec) else "and recomputes nothing"
     nodes = f"node{'s'[: len(faulty) > 1]} {named(faulty)}"
     return f"; it uses the faulty {nodes} for lack of others, {audits}"

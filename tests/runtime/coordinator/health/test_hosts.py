@@ -134,7 +134,7 @@ def test_a_job_that_needs_the_faulty_host_stays_and_audits_everything(remedy: Re
     assert (sorted(where(scene)), audits_all(scene)) == (["a", "a", "b"], True)
     assert scene.job().generation_number == 2
     assert scene.job().generation.reason.endswith(
-        "it uses the faulty node b for lack of others, so every step is audited"
+        "it uses the faulty node b for lack of others, so every step is recomputed"
     )
     assert not audits_all(undo(scene, "b"))
 
