@@ -86,7 +86,7 @@ function Undrain({ node }: { node: Node }) {
     >
       <p>
         It gets ranks again{isGone(node) && " once it is back"}.
-        {node.set_aside && " It is no longer set aside, and the failures that led to that are forgotten."} GPUs that are
+        {node.set_aside && " It is no longer excluded, and the failures that led to that are forgotten."} GPUs that are
         drained or quarantined stay so.
       </p>
     </Action>
