@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from distroml.common.backoff import Backoff
-from distroml.common.host.reserve import Reserve
+from distroml.common.host.disk.reserve import Reserve
 from distroml.consensus.transport.peers import Channel
 from distroml.errors import (
     UNDECODABLE,

@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.common.host.disk.reserve import Reserve
 from distroml.common.host.marked_processes import LAUNCHER
-from distroml.common.host.reserve import Reserve
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.model.nodes.loose_files import DiskSearch

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.common.host.reserve import BASE_BYTES
+from distroml.common.host.disk.reserve import BASE_BYTES
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft.storage.disk import ReservingDisk, write_atomically
 from distroml.errors import Unavailable

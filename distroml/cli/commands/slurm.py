@@ -13,7 +13,7 @@ from cyclopts.validators import Number
 from distroml.cli.context import Ctx
 from distroml.cli.specfile import is_spec_file
 from distroml.cli.terminal import say
-from distroml.deploy.slurm import allocation
+from distroml.common.host.slurm import current, live_state
 from distroml.deploy.slurm.batch import Batch
 from distroml.deploy.slurm.state import StateDirectory
 from distroml.errors import InvalidRequest
@@ -44,12 +44,12 @@ def slurm(
         raise InvalidRequest("'distroml submit --dry-run' checks a job without an allocation.")
     require_extra()
     batch = Batch(
-        allocation=allocation.current(os.environ),
+        allocation=current(os.environ),
         state=StateDirectory(Path(state_dir).expanduser().resolve()),
         arguments=job,
         save_timeout_s=save_timeout,
         max_requeues=max_requeues,
         say=say,
     )
-    with batch.state.held_by(batch.allocation, allocation.live_state):
+    with batch.state.held_by(batch.allocation, live_state):
         return asyncio.run(batch.run())

@@ -22,8 +22,9 @@ from msgspec.structs import replace
 from distroml.client import AsyncClient, Json
 from distroml.client.job_document import shown_status, steps
 from distroml.client.login.credentials_file import FILE_VARIABLE
-from distroml.deploy.slurm import allocation, layout, receivers, request, runs, step
-from distroml.deploy.slurm.allocation import Allocation
+from distroml.common.host import slurm
+from distroml.common.host.slurm import Allocation
+from distroml.deploy.slurm import layout, receivers, request, runs, step
 from distroml.deploy.slurm.cluster import Cluster, started
 from distroml.deploy.slurm.request import Request
 from distroml.deploy.slurm.state import StateDirectory
@@ -84,7 +85,7 @@ class Batch:
             self.say(f"Not requeued: {obstacle}. The same sbatch command resumes the run.")
         else:
             self.say("Requeueing.")
-            allocation.requeue(self.allocation, os.environ)
+            slurm.requeue(self.allocation, os.environ)
         return EXIT_UNFINISHED
 
     def _interrupt(self, why: Interruption, work: asyncio.Task[int | None]) -> None:
@@ -141,8 +142,8 @@ class Batch:
         return await request.read(self.arguments, self.state.credentials)
 
     async def _start(self, stack: contextlib.AsyncExitStack) -> Cluster:
-        addresses = await asyncio.to_thread(allocation.addresses, self.allocation)
-        gpus = await asyncio.to_thread(allocation.gpus, self.allocation)
+        addresses = await asyncio.to_thread(slurm.addresses, self.allocation)
+        gpus = await asyncio.to_thread(slurm.gpus, self.allocation)
         tasks = await stack.enter_async_context(step.running(self.state, addresses, gpus, self.say))
         if warning := layout.cpu_warning(tasks.offers):
             self.say(warning)

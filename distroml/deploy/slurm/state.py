@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from distroml.deploy.slurm.allocation import Allocation
+from distroml.common.host.slurm import Allocation
 from distroml.errors import UNDECODABLE, ConfigError, Conflict
 from distroml.security.certificates import write_new
 

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.host.slurm import Gpus
 from distroml.deploy.slurm import task
-from distroml.deploy.slurm.allocation import Gpus
 from distroml.deploy.slurm.layout import Offer, Plan
 from distroml.deploy.slurm.state import StateDirectory
 from distroml.errors import UNDECODABLE, Unavailable

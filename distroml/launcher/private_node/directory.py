@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from distroml.common.files import try_lock
+from distroml.common.host.disk.reserve import FULL
 from distroml.common.host.marked_processes import kill_marked
-from distroml.common.host.reserve import FULL
 from distroml.runtime.script.inside.injected.line import LAUNCHER
 from distroml.runtime.script.inside.injected.workdir.undo import segments
 

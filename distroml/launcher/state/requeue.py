@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from distroml.deploy.slurm import allocation
+from distroml.common.host import slurm
 from distroml.errors import DistroMLError
 from distroml.launcher.console import say
 from distroml.launcher.state import scheduler, timing
@@ -42,7 +42,7 @@ def requeue(
         return
     say(f"the time limit is near, so the job is requeued with the state of step {step}")
     try:
-        allocation.requeue(allocation.current(environ), environ)
+        slurm.requeue(slurm.current(environ), environ)
     except DistroMLError as error:
         say(f"the job could not be requeued, so submit it again. {error.detail}")
 

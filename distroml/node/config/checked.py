@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.common.host.capacity import capacity
-from distroml.common.host.disk_space import usual_budget_bytes
+from distroml.common.host.disk.space import usual_budget_bytes
 from distroml.common.text.decoding import saved_as
 from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.values import unwrapped

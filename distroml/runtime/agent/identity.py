@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.common.files import make_directory, sync_directory
-from distroml.common.host.file_identity import inode_of
+from distroml.common.host.disk.file_identity import inode_of
 from distroml.consensus.raft.storage.directory import COPIED
 from distroml.consensus.raft.storage.disk import ReservingDisk
 from distroml.errors import UNDECODABLE, ConfigError, StoreError

@@ -2,8 +2,8 @@
 
 import pytest
 
+from distroml.common.host.slurm import Allocation
 from distroml.deploy.slurm import state
-from distroml.deploy.slurm.allocation import Allocation
 from distroml.errors import ConfigError, Conflict
 
 

@@ -68,12 +68,13 @@ asyncio.run(main())
 """
 OFFERS = """#!/usr/bin/env python
 import asyncio, os, pathlib
-from distroml.deploy.slurm import allocation, state, step
+from distroml.common.host import slurm
+from distroml.deploy.slurm import state, step
 
 async def main():
-    own, directory = allocation.current(os.environ), state.StateDirectory(pathlib.Path("offers"))
+    own, directory = slurm.current(os.environ), state.StateDirectory(pathlib.Path("offers"))
     directory.nodes.mkdir(parents=True, exist_ok=True)
-    async with step.running(directory, allocation.addresses(own), allocation.gpus(own), print) as tasks:
+    async with step.running(directory, slurm.addresses(own), slurm.gpus(own), print) as tasks:
         print(sorted((offer.gpus, offer.processors) for offer in tasks.offers))
 
 asyncio.run(main())
@@ -248,7 +249,7 @@ def test_workers_see_the_gpus_of_all_tasks_and_few_processors_are_warned_of(site
 
 
 def test_a_job_that_slurm_has_forgotten_holds_no_state_directory(site):
-    look = "from distroml.deploy.slurm.allocation import live_state; print(live_state('999'))"
+    look = "from distroml.common.host.slurm import live_state; print(live_state('999'))"
     assert site.call("python", "-c", look) == "None\n"
 
 

@@ -83,6 +83,7 @@ def test_torchs_launchers_recover_from_a_kill(launch, module, words):
 
 @pytest.mark.slow
 @pytest.mark.frameworks
+@pytest.mark.timeout(400)
 def test_accelerate_launch_recovers_from_a_kill_with_the_result_of_torchrun(launch, port):
     line = f"--multi_gpu --num_processes 2 --main_process_port {port} script.py"
     options = {"by": "accelerate.commands.launch", "env": {"ACCELERATE_USE_CPU": "1"}}

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Protocol
 
 from distroml.common import files
-from distroml.common.host.file_identity import fingerprint
-from distroml.common.host.reserve import Reserve
+from distroml.common.host.disk.file_identity import fingerprint
+from distroml.common.host.disk.reserve import Reserve
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from distroml.deploy.slurm import allocation
+from distroml.common.host import slurm
 from distroml.errors import ConfigError, DistroMLError
 from distroml.launcher.cluster import KEY_VARIABLE, Allotment, OtherCommands
 from distroml.launcher.console import say, tell
@@ -136,5 +136,5 @@ class SlurmTask:
         name = self._step.first_host
         if not addresses_of(name):
             with contextlib.suppress(DistroMLError):  # the rendezvous says that it does not resolve
-                return allocation.addresses(allocation.current(self._environ)).get(name, name)
+                return slurm.addresses(slurm.current(self._environ)).get(name, name)
         return name

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from distroml.common.files import replacing
-from distroml.common.host.disk_space import spare_bytes
+from distroml.common.host.disk.space import spare_bytes
 from distroml.runtime.datasets.cache.eviction import NOBODY, EvictionPolicy
 from distroml.runtime.datasets.stores.direct import has_hash
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from distroml.common.host.disk_space import usual_budget_bytes
+from distroml.common.host.disk.space import usual_budget_bytes
 from distroml.common.single_flight import SingleFlight
 from distroml.errors import ConfigError
 from distroml.model.datasets.dataset import PinnedDataset

@@ -81,7 +81,10 @@ def _overruled(
     if not spec.compression.enabled:
         yield "compression.method", "compression.enabled is false"
     if spec.backend != "nccl":
-        yield "resources.deterministic_kernels", "the job has no GPUs; it only turns recomputation off"
+        yield (
+            "resources.deterministic_kernels",
+            "the job has no GPUs; it only turns recomputation off",
+        )
     if total_steps is not None and not step_ranges.until(given_skips(spec), total_steps):
         yield "health.skip_steps", f"the job ends at step {total_steps}"
     if adapter.holdout is None and not _is_users(adapter, "evaluate"):
