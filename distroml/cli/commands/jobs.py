@@ -136,7 +136,12 @@ def _protection(job: types.JobView) -> Iterator[tuple[str, object]]:
 
     if protection := job.get("protection"):
         is_inexact = protection.get("may_change_result", False)
-        cost = cost_text(protection["loses"], protection["save_step"], may_change_result=is_inexact)
+        cost = cost_text(
+            protection["loses"],
+            protection["save_step"],
+            protection["reason"],
+            may_change_result=is_inexact,
+        )
         yield "protection", f"a failure now would cost {cost}"
         yield "  because", protection["reason"]
         if protection["advice"]:

@@ -53,6 +53,7 @@ class Exposure:
         cost = cost_text(
             protection["loses"],
             protection["save_step"],
+            protection["reason"],
             may_change_result=protection.get("may_change_result", False),
         )
         if is_in_place and protection["loses"] != "no_step":

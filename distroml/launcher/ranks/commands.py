@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import zlib
 from collections.abc import Collection, Mapping
 from string import Template
@@ -11,6 +12,7 @@ from string import Template
 from distroml.errors import InvalidSpec
 from distroml.launcher import options
 from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
+from distroml.launcher.signals import WARNINGS
 from distroml.launcher.started_by import torchrun
 from distroml.runtime.accelerators.interfaces import with_defaults
 from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, IN_PLACE, LAUNCHER, RUN_ID
@@ -63,8 +65,25 @@ def greeting_for(
     ignores_roles = host.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1"
     role = 0 if ignores_roles else zlib.crc32(os.fsencode(line.role))
     environment = with_defaults(defaults | cluster.variables, _without(hidden, host.environ))
-    takes_spares, aliases = cluster.rank_counts is not None, dict(host.allotment.aliases)
-    return Greeting(environment, ranks, cluster.store, role, has_state, takes_spares, aliases)
+    return Greeting(
+        environment,
+        ranks,
+        cluster.store,
+        role,
+        has_state,
+        takes_spares=cluster.rank_counts is not None,
+        aliases=dict(host.allotment.aliases),
+        ignored_signals=_ignored_signals(line),
+    )
+
+
+def _ignored_signals(line: Line) -> tuple[int, ...]:
+    """Return the scheduler's warnings that must not kill a script, since its job has to last until it is requeued.
+
+    Batch scripts for Lightning and submitit ask for one, whose handler those install only without a launcher.
+    """
+    names = sorted({*WARNINGS} - {*line.signals_to_handle}) if line.extra.get("requeue") else []
+    return tuple(signal.Signals[name].value for name in names)
 
 
 def _without(names: Collection[str], environ: Mapping[str, str]) -> dict[str, str]:

@@ -6,17 +6,22 @@ from distroml.common.text.losses import cost_text
 from distroml.local_cluster.drill.records import Kill
 from distroml.local_cluster.drill.verdicts import Patch, Recovery, Report
 
+_INTERVAL = (
+    "The copy took a snapshot after every step. A real run takes them only as often as is cheap, and says how often; "
+    "DISTROML_SNAPSHOT_EVERY sets that."
+)
+
 
 def lines_of(report: Report) -> list[str]:
     """Format a report as lines: the program's last output if it failed, the findings, and the verdict."""
     rows = []
-    announced = report.protection
+    announced, is_patched = report.protection, report.patch is not None and report.patch.proved
     if announced:
-        cost = cost_text(announced.loses, announced.save_step)
+        cost = cost_text(announced.loses, announced.save_step, announced.reason)
         rows += [
             ("Announced", f"a failure would cost {cost}"),
             ("", announced.reason),
-            ("For submit", announced.advice),
+            ("Advice", "" if is_patched else announced.advice),
         ]
     if report.kill:
         rows.append(("Killed", victim(report.kill)))
@@ -35,13 +40,14 @@ def lines_of(report: Report) -> list[str]:
     }
     rows += [("Weights", weights[report.same_weights]), *(("Note", note) for note in report.notes)]
     patch = _rows(report.patch) if report.patch else []
+    scope = " That is without the patch." if is_patched else ""
     return [
         *(["", "The program's last lines:"] if report.last_lines else []),
         *(f"  {line}" for line in report.last_lines),
         "",
         *_table(rows),
         *_table(patch),
-        f"{report.verdict.replace('_', ' ').upper()}: {report.explanation}",
+        f"{report.verdict.replace('_', ' ').upper()}: {report.explanation}{scope}",
     ]
 
 
@@ -67,6 +73,7 @@ def _rows(patch: Patch) -> list[tuple[str, str]]:
                 f"killed in the same step, a patched copy repeated {lost} and had the same weights as without failures, bit for bit",
             )
         )
+        rows.append(("", _INTERVAL))
         if patch.applied:
             rows.append(("Applied", "your files now have the patch"))
         elif patch.reason:

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from distroml.common.text.losses import cost_text
+from distroml.common.text.losses import FROM_MEMORY, cost_text
 from distroml.model import ASSIGNED, Generation, Job
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.kept_state import state_for
@@ -241,11 +241,10 @@ def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
 
 
 def _from_memory(interval: int, restart: Protection) -> Protection:
-    reason = "all ranks would restart from a snapshot in memory"
     if interval == 1:
-        return _from_survivors(f"{reason}, and repeat at most one step", restart, None)
-    advice = "to repeat at most one step, set DISTROML_SNAPSHOT_EVERY=1, or pass every=1 to distroml.batches or distroml.steps"
-    return _since_save(None, f"{reason}, which is taken every {interval} steps", advice)
+        return _from_survivors(f"{FROM_MEMORY}, which is taken after every step", restart, None)
+    advice = "to repeat fewer steps at the price of slower training, set DISTROML_SNAPSHOT_EVERY=N, or pass every=N to distroml.batches or distroml.steps"
+    return _since_save(None, f"{FROM_MEMORY}, which is taken every {interval} steps", advice)
 
 
 def _why_it_restarts(
@@ -371,7 +370,7 @@ def _with_node_loss(
         return protection
     if spec.checkpointing.replicas == 1 and restart.reason != _FROM_STATE_DIR:
         restart = _everything("checkpointing.replicas is 1", "")
-    cost = cost_text(restart.loses, restart.save_step)
+    cost = cost_text(restart.loses, restart.save_step, restart.reason)
     reason = f"but all ranks are on node {node}, whose loss would cost {cost} ({restart.reason})"
     advice = "spread it over two nodes" + (" with --nodes 2" if spec.script else "")
     return _adding(protection, reason, advice)

@@ -66,7 +66,10 @@ class Announcer:
         if self._last and has_ended and (at_risk is None or at_risk.reason in self._last):
             return lines
         cost = cost_text(
-            protection.loses, protection.save_step, may_change_result=protection.may_change_result
+            protection.loses,
+            protection.save_step,
+            protection.reason,
+            may_change_result=protection.may_change_result,
         )
         line = f"distroml: {COSTS} {cost}: {protection.reason}"
         line += f". Advice: {protection.advice}" if protection.advice else ""

@@ -175,6 +175,8 @@ def test_a_job_requeues_itself_until_the_run_has_finished(site, tmp_path):
     script = script_under("Time limits").replace("train.py", f"{PROGRAM} marked")
     pause = "export PAUSE=$((${SLURM_RESTART_COUNT:-0} < 1 ? 3 : 0))"
     job = Job(site, script.replace("srun ", f"{pause}\nsrun "), "--time=2", OMP_NUM_THREADS="1")
+    job.says("update 2.")
+    site.call("scancel", "--signal=USR1", job.id)  # as Lightning's users ask for with --signal
     job.ends()
     assert job.output.count("so the job is requeued with the state of step") == 1, job.output
     assert updates_in(job.output) == list(range(1, UPDATES + 1))

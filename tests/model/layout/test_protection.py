@@ -118,7 +118,7 @@ def test_elastic_scripts(where, told, expected):
 @pytest.mark.parametrize(
     ("where", "interval", "expected"),
     [
-        ("ab", 1, (NONE, 40, "repeat at most one step")),
+        ("ab", 1, (NONE, 40, "is taken after every step")),
         ("aa", 1, (NONE, 40, "--nodes 2")),
         ("ab", 20, (SINCE, None, "every 20 steps")),
     ],

@@ -207,7 +207,9 @@ def _spot(frames: Sequence[str], site: int, own: Container[str], line: str) -> S
             inner = inner[: index + (_file(frame) == _C10D)]  # what lies below tells no more
             break
     between = [frame for frame in inner[:-1] if not _is_basic(frame)][-1:]
-    callers = [frame for frame in frames[:site] if _file(frame) in own][-1:]
+    callers = [frame for frame in frames[:site] if _file(frame) in own]
+    # The line that has led into the file tells more than one further call within it.
+    callers = ([frame for frame in callers if _file(frame) != _file(frames[site])] or callers)[-1:]
     chosen = [*([] if between else callers), frames[site], *between, *inner[-1:]]
     return Spot(
         site=frames[site], frames=tuple(chosen), line=line if site == len(frames) - 1 else ""

@@ -36,6 +36,8 @@ def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
     patch = proof.judge(proposal(), ROOT, calm(), replace(killed(save=save), log=[RESUMED]))
     assert (patch.proved, patch.reason, patch.lines) == (True, "", ["train.py:1 distroml.batches"])
     assert "--apply" in shown(patch)
+    assert "DISTROML_SNAPSHOT_EVERY" in shown(patch)
+    assert shown(patch).endswith("That is without the patch.")
 
 
 @pytest.mark.parametrize(

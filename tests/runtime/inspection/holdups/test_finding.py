@@ -61,6 +61,12 @@ def test_the_late_rank_comes_first_with_its_line_and_the_collective_that_it_has_
     )
 
 
+def test_a_hang_deep_in_another_file_shows_the_line_that_led_there():
+    upload = ("/home/me/storage.py", 10, "upload"), ("/home/me/storage.py", 5, "send")
+    verdict = verdict_of(waiting(), rank(READ, *upload, groups=[group(10)]))
+    assert verdict.evidence[1:3] == ("  train.py:7 in read_shard", "  storage.py:5 in send")
+
+
 BLAMED = {
     "busy": ([waiting(), reading(states="RRSR")], "is still computing in read_shard"),
     "gil": ([waiting(), rank(READ, forced=True)], "(train.py:7), with the GIL held"),

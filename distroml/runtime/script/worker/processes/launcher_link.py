@@ -55,6 +55,8 @@ class Greeting(Struct, frozen=True):
     """Whether other hosts can join the run as spares."""
     aliases: dict[str, str] = {}
     """The scheduler's variables that follow the rank, each with the variable of torchrun whose value it gets."""
+    ignored_signals: tuple[int, ...] = ()
+    """The signals that do nothing to a script unless it handles them."""
 
 
 class LogFiles(Struct, frozen=True):

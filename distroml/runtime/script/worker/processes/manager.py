@@ -302,6 +302,7 @@ class ProcessManager:
             bool(self._plan.spec.on_restart),
             self.view,
             streams=launcher.streams,
+            ignored_signals=launcher.greeting.ignored_signals,
             of_place=torchrun_env.of_place(aliases),
         )
 

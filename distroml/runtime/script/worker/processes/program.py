@@ -82,6 +82,7 @@ class Launch(Struct, frozen=True):
     """Whether ``environment`` has the variables of the rank's place."""
     of_place: tuple[str, ...] = OF_PLACE
     """The names of these variables."""
+    ignored_signals: tuple[int, ...] = ()
 
     @property
     def view(self) -> View:
@@ -431,6 +432,8 @@ def _prepare(launch: Launch, *, is_standby: bool) -> None:
     if launch.streams:
         # It outlives its worker, since the launcher gives it time to save when the run ends.
         os.setsid()
+        for number in launch.ignored_signals:
+            signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
     else:
         die_with_parent()

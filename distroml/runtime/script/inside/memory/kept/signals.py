@@ -108,22 +108,23 @@ class Signals:
 def shield_loaders(patience_s: float) -> None:
     """Let the workers of data loaders outlast a signal to all processes, since their rank needs them for its step."""
 
-    def relay() -> None:
-        received = [signal.sigwaitinfo(HELD)]
-        while received[-1].si_pid != os.getppid() and len(received) < len(HELD):
-            if (following := signal.sigtimedwait(HELD, 2 * patience_s)) is None:
+    def relay(held: list[signal.Signals]) -> None:
+        received = [signal.sigwaitinfo(held)]
+        while received[-1].si_pid != os.getppid() and len(received) < len(held):
+            if (following := signal.sigtimedwait(held, 2 * patience_s)) is None:
                 break
             received.append(following)
         if (received[-1].si_pid, received[-1].si_signo) == (os.getppid(), signal.SIGTERM):
             os._exit(0)  # as torch's own handler does
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, held)
         for info in received:
             signal.raise_signal(info.si_signo)
         threading.Event().wait()  # only this thread can receive further signals
 
     def in_worker() -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, HELD)
-        threading.Thread(target=relay, name="distroml-signals", daemon=True).start()
+        held = [number for number in HELD if signal.getsignal(number) is not signal.SIG_IGN]
+        signal.pthread_sigmask(signal.SIG_BLOCK, held)
+        threading.Thread(target=relay, args=(held,), name="distroml-signals", daemon=True).start()
 
     torch_compat.in_loader_workers(in_worker)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from types import MethodType
 from typing import Any
@@ -183,7 +184,8 @@ class Restoration:
             value = os.getpid()  # or the script would conclude that it was forked, and reseed
         elif entry.origin == "top" and live is not MISSING and not self._is_from_step(path):
             if (value := process.chosen(path[-1], live, value, self._processes)) is live:
-                if not str(path[-1]).startswith("_"):  # a library's bookkeeping would be noise
+                # A library's bookkeeping would be noise, and so would a function that our hooks have wrapped.
+                if not (str(path[-1]).startswith("_") or inspect.isroutine(live)):
                     self.differing.append(path)
                 return
             if (own := self._watch.table.entries.get(path)) and own.origin == "top":

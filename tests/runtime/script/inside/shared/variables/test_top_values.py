@@ -14,6 +14,7 @@ import networkx
 import pytest
 import torch
 
+from distroml.runtime.script.inside.injected.imports import wrap
 from distroml.runtime.script.inside.shared.variables.carried import NotCarried
 from tests.runtime.script.inside.shared.variables.conftest import ROOM_BYTES, Run
 
@@ -88,6 +89,18 @@ def test_unseeded_data_that_is_too_large_is_named(run: Run) -> None:
     job = run(lambda: SimpleNamespace(held_out=torch.rand(ROOM_BYTES // 2)))
     with pytest.raises(NotCarried, match=r"'script\.held_out' is not what the lost .*; seed"):
         job.replace()
+
+
+def test_a_function_that_a_hook_has_wrapped_is_not_named(
+    run: Run, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A standby process wraps the function differently than the first process did."""
+    library = torch.distributed.distributed_c10d
+    monkeypatch.setattr(library, "init_process_group", library.init_process_group)
+    job = run(lambda: SimpleNamespace(init_process_group=library.init_process_group))
+    wrap(library, "init_process_group", lambda function, *arguments: function(*arguments))
+    job.replace()
+    assert "keeps its own" not in "".join(capfd.readouterr())
 
 
 def test_a_difference_in_a_librarys_object_is_named(
