@@ -91,6 +91,7 @@ def test_accelerate_launch_recovers_from_a_kill_with_the_result_of_torchrun(laun
     plain.exits(0)
     options["env"] |= ON
     killed = launch(f"{line} kill", ACCELERATED, **options)
+    until(lambda: "SIGKILL" in killed.story or killed.process.poll() is not None)
     killed.exits(0)
     assert OURS not in plain.err
     assert "SIGKILL" in killed.story
