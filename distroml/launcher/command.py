@@ -65,9 +65,8 @@ def _start(line: Line, arguments: Sequence[str], environ: Mapping[str, str]) -> 
 
     try:
         if own_step := step.current(environ):
-            from distroml.launcher.started_by.slurm.task import (
-                SlurmTask,
-            )  # imported late: it is slow
+            # Imported late, since it loads the rendezvous, which a run on one host does without.
+            from distroml.launcher.started_by.slurm.task import SlurmTask
 
             return SlurmTask(line, arguments, own_step, environ).run(launch)
         console.tell(plan.outside_a_step(line, environ))

@@ -130,6 +130,12 @@ def test_options_that_the_step_cannot_meet_are_refused(words, error):
         plan.completed(line_of(words), STEP, Layout.PER_HOST, "gpu07")
 
 
+def test_launchers_that_stand_for_hosts_may_share_the_only_one():
+    line = line_of("--nnodes 2 --node-rank 1")
+    assert plan.meets_within_host(line, replace(STEP, tasks=(1,), host_index=0))
+    assert not plan.meets_within_host(line, STEP)
+
+
 def test_neighbouring_jobs_and_steps_get_different_ports():
     steps = [replace(STEP, job_id=job, step_id=own) for job in range(500) for own in range(16)]
     assert len({*map(plan.port_of, steps)}) == len(steps)

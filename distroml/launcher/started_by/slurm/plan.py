@@ -62,6 +62,12 @@ def is_complete(line: Line) -> bool:
     return bool(_ADDRESSES & line.given.keys()) or (line.nnodes[1] == 1 and not spares_of(line))
 
 
+def meets_within_host(line: Line, step: Step) -> bool:
+    """Return whether a line is one of several for a step's only host, which meet at torchrun's default address."""
+    has_several = len(step.tasks) == 1 and line.nnodes[0] > 1
+    return has_several and bool({"node_rank", "rdzv_backend"} & line.given.keys())
+
+
 def is_inferred(line: Line) -> bool:
     """Return whether nothing but the step suggests that the tasks belong to one run."""
     return not {"nnodes", "spares", *_ADDRESSES} & line.given.keys()

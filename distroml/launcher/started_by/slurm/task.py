@@ -57,7 +57,7 @@ class SlurmTask:
             DistroMLError: the options do not fit the step, or the tasks cannot meet.
         """
         line, step = self._line, self._step
-        if plan.is_complete(line):
+        if plan.is_complete(line) or plan.meets_within_host(line, step):
             return self._run_complete_line(launch)
         if step.local_index > 0:
             connection = neighbours.hand_over(step, self._own)
