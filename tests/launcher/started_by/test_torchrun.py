@@ -20,21 +20,21 @@ time.sleep(3600 * (attempt() == 0))
 say(f"rank {rank} of {os.environ['WORLD_SIZE']} has {sys.argv[1:]} and {os.environ.get('DISTROML_TORCHRUN')}")
 """
 ACCELERATED = """
-import hashlib, torch
-from accelerate import Accelerator
+    import hashlib, torch
+    from accelerate import Accelerator
 
-accelerator = Accelerator()
-torch.manual_seed(0)
-model, data = torch.nn.Linear(4, 1), torch.utils.data.DataLoader(torch.randn(160, 4), 4)
-model, optimizer, data = accelerator.prepare(model, torch.optim.Adam(model.parameters()), data)
-for step, batch in enumerate(data):
-    if step == 9 and rank == 1 and attempt() == 0 and "kill" in sys.argv:
-        os.kill(os.getpid(), signal.SIGKILL)
-    optimizer.zero_grad()
-    accelerator.backward(model(batch).square().mean())
-    optimizer.step()
-say(f"{accelerator.num_processes} {[weights.tolist() for weights in model.parameters()]}")
-accelerator.end_training()
+    accelerator = Accelerator()
+    torch.manual_seed(0)
+    model, data = torch.nn.Linear(4, 1), torch.utils.data.DataLoader(torch.randn(160, 4), 4)
+    model, optimizer, data = accelerator.prepare(model, torch.optim.Adam(model.parameters()), data)
+    for step, batch in enumerate(data):
+        if step == 9 and rank == 1 and attempt() == 0 and "kill" in sys.argv:
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.zero_grad()
+        accelerator.backward(model(batch).square().mean())
+        optimizer.step()
+    say(f"{accelerator.num_processes} {[weights.tolist() for weights in model.parameters()]}")
+    accelerator.end_training()
 """
 
 

@@ -271,7 +271,7 @@ def test_an_elastic_loop_goes_on_where_its_saved_state_was(tmp_path: Path) -> No
     with pytest.raises(DistroMLError, match="has read jsonl@1"):
         numbers(9, batch_size=4)
     dataset = Dataset([replace(dataset.members[0], lanes=Lanes(count=1, window_chunks=1))])
-    with pytest.raises(DistroMLError, match="lanes"):
+    with pytest.raises(DistroMLError, match="sample order"):
         numbers(9)
 
 
