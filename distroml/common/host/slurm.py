@@ -57,13 +57,13 @@ def current(environ: Mapping[str, str]) -> Allocation:
 
 def addresses(allocation: Allocation) -> dict[str, str]:
     """Return the address of each allocated host, keyed by its Slurm node name."""
-    lines = _call("scontrol", "--all", "--oneliner", "show", "node", allocation.host_list)
+    lines = call("scontrol", "--all", "--oneliner", "show", "node", allocation.host_list)
     return dict(re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", lines, re.MULTILINE))
 
 
 def gpus(allocation: Allocation) -> Gpus:
     """Return the GPU counts that Slurm granted, regardless of which option requested them."""
-    lines = _call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
+    lines = call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
     # For a job array's id, Slurm lists all of its tasks, so select the exact id.
     job_line = "".join(
         re.findall(rf"^JobId={re.escape(allocation.job_id)} .*", lines, re.MULTILINE)
@@ -82,7 +82,7 @@ def gpus(allocation: Allocation) -> Gpus:
 def live_state(job_id: str) -> str | None:
     """Return a Slurm job's state if the job may still have processes, else None."""
     try:
-        lines = _call("squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job_id}")
+        lines = call("squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job_id}")
     except Unavailable as error:
         if "Invalid job id" in error.detail:  # Slurm purges a job minutes after its end
             return None
@@ -96,19 +96,23 @@ def requeue(allocation: Allocation, environ: Mapping[str, str]) -> None:
     """Requeue the Slurm job. Slurm then terminates this process."""
     array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
     # One task of an array has the array's own id, which would requeue all of them.
-    _call("scontrol", "requeue", f"{array}_{task}" if array else allocation.job_id)
+    call("scontrol", "requeue", f"{array}_{task}" if array else allocation.job_id)
 
 
-def _call(*command: str) -> str:
+def call(
+    *command: str, environ: Mapping[str, str] = os.environ, timeout_s: float = COMMAND_TIMEOUT_S
+) -> str:
+    """Run one of Slurm's commands, and return its output. Raise Unavailable if it is missing, fails or hangs."""
     # A user's default filters, such as SQUEUE_PARTITION, would hide a job that runs.
-    environ = {name: text for name, text in os.environ.items() if not name.startswith("SQUEUE_")}
+    plain = {name: text for name, text in environ.items() if not name.startswith("SQUEUE_")}
     try:
         result = subprocess.run(
             command,
-            env=environ,
+            env=plain,
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
-            timeout=COMMAND_TIMEOUT_S,
+            timeout=timeout_s,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import re
-import subprocess
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from distroml.common.host import slurm
+from distroml.errors import Unavailable
 from distroml.runtime.script.inside import deadline
 
 COMMAND_TIMEOUT_S: Final = 20.0
@@ -60,16 +61,7 @@ def _in_slurm(environ: Mapping[str, str]) -> float | None:
 
 
 def _ask(environ: Mapping[str, str], *command: str) -> str:
-    # A user's default filters, such as SQUEUE_PARTITION, would hide the job.
-    plain = {name: text for name, text in environ.items() if not name.startswith("SQUEUE_")}
     try:
-        return subprocess.check_output(
-            command,
-            env=plain,
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            errors="replace",
-            timeout=COMMAND_TIMEOUT_S,
-        )
-    except (OSError, subprocess.SubprocessError):
+        return slurm.call(*command, environ=environ, timeout_s=COMMAND_TIMEOUT_S)
+    except Unavailable:
         return ""

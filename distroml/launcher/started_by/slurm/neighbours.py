@@ -8,10 +8,10 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import struct
 import time
 from typing import Final
 
+from distroml.common.host.isolation.users import peer_of
 from distroml.errors import Unavailable
 from distroml.launcher.console import FAILED_EXIT
 from distroml.launcher.rendezvous.waits import Wait
@@ -23,7 +23,6 @@ ARRIVAL_S: Final = 900.0
 """How long the tasks wait for each other. Imports from a busy network file system can take minutes."""
 POLL_S: Final = 0.05
 _ADVICE: Final = "to start distroml-run (with --standalone, a task runs by itself)"
-_CREDENTIALS: Final = struct.Struct("iII")
 
 
 class Neighbours:
@@ -108,5 +107,4 @@ def _address(step: Step) -> str:
 
 
 def _is_own_user(connection: socket.socket) -> bool:
-    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return bool(_CREDENTIALS.unpack(peer)[1] == os.getuid())
+    return peer_of(connection).uid == os.getuid()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections.abc import Mapping
@@ -10,7 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-VISIBLE_GPUS: Final = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
+from distroml.common.host.process_tree import read_proc, stat_of
+from distroml.runtime.accelerators.vendors import AMD, INTEL, NVIDIA
+
+VISIBLE_GPUS: Final = (NVIDIA.visibility, AMD.visibility, INTEL.visibility)
 """The variables through which Slurm gives a task its GPUs."""
 FIRST_RESERVED_STEP: Final = 0xFFFFFFF0
 """The step ids from here on are not srun's. One of them is the shell of ``salloc``."""
@@ -106,10 +108,9 @@ def _step_of_ancestors() -> str:
 
     The answer is empty if the daemon cannot be seen, as from a container.
     """
-    process = Path("/proc/self")
-    with contextlib.suppress(OSError):
-        while not (daemon := _DAEMON.match((process / "cmdline").read_bytes())):
-            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
-            process = Path("/proc", parent.decode())
-        return daemon[1].decode()
+    pid = os.getpid()
+    while stat := stat_of(pid):
+        if daemon := _DAEMON.match(read_proc(Path(f"/proc/{pid}/cmdline"))):
+            return daemon[1].decode()
+        pid = stat.parent
     return ""
