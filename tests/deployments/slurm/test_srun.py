@@ -127,9 +127,9 @@ def test_a_failure_fails_every_task(site):
     job = Job(site, script, "--nodes=2", "--ntasks-per-node=2")
     job.ends("FAILED")
     assert "AssertionError: a bug" in job.output
-    assert (
-        len(re.findall(r"srun: error: n\d: tasks \d-\d: Exited with exit code 1", job.output)) == 2
-    )
+    # srun reports a host's tasks in one line only if they exit at the same moment.
+    failed = re.findall(r"srun: error: n\d: tasks? ([\d-]+): Exited with exit code 1", job.output)
+    assert sorted("-".join(failed).split("-")) == ["0", "1", "2", "3"]
 
 
 @pytest.mark.parametrize(("hosts", "tasks"), [(4, 1), (1, 2)])
