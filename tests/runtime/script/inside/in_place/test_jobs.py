@@ -42,7 +42,8 @@ async def test_a_standby_joins_a_hung_rank_goes_and_a_failed_newcomer_restarts_a
 ):
     orders = tmp_path_factory.mktemp("orders")
     fields = {"in_place": True, "on_restart": "--resume save-*.pt", "env": {"ORDERS": str(orders)}}
-    await job.submit(LOOP, workers=2, **fields)
+    # Otherwise rank 0 moves to another node if its hung process is slow to exit, and rank 1's standby no longer fits.
+    await job.submit(LOOP, resources={"workers": 2, "one_node": True}, **fields)
     await job.workers(lambda worker: stands_by(worker) and worker["step"] > 5, TIMEOUT_S)
     (orders / "1").touch()
     await job.lines("starts 0 2 ", 1)
