@@ -146,6 +146,12 @@ async def test_the_cost_of_a_failure_changes_without_a_step(api: Api, tab: Tab) 
     await expect(tab.page.get_by_text(f"Advice: {risk.advice}")).to_be_visible()
     await tab.screenshot("story-protection")
 
+    for interval, cost in ((1, "at most one step"), (8, "the steps since the last snapshot")):
+        node.report(JOB, step=1234)
+        snapshots = replace(holds, recovery=Recovery.MEMORY, copy_every_n_steps=interval)
+        report(node, all={"script": snapshots})
+        await expect(tab.page.get_by_text(f"A failure now would cost {cost}")).to_be_visible()
+
 
 @pytest.mark.integration
 async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab) -> None:
