@@ -60,7 +60,7 @@ class Tab:
     def alert(self) -> Locator:
         return self.page.get_by_role("alert").first
 
-    async def shows(self, text: str) -> None:
+    async def shows(self, text: str | re.Pattern[str]) -> None:
         await expect(self.page.locator("body")).to_contain_text(text)
 
     async def has_status(self, status: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,7 @@ async def test_the_page_offers_another_node_which_tells_of_the_loss(
         await tab.page.goto(f"{serving.url}/#/jobs/{job_id}")
         await tab.has_status("running")
         await expect(tab.page.get_by_role("status").first).to_have_text("live")
+        await expect(tab.page.get_by_role("region", name="Timeline")).to_be_visible()
 
         tab.allow("net::ERR_", "WebSocket connection")
         serving.power_off()
@@ -50,7 +52,7 @@ async def test_the_page_offers_another_node_which_tells_of_the_loss(
             tab.page.get_by_role("banner").get_by_role("link", name=other.name, exact=True).click()
         )
         await expect(tab.page).to_have_url(f"{other.url}/#/jobs/{job_id}")
-        await tab.shows(f"Node {serving.name} lost")
+        await tab.shows(re.compile(rf"Host {serving.name}, with ranks? [-\d, ]+, was lost"))
         await tab.has_status("running")
         await tab.screenshot("node-was-lost")
         await tab.confirm("Cancel")
