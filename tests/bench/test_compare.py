@@ -307,6 +307,7 @@ TINY = replace(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "part",
     [

@@ -18,6 +18,7 @@ STEPS = 110
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(2 * PATIENCE_S)
 async def test_trainer_example_loses_a_rank_but_no_step_or_survivor(tmp_path: Path) -> None:
     (code := tmp_path / "code").mkdir()
     shutil.copy(EXAMPLE, code)
