@@ -32,6 +32,8 @@ CHECKS_OFF = {
     "slow_ranks": "off",
 }
 _WARNING = "distroml: warning: "
+_CHECKS_END = "end for this run"
+"""What every release says when its recomputation checks give up. Earlier ones call them audits."""
 _WRAPPERS = re.compile(r"_checkpoint_wrapped_module\.|_orig_mod\.")
 """The first arithmetic has these in the names of weights."""
 
@@ -150,7 +152,7 @@ class Runner:
             warnings=_lines(agent, workers, _WARNING) + (earlier.warnings if earlier else []),
             risks=sorted(agent.risks),
             said_by_victims=_lines(agent, [w for w in workers if not w.outcome], _WARNING),
-            alarms=_lines(agent, workers, "recomputation checks end"),
+            alarms=_lines(agent, workers, _CHECKS_END),
         )
 
     def _file(self, job: Job) -> dict[str, str] | None:
