@@ -44,8 +44,8 @@ def _fsspec(protocol: str, place: str) -> FsspecStore:
 @pytest.fixture(params=KINDS)
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> CheckpointStore:
     if request.param == "s3":
-        request.getfixturevalue("aws")
-        return s3_store(request.getfixturevalue("s3_server"))
+        # The proxy makes a conditional write atomic, as it is in S3. moto alone can accept two at once.
+        return s3_store(request.getfixturevalue("proxy").url)
     if request.param == "file":
         return FileStore(tmp_path / "store")
     if request.param == "memory":
