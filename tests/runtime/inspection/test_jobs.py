@@ -7,7 +7,6 @@ import os
 import random
 import signal
 import sys
-from functools import partial
 
 import pytest
 import pytest_asyncio
@@ -78,7 +77,6 @@ class Job(Script):
             stdin=pipe,
             stdout=pipe,
             stderr=pipe,
-            preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # nohup ignores it
         )
 
     async def prints(self, *words, stdin=b""):
