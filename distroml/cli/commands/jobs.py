@@ -16,8 +16,6 @@ from distroml.cli.context import (
     print_table,
 )
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.report.progress import traffic
-from distroml.cli.report.standby import standby, standby_of_rank, why_no_rehearsal
 from distroml.cli.selectors import EVERY_JOB, JobFilter, Switch, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
@@ -108,6 +106,8 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 def show_job(found: types.JobView) -> None:
     """Print the details of the job ``found`` in human-readable form."""
+    from distroml.cli.report.progress import traffic
+
     shown = {**found, "status": shown_status(found)}
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
@@ -165,6 +165,8 @@ def _health(job: types.JobView) -> Iterator[tuple[str, object]]:
 
 def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
     """Yield (label, value) pairs that describe a job's program, code and environment."""
+    from distroml.cli.report.standby import standby, why_no_rehearsal
+
     spec = job.get("spec", {})
     if spec.get("script"):
         yield "script", spec["script"]
@@ -186,6 +188,8 @@ def _strategy(layout: types.LayoutView) -> Iterator[tuple[str, object]]:
 
 
 def _show_workers(workers: list[types.WorkerView], holders: list[list[int]]) -> None:
+    from distroml.cli.report.standby import standby_of_rank
+
     columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
     rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
     if any(worker.get("gpu") for worker in workers):
