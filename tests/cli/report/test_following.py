@@ -45,7 +45,8 @@ async def test_a_followed_script_gets_its_cost_its_verdict_and_its_summary(tmp_p
                 (tmp_path / "go").touch()
         assert await command.wait() == 0, lines
     text = "\n".join(lines)
-    assert max(map(len, lines)) <= 100, text
+    # A path is never broken, and the length of this one depends on how pytest was started.
+    assert max(len(line.replace(str(code), ".")) for line in lines) <= 100, text
     assert text.count("a failure now would cost") == 1, text
     assert text.count("recovering from a failure") == 1, text
     assert text.count("rank 1 on host a") == 2, text
