@@ -72,7 +72,8 @@ def test_a_command_is_followed_to_its_end_and_its_files_are_fetched(
     assert exit_code_of("submit --name one -- torchrun --nproc-per-node 2 train.py --lr 0.5") == 0
     out, err = capsys.readouterr()
     assert {"[0] rank 0 of 2", "[1] rank 1 of 2"} <= set(out.splitlines())
-    assert err.splitlines()[-1].startswith("COMPLETED")
+    unwrapped = err.replace("\n  ", " ")
+    assert unwrapped.splitlines()[-1].startswith("COMPLETED")
     assert exit_code_of("files one get out/last -o -") == 0
     assert capsys.readouterr().out == "0.5"
     assert exit_code_of("files one") == exit_code_of("job one") == 0
@@ -101,7 +102,9 @@ def test_commit_and_changes_of_a_job_are_found_later(capsys: pytest.CaptureFixtu
 
 def test_a_command_that_fails_exits_with_1_and_says_why(capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of("submit --max-restarts 0 -- python -c 1/0") == 1
-    assert "ZeroDivisionError" in capsys.readouterr().err.splitlines()[-1]
+    err = capsys.readouterr().err
+    assert "\nFAILED: " in err
+    assert "\ndistroml: cause: rank 0 on host a raised ZeroDivisionError" in err
 
 
 def test_ctrl_c_leaves_the_job_running_until_it_is_stopped() -> None:
