@@ -224,14 +224,17 @@ async def test_a_checkpoint_says_where_it_stands_also_once_its_dataset_is_gone(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
     await registered(client, "brief", write_dataset("text", tmp_path / "brief", SAMPLES))
-    saving = {"every_n_steps": 11, "keep_last": 2}
-    spec = spec_for("brief", steps=12, checkpointing=saving)
-    job_id = (await completed(client, await recording(client, spec, tmp_path / "job")))["job_id"]
+    # Only a final checkpoint is certain to be committed, so a longer job shows what comes after it.
+    spec = spec_for("brief", steps=11, checkpointing={"enabled": True})
+    job_id = await recording(client, spec, tmp_path / "job")
+    await completed(client, job_id)
+    longer_id = await recording(client, spec_for("brief", steps=12), tmp_path / "longer")
+    await completed(client, longer_id)
     await client.remove_dataset("brief")
 
     data = (await client.checkpoint(job_id, 11))["data"]
     assert data["samples_consumed"] == SAMPLES + 2 * BATCH
-    following = steps_in(tmp_path / "job")[11]
+    following = steps_in(tmp_path / "longer")[11]
     assert [one["id"] for one in data["places"]] == [following[0], following[BATCH // 2]]
     for one in data["places"]:
         line = (tmp_path / "brief" / one["file"]).read_text().splitlines()[one["sample"]]
@@ -243,12 +246,12 @@ async def test_a_checkpoint_says_where_it_stands_also_once_its_dataset_is_gone(
     assert "brief@1" in shown
     assert all(one["file"] in shown for one in data["places"])
 
-    later = spec_for("near", workers=1, steps=13, init_from={"job": job_id})
+    later = spec_for("near", workers=1, steps=12, init_from={"job": job_id})
     later_id = await recording(client, later, tmp_path / "later")
     await completed(client, later_id)
     await cluster.until(
         lambda: client.logs(later_id),
-        lambda page: "12 steps have read brief@1" in str(page) and "would read near@1" in str(page),
+        lambda page: "11 steps have read brief@1" in str(page) and "would read near@1" in str(page),
         "the job to say that its data has changed",
     )
 
