@@ -43,6 +43,7 @@ BENCHMARKS = {
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code; the cost of watching",
     "frameworks": "an unmodified Trainer script with --in-place: from a killed rank to the next step, beside torchrun; a step without failures",
     "steps": "a script's own loop, over epochs and batches and with a 135 M model under FSDP2: a step without failures, memory, a kill and a signal with --state-dir",
+    "calm": "steps under 20 ms on busy cores, unmarked and marked, with every default: a step, our own processes, deepcopy and small files, beside torchrun",
     "health": "checks for corruption and slow ranks: their cost, how soon they name a faulty node, and false alarms",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",
@@ -148,6 +149,7 @@ def listing() -> str:
 def _module(name: str) -> ModuleType:
     # A file http.py would hide the standard library's from the scripts that are run from this folder.
     elsewhere = {
+        "calm": "calm.parts",
         "compare": "compare.command",
         "dashboard": "dashboard.parts",
         "data": "data.parts",

@@ -172,6 +172,12 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def reaped_cpu_s(pid: int) -> float:
+    """Return the CPU time of the children that a process has waited for (proc(5): stat, fields 16 and 17)."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+
+
 def exact_cpu_s(pid: int) -> float:
     """Return the CPU time of a process at full clock resolution instead of in ticks (clock_getcpuclockid(3))."""
     clock = ctypes.c_int()

@@ -169,6 +169,7 @@ async def launched(
     launcher: str = "torch.distributed.run",
     *,
     polls_fast: bool = True,
+    folder: Path = ROOT,
 ) -> AsyncIterator[Torchrun]:
     """Run ``torchrun OPTIONS -m SCRIPT...``, and kill it and its ranks when the context exits.
 
@@ -177,6 +178,7 @@ async def launched(
         environ: variables to add to the environment of this process.
         launcher: the module of torchrun or of a drop-in replacement.
         polls_fast: whether the launcher polls its ranks more often than by default, to recover sooner.
+        folder: the working directory.
     """
     polling = ("--monitor-interval", str(MONITOR_INTERVAL_S)) if polls_fast else ()
     with tempfile.TemporaryFile(dir=place) as errors:
@@ -190,7 +192,7 @@ async def launched(
             stderr=errors,
             start_new_session=True,
             preexec_fn=die_with_parent,
-            cwd=ROOT,
+            cwd=folder,
             limit=MAX_LINE_BYTES,
             env={**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": str(place), **environ},
         )
