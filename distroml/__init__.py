@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from distroml.sdk.orchestrator import TrainingOrchestrator as TrainingOrchestrator
     from distroml.sdk.registry import DatasetRegistry as DatasetRegistry
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _moved.install()
 

@@ -15,6 +15,8 @@ REQUIRED = {
     "the simulated launchers": "sim/launchers/test_seeds.py::test_random_faults",
     "chaos with distroml-run": "chaos/test_runs.py::test_the_launcher",
     "the last release's archive": rf"compat/test_stored_data.py::test_(?!two_elastic|checkpoints_of_frameworks)\w+{_LAST}",
+    "the last release's saved states": rf"compat/kept/test_kept_states.py::\w+\[{LAST.commit}",
+    "the last release's records": rf"compat/records/test_records.py::\w+\[{LAST.commit}",
     "the last release's log": rf"consensus/test_levels.py::\w+{_LAST}",
     "the upgrade from the last release": rf"compat/test_rolling.py::test_a_job_trains\w+{_LAST}",
     "a plain script's recovery": "launcher/test_run.py::test_a_standby_process_takes_over",

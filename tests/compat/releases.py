@@ -20,6 +20,7 @@ RELEASES = (
     Release("39b54a0f", "0.1.0", level=7, worker_protocol=5),
     Release("d87c5ace", "0.1.0", level=16, worker_protocol=13),
     Release("4dba1ca9", "0.4.0", level=17, worker_protocol=14),
+    Release("93e1bd95", "0.5.0", level=18, worker_protocol=15),
 )
 LAST = RELEASES[-1]
 RELEASED = {one.commit: one for one in RELEASES}

@@ -10,10 +10,13 @@ import pytest
 from distroml import __version__
 from distroml.model import levels
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
-from tests.compat.archives import archive_of
+from tests.compat.archives import archive_of, commit_of
 from tests.compat.level_contents import RECORD, contents
 from tests.compat.releases import LAST, RELEASED, RELEASES
 from tests.compat.versions import ROOT, need_package
+
+FIRST_WITH_SAVED_STATES = 18
+"""The level of the first release that has ``--state-dir`` and ``distroml report``."""
 
 
 def test_level_and_worker_protocol_are_at_most_one_above_the_last_release() -> None:
@@ -42,6 +45,13 @@ def test_nothing_belongs_to_a_level_that_is_not_open() -> None:
 
 def test_each_release_has_an_archive() -> None:
     assert [one for one in RELEASED if not archive_of(one).exists()] == []
+
+
+@pytest.mark.parametrize("folder", ["kept", "records"])
+def test_each_release_with_saved_states_has_an_archive_of_them_and_of_records(folder: str) -> None:
+    commits = [one.commit for one in RELEASES if one.level >= FIRST_WITH_SAVED_STATES]
+    archived = {commit_of(path) for path in (ROOT / "tests/compat" / folder).glob("*.tar.xz")}
+    assert [one for one in commits if one not in archived] == []
 
 
 def test_the_manual_lists_each_release_and_this_version() -> None:

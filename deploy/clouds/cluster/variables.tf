@@ -17,7 +17,7 @@ variable "wheel" {
   type        = string
   validation {
     condition     = can(regex("^distroml-[0-9][0-9a-z.]*-py3-none-any\\.whl$", basename(var.wheel))) && fileexists(var.wheel)
-    error_message = "wheel must be the path of a file such as dist/distroml-0.5.0-py3-none-any.whl; build it with 'pip wheel --no-deps -w dist .'."
+    error_message = "wheel must be the path of a file such as dist/distroml-0.6.0-py3-none-any.whl; build it with 'pip wheel --no-deps -w dist .'."
   }
 }
 

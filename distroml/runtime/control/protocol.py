@@ -11,7 +11,7 @@ from typing import Final
 
 FIRST_PROTOCOL: Final = 1
 """The worker protocol version assumed for nodes that do not report one."""
-WORKER_PROTOCOL: Final = 15
+WORKER_PROTOCOL: Final = 16
 """The worker protocol version of this release. All changes between two releases share one number.
 
 Increase it if a worker of the last release could not join the same generation, or could not be supervised by this

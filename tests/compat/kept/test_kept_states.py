@@ -20,10 +20,6 @@ def known(request, tmp_path):
     return open_archive(request.param, tmp_path)
 
 
-def test_there_is_an_archive():
-    assert archives()
-
-
 @pytest.mark.integration
 def test_what_the_pickles_name_keeps_its_place_and_its_fields(known):
     for name, stored in known.pickled.items():

@@ -5,6 +5,7 @@ import tarfile
 import pytest
 
 from distroml.cli.main import run
+from tests.compat.archives import commit_of
 from tests.compat.records.archives import archives
 from tests.compat.versions import unpack
 
@@ -15,13 +16,12 @@ TOLD = {
 
 
 @pytest.mark.parametrize("folder", TOLD)
-def test_each_archive_gives_its_story_and_its_page(folder, tmp_path, capsys):
-    assert archives()
-    for archive in archives():
-        with tarfile.open(archive) as tar:
-            unpack(tar, place := tmp_path / archive.name)
-        assert run(["report", str(place / folder), "--output", str(place / "page.html")]) == 0
-        printed = capsys.readouterr()
-        assert not printed.err
-        assert [text for text in TOLD[folder] if text not in " ".join(printed.out.split())] == []
-        assert '"line":' in (place / "page.html").read_text()
+@pytest.mark.parametrize("archive", archives(), ids=commit_of)
+def test_each_archive_gives_its_story_and_its_page(archive, folder, tmp_path, capsys):
+    with tarfile.open(archive) as tar:
+        unpack(tar, tmp_path)
+    assert run(["report", str(tmp_path / folder), "--output", str(tmp_path / "page.html")]) == 0
+    printed = capsys.readouterr()
+    assert not printed.err
+    assert [text for text in TOLD[folder] if text not in " ".join(printed.out.split())] == []
+    assert '"line":' in (tmp_path / "page.html").read_text()

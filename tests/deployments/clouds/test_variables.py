@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(600)
 @pytest.fixture(scope="module")
 def terraform(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
-    (wheel := folder / "distroml-0.5.0-py3-none-any.whl").write_text("a wheel")
+    (wheel := folder / "distroml-0.6.0-py3-none-any.whl").write_text("a wheel")
     variables = {
         "cloud": "gcp",
         "name": "lab",
@@ -43,7 +43,7 @@ def test_wrong_variables_are_named(terraform):
         "plan",
         code=1,
         name="Lab",
-        wheel="dist/distroml-0.5.0-py3-none-any.whl",
+        wheel="dist/distroml-0.6.0-py3-none-any.whl",
         network="10.40.0.1/16",
         zones=["a", "a", "b"],
         settings={"insecure": "true"},

@@ -14,7 +14,7 @@ VARIABLE = "GENERATED_JOB"
 """Tells a worker its job."""
 LOCAL = ("local_sgd", "diloco")
 MESHED = ("pipeline", "tensor", "hybrid")
-ARITHMETICS = {"39b54a0f": 1, "d87c5ace": 2, "4dba1ca9": 4}
+ARITHMETICS = {"39b54a0f": 1, "d87c5ace": 2, "4dba1ca9": 4, "93e1bd95": 4}
 """The releases that jobs are compared with, and the arithmetic of the jobs that each began."""
 
 
