@@ -10,7 +10,6 @@ import errno
 import os
 import shlex
 import sys
-import traceback
 from collections.abc import Sequence
 from typing import Annotated, TextIO
 
@@ -253,6 +252,8 @@ def _dispatch(tokens: Sequence[str]) -> int:
     except Exception as error:
         if isinstance(error, OSError) and error.errno in _UNWRITABLE:
             raise
+        import traceback
+
         traceback.print_exc()
         return _fail("an internal error; please report it with the lines above", EXIT_DEFECT)
     return result if isinstance(result, int) else 0

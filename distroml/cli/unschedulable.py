@@ -10,9 +10,8 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from distroml.client import AsyncClient
+from distroml.common.decoders import convert
 from distroml.errors import DistroMLError
 from distroml.model.nodes.inventory import PODMAN, Inventory
 from distroml.model.nodes.locations import location_of
@@ -44,9 +43,7 @@ async def warning_for(client: AsyncClient, job: types.JobView) -> str:
 
 def _unmet(job: types.JobView, nodes: list[types.NodeView]) -> str:
     """Describe the job's requirements that no node meets, or return an empty string."""
-    inventories = {
-        node["name"]: msgspec.convert(node, Inventory) for node in nodes if node["slots"]
-    }
+    inventories = {node["name"]: convert(node, Inventory) for node in nodes if node["slots"]}
     selector = selector_text(job["spec"].get("node_selector") or "")
     suited: dict[tuple[str, str], set[str]] = {}
     for term in terms_of(selector) if selector else ():

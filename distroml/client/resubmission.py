@@ -12,6 +12,7 @@ import msgspec
 
 from distroml.client.asynchronous import Json
 from distroml.client.submission import Submission, prepare
+from distroml.common.decoders import decode_json
 from distroml.errors import Conflict, InvalidSpec
 from distroml.model import TERMINAL
 from distroml.model.datasets.task_jobs import PROGRAM
@@ -109,7 +110,7 @@ def _labels(job: types.JobView) -> Json:
 
 
 def _plain(spec: JobSpec) -> Json:
-    plain: Json = msgspec.json.decode(msgspec.json.encode(spec))
+    plain: Json = decode_json(msgspec.json.encode(spec))
     return plain
 
 

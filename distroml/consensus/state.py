@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from distroml.common.decoders import MsgpackDecoder, decode_msgpack
 from distroml.consensus.audit import Audit
 from distroml.errors import UNDECODABLE
 from distroml.model import ADMITTED, ASSIGNED, TERMINAL, Job, JobStatus, Node, levels
@@ -54,7 +55,7 @@ MAX_ENDED_INCIDENTS = 16
 MAX_CHECKPOINTS = 1000
 
 _DEFAULT = Project(name=DEFAULT_PROJECT)
-_RAW_MAP = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
+_RAW_MAP = MsgpackDecoder(dict[str, msgspec.Raw])
 
 
 class ProposerRecord(Struct, frozen=True, array_like=True):
@@ -265,11 +266,11 @@ def decode_state(data: bytes, pace: Pace | None = None) -> ClusterState:
         ValueError: the bytes are not a state of a format that this version reads.
     """
     try:
-        image = msgspec.msgpack.decode(data, type=_Image)
+        image = decode_msgpack(data, type=_Image)
         if image.format <= levels.NEWEST:
             if pace is not None:
                 return _decoded_by_job(image.state, pace)
-            return msgspec.msgpack.decode(image.state, type=ClusterState)
+            return decode_msgpack(image.state, type=ClusterState)
     except UNDECODABLE as error:
         raise ValueError(f"the snapshot does not hold a cluster state: {error}") from None
     raise ValueError(
@@ -279,12 +280,12 @@ def decode_state(data: bytes, pace: Pace | None = None) -> ClusterState:
 
 
 def _decoded_by_job(encoded: msgspec.Raw, pace: Pace) -> ClusterState:
-    fields, decode = _RAW_MAP.decode(encoded), msgspec.msgpack.Decoder(Job).decode
+    fields, decode = _RAW_MAP.decode(encoded), MsgpackDecoder(Job).decode
     jobs = _RAW_MAP.decode(fields.pop("jobs", _map_header(0)))
     leftovers = _RAW_MAP.decode(fields.pop("leftovers", _map_header(0)))
-    decode_leftover = msgspec.msgpack.Decoder(Leftover).decode
+    decode_leftover = MsgpackDecoder(Leftover).decode
     return replace(
-        msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=ClusterState),
+        decode_msgpack(msgspec.msgpack.encode(fields), type=ClusterState),
         jobs={job_id: decode(job) for job_id, job in pace(jobs.items())},
         leftovers={
             job_id: decode_leftover(leftover) for job_id, leftover in pace(leftovers.items())

@@ -24,6 +24,7 @@ from typing import Final, get_args
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import try_lock
 from distroml.common.host.ports import unused_ports
 from distroml.errors import UNDECODABLE
@@ -167,7 +168,7 @@ def main() -> None:
     parser.add_argument("action", choices=get_args(Action))
     args = parser.parse_args()
     try:
-        call = msgspec.json.decode(sys.stdin.buffer.read(), type=Call)
+        call = decode_json(sys.stdin.buffer.read(), type=Call)
     except UNDECODABLE as error:
         parser.error(f"standard input is not a call: {error}")
     if (call.version, call.action) != (VERSION, args.action):

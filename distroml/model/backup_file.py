@@ -23,6 +23,7 @@ from typing import IO, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json, decode_msgpack
 from distroml.errors import UNDECODABLE, StoreError
 from distroml.model import Checkpoint, CheckpointStatus, levels
 from distroml.spec.store_urls import LOCAL
@@ -190,10 +191,10 @@ def outline(path: Path) -> Outline | None:
                 else:
                     file.seek(member.size + len(_padding(member.size)), io.SEEK_CUR)
         _check_version(documents[HEADER])
-        state = msgspec.msgpack.decode(documents[STATE], type=_Snapshot).state
+        state = decode_msgpack(documents[STATE], type=_Snapshot).state
         return Outline(
-            header=msgspec.json.decode(documents[HEADER], type=Header),
-            missing=msgspec.json.decode(documents[MISSING], type=Missing),
+            header=decode_json(documents[HEADER], type=Header),
+            missing=decode_json(documents[MISSING], type=Missing),
             uid=state.uid,
             job_ids=frozenset(state.jobs),
             checkpoints={
@@ -237,13 +238,13 @@ def _read(file: IO[bytes], sums: IO[bytes], take: Callable[[str, Iterable[bytes]
     if (end := file.read(len(_END) + 1)) != _END:
         raise _Unusable("is truncated" if len(end) < len(_END) else "was altered at its end")
     try:
-        msgspec.msgpack.decode(documents[STATE], type=dict[str, msgspec.Raw])
+        decode_msgpack(documents[STATE], type=dict[str, msgspec.Raw])
         return Backup(
-            header=msgspec.json.decode(documents[HEADER], type=Header),
+            header=decode_json(documents[HEADER], type=Header),
             state=documents[STATE],
             files=files,
             size_bytes=file.tell(),
-            missing=msgspec.json.decode(documents[MISSING], type=Missing),
+            missing=decode_json(documents[MISSING], type=Missing),
         )
     except (KeyError, *UNDECODABLE) as error:
         raise _Unusable(f"was altered: it cannot be decoded ({error})") from None
@@ -285,7 +286,7 @@ def _contents(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
 
 def _check_version(header: bytes) -> None:
     try:
-        versions = msgspec.json.decode(header, type=_Versions)
+        versions = decode_json(header, type=_Versions)
     except UNDECODABLE as error:
         raise _Unusable(f"was altered: {HEADER} cannot be decoded ({error})") from None
     if versions.format > FORMAT or versions.level > levels.NEWEST:

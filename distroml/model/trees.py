@@ -14,6 +14,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from distroml.common.decoders import JsonDecoder
 from distroml.errors import UNDECODABLE, InvalidTree
 
 FORMAT = 1
@@ -78,7 +79,7 @@ class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=Tr
         return Tree(entries=tuple(remaining)) if paths else self
 
 
-_decoder = msgspec.json.Decoder(Tree)
+_decoder = JsonDecoder(Tree)
 
 
 def tree_of(entries: Iterable[Entry]) -> Tree:

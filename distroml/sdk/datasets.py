@@ -18,6 +18,7 @@ from distroml.client import Client
 from distroml.client.calls.datasets import absolute, parsing_document
 from distroml.client.code.preparing import Place
 from distroml.client.transport.target import default_project
+from distroml.common.decoders import convert
 from distroml.common.text.quantities import counted
 from distroml.errors import InvalidRequest, NotFound, Unavailable
 from distroml.model.datasets.dataset import Parsing, PinnedDataset
@@ -143,7 +144,7 @@ def _weights(reference: Any) -> dict[Place, float]:
 
 def _parsing(options: dict[str, Any]) -> Parsing:
     try:
-        return msgspec.convert(parsing_document(options), Parsing)
+        return convert(parsing_document(options), Parsing)
     except msgspec.ValidationError as error:
         known = ", ".join(Parsing.__struct_fields__)
         raise InvalidRequest(f"distroml.dataset: {error}. Files are read by: {known}.") from None

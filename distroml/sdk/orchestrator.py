@@ -24,6 +24,7 @@ from distroml.client.blocking import run_on, start_on
 from distroml.client.calls.base import new_key
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
 from distroml.client.transport.target import default_project
+from distroml.common.decoders import convert
 from distroml.errors import (
     Conflict,
     CorruptCheckpoint,
@@ -208,7 +209,7 @@ class TrainingOrchestrator:
             "shuffle": shuffle, "dataset": dataset,
         }  # fmt: skip
         try:
-            sharding = msgspec.convert(arguments, Sharding)
+            sharding = convert(arguments, Sharding)
         except msgspec.ValidationError as error:
             text, _, where = str(error).rstrip("`").partition(" - at `$.")
             raise InvalidRequest(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, TypeVar
 
-import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
 from distroml.security.claims import Grant
 from distroml.security.trust import is_confidential, trusting
@@ -87,9 +87,9 @@ async def ask(
     status, raw = await _exchange(url, authorities, form)
     try:
         if status == 200:
-            return msgspec.json.decode(raw or b"{}", type=kind)
+            return decode_json(raw or b"{}", type=kind)
         if form is not None and 400 <= status < 500:
-            refusal = msgspec.json.decode(raw, type=_OAuthError)
+            refusal = decode_json(raw, type=_OAuthError)
             raise ProviderRefused(refusal.error, refusal.error_description)
     except UNDECODABLE as error:
         raise _unusable(url, f"HTTP {status} with an unexpected body: {error}") from None

@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import convert, decode_json
 from distroml.common.text.suggestions import field_paths
 from distroml.common.text.values import make_whole
 from distroml.errors import UNDECODABLE, InvalidSpec
@@ -115,7 +116,7 @@ def parse_spec(body: bytes, document: Any = None) -> JobSpec:
 
 def _decoded(body: bytes, document: Any) -> JobSpec:
     try:
-        spec = msgspec.json.decode(body, type=JobSpec)
+        spec = decode_json(body, type=JobSpec)
         # Only the document shows whether 'enabled', or the counterpart of a Trainer argument, was set explicitly.
         if spec.compression.method is not None or spec.huggingface is not None:
             return convert_spec(document)
@@ -141,7 +142,7 @@ def convert_spec(document: Any) -> JobSpec:
     Raises the same errors as ``parse_spec``.
     """
     try:
-        spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
+        spec = convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
         _refuse_field(error, document)
     if spec.huggingface is not None and spec.script is None:

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.text import json_text
 from distroml.common.text.causes import cause
 from distroml.common.text.decoding import decode
@@ -84,7 +85,7 @@ def _fields_of(parent: str | None, kind: type[Struct]) -> str:
 def plain_document(body: bytes) -> Any:
     """Decode ``body`` as untyped JSON. Return None if it is not valid JSON."""
     try:
-        return msgspec.json.decode(body)
+        return decode_json(body)
     except UNDECODABLE:
         return None
 

@@ -318,9 +318,8 @@ def _export_model(
     ctx: Ctx, reference: str, step: int | None, output: Path, options: Json, *, force: bool
 ) -> Json:
     """Export a checkpoint in its framework's own format, and return a summary of the output."""
-    import msgspec
-
     from distroml.cli import exporting
+    from distroml.common.decoders import convert
     from distroml.spec import JobSpec
     from distroml.spec.frameworks.exports import EXPORTERS, Export
 
@@ -332,7 +331,7 @@ def _export_model(
     write = exporting.exporter_for(framework, output, list(options))
     exporting.check_replaceable(output, force=force)
     with exporting.drafting(output) as (weights, draft):
-        job_spec = msgspec.convert(spec, JobSpec)
+        job_spec = convert(spec, JobSpec)
         whole = EXPORTERS[framework].reads_optimizer(job_spec)
         ctx.run(
             lambda client: client.export_checkpoint(job, at, weights, everything=whole, values=True)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
 from distroml.cli.context import (
     Ctx,
@@ -20,6 +18,7 @@ from distroml.cli.selectors import EVERY_JOB, JobFilter, Switch, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.job_document import NOT_FINITE, format_metrics, shown_status, shown_tags, steps
+from distroml.common.decoders import convert
 from distroml.common.step_ranges import steps_text
 from distroml.model import STOPPED, Platform
 from distroml.model.nodes.gpus import short_uuid
@@ -227,7 +226,7 @@ def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
 
 
 def _platform(view: types.PlatformView) -> str:
-    platform = msgspec.convert(view, Platform)
+    platform = convert(view, Platform)
     return f"{platform}, steps {view['first_step']} to {view['last_step']}"
 
 

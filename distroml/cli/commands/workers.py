@@ -8,7 +8,6 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import msgspec
 from cyclopts import Parameter
 
 from distroml.cli.context import (
@@ -23,6 +22,7 @@ from distroml.cli.selectors import Project, chosen_project
 from distroml.cli.terminal import say
 from distroml.client import Json
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
+from distroml.common.decoders import decode_json
 from distroml.common.files import sync_directory, sync_file
 from distroml.errors import UNDECODABLE, Conflict, InvalidRequest
 from distroml.model.worker_groups import Rule, name_ranks
@@ -279,7 +279,7 @@ def _done(response: types.WaitView, wait_s: float) -> types.WaitView:
 
 def _json_or_text(text: str) -> Any:
     try:
-        return msgspec.json.decode(text)
+        return decode_json(text)
     except UNDECODABLE:
         return text
 

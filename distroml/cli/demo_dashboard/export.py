@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import write_durably
 from distroml.errors import UNDECODABLE, InvalidRequest, StoreError
 
@@ -57,7 +58,7 @@ def _export(files: Mapping[Path, bytes], folder: Path) -> None:
 def _earlier(manifest: Path) -> set[str]:
     """Return the hashes recorded by an earlier export, or an empty set if there was none."""
     try:
-        return set(msgspec.json.decode(manifest.read_bytes(), type=_Manifest).written_sha256)
+        return set(decode_json(manifest.read_bytes(), type=_Manifest).written_sha256)
     except FileNotFoundError:
         return set()
     except UNDECODABLE:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.common.decoders import convert
 from distroml.errors import InvalidRequest
 from distroml.model.projects import NAME_RULE, ProjectName
 
@@ -73,7 +74,7 @@ def _path(name: str) -> str:
 
 def _checked(name: str) -> str:
     try:
-        msgspec.convert(name, ProjectName)
+        convert(name, ProjectName)
     except ValueError:
         raise InvalidRequest(
             f"A project's name is {NAME_RULE}; {name!r} is not.", field="name"

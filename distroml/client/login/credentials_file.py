@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import make_directory, try_lock
 from distroml.common.text.decoding import recoded
 from distroml.common.text.values import unwrapped
@@ -112,7 +113,7 @@ class CredentialsFile(Struct, frozen=True):
             self.path, what="credentials file", field=None, max_bytes=MAX_FILE_BYTES, group=False
         )
         try:
-            return msgspec.json.decode(recoded(raw), type=_Document).logins if raw else []
+            return decode_json(recoded(raw), type=_Document).logins if raw else []
         except UNDECODABLE as error:
             raise ConfigError(
                 f"credentials file {self.path} is damaged ({error}); remove it and run 'distroml login'."

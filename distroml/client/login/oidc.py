@@ -12,11 +12,11 @@ from asyncio import sleep, wait_for
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.client.login.credentials_file import Login, Renewal, Token
+from distroml.common.decoders import convert, decode_json
 from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
 from distroml.security import code_flow
 from distroml.security.claims import why_no_roles
@@ -90,7 +90,7 @@ async def sign_in(
 def missing_roles_hint(token: str, provider: Mapping[str, Any]) -> str:
     """Explain why an accepted token grants no role. Empty if the nodes are too old to report their roles claim."""
     path = provider.get("roles_claim")
-    return why_no_roles(msgspec.json.decode(_payload(token)), path) if path else ""
+    return why_no_roles(decode_json(_payload(token)), path) if path else ""
 
 
 async def renewed(login: Login) -> Login:
@@ -236,14 +236,14 @@ def _with_tokens(login: Login, renewal: Renewal, tokens: Tokens) -> Login:
 
 
 def _payload(token: str) -> bytes:
-    _, payload, _ = msgspec.convert(token, Token).split(".")
+    _, payload, _ = convert(token, Token).split(".")
     return base64.urlsafe_b64decode(f"{payload}==")
 
 
 def _lifetime_s(token: str, now: float) -> float:
     """Return a JWT's lifetime, using only the provider's timestamps if possible, as the local clock may be off."""
     try:
-        times = msgspec.json.decode(_payload(token), type=_Times)
+        times = decode_json(_payload(token), type=_Times)
     except UNDECODABLE:
         raise Unauthorized(
             "The identity provider gave no JWT that nodes could check. An administrator has to check "

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from distroml.client.transport import causes
 from distroml.client.transport.streams import import_aiohttp
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, ConfigError, DistroMLError, all_kinds
 
 if TYPE_CHECKING:
@@ -57,7 +56,7 @@ def document_of(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: s
     if not raw:
         return {}
     try:
-        reply = msgspec.json.decode(raw)
+        reply = decode_json(raw)
     except UNDECODABLE:
         reply = None
     if isinstance(reply, dict):

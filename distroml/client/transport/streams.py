@@ -12,8 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Mappin
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 
 if TYPE_CHECKING:
@@ -57,7 +56,7 @@ async def websocket_events(
             async for message in socket:
                 if message.type is not aiohttp.WSMsgType.TEXT:
                     raise aiohttp.ClientPayloadError(f"the stream broke: {message.data}")
-                yield msgspec.json.decode(message.data)
+                yield decode_json(message.data)
     except aiohttp.WSServerHandshakeError as error:
         if error.status < 300:
             raise NoWebSocket from None
@@ -84,7 +83,7 @@ async def plain_events(
         yield OPENED
         try:
             async for data in data_of_events(response.content.iter_any()):
-                yield msgspec.json.decode(data)
+                yield decode_json(data)
         except UNDECODABLE as error:
             raise aiohttp.ClientPayloadError(f"the stream broke: {error}") from None
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from distroml.client.login.credentials_file import CredentialsFile, Login, Token, login_for
 from distroml.client.transport.failover import DEFAULT_URL, parse_urls
+from distroml.common.decoders import convert
 from distroml.common.text.decoding import recoded
 from distroml.common.text.values import read_as, unwrapped
 from distroml.errors import ConfigError
@@ -135,7 +136,7 @@ def token_in(raw: bytes, origin: str) -> str:
     lines = recoded(raw).decode(errors="replace").splitlines()
     text = unwrapped("\n".join(line for line in lines if not line.startswith("#")))
     try:
-        token: str = msgspec.convert(text.removeprefix("Bearer "), Token)
+        token: str = convert(text.removeprefix("Bearer "), Token)
     except msgspec.ValidationError:
         problem = "has spaces, several lines or unusual characters" if text else "is empty"
         raise ConfigError(f"The token from {origin} {problem}; copy it again, alone.") from None

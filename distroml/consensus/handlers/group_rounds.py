@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import JsonDecoder
 from distroml.consensus.handlers.change import Refused
 from distroml.errors import UNDECODABLE
 from distroml.model.commands.worker_groups import ArriveAtRound, ReportRankFile
@@ -27,7 +27,7 @@ from distroml.model.worker_groups import (
 MAX_NAMED = 8
 """The maximum number of lost workers named in one error message."""
 _START_OVER = "Register again and resume from the newest checkpoint."
-_number: msgspec.json.Decoder[int | float] = msgspec.json.Decoder(int | float)
+_number: JsonDecoder[int | float] = JsonDecoder(int | float)
 
 
 def holder(group: WorkerGroup, rank: int, session: str) -> ExternalWorker:

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.raft.types import MAX_NAME_BYTES, MAX_VOTERS
 
 MEMBERS: Final = b"\x04"
@@ -59,7 +60,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
 FOUNDERS: Final = Membership()
 
-_decoder = msgspec.msgpack.Decoder(Membership)
+_decoder = MsgpackDecoder(Membership)
 
 
 def membership_entry(membership: Membership) -> bytes:

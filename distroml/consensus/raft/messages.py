@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.raft.membership import FOUNDERS, MEMBERS, Membership, membership_in
 from distroml.consensus.raft.types import MAX_SNAPSHOT_BYTES
 from distroml.consensus.transport.compression import decompressed
@@ -185,7 +186,7 @@ Message = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 class BadMessage(ValueError):

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.consensus.raft.membership import FOUNDERS, Membership
 from distroml.consensus.raft.messages import SnapshotChunk
 from distroml.consensus.raft.types import MAX_SNAPSHOT_BYTES, StorageCorrupt
@@ -110,7 +111,7 @@ def decode_file(content: bytes, where: str) -> Snapshot:
     if len(raw) != length or zlib.crc32(raw) != checksum:
         raise StorageCorrupt(f"{where} has a damaged header")
     try:
-        header = msgspec.msgpack.decode(raw, type=_Header)
+        header = decode_msgpack(raw, type=_Header)
     except UNDECODABLE as error:
         raise StorageCorrupt(f"{where} has an unreadable header: {error}") from error
     if header.format != FORMAT:

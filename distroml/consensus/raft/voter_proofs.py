@@ -54,6 +54,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.raft.messages import NO_OP, Number
 from distroml.errors import UNDECODABLE
 
@@ -65,7 +66,7 @@ NEW_COPY: Final = 2**62
 _FIRST_OF_COPIES: Final = 2**61 + 1
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(dict[str, Number])
+_decoder = MsgpackDecoder(dict[str, Number])
 
 
 def new_nonce(rng: random.Random, *, copy: bool) -> int:

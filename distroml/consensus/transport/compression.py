@@ -10,6 +10,8 @@ from typing import Final
 import msgspec
 from msgspec.msgpack import Ext
 
+from distroml.common.decoders import MsgpackDecoder
+
 FROM_BYTES: Final = 4 * 1024
 MAX_CONTENT_BYTES: Final = 4 * 1024 * 1024
 _ZSTANDARD: Final = 1
@@ -17,7 +19,7 @@ _EFFORT: Final = 3
 """The compression level, Zstandard's default. Lower levels miss the near repeats in Gloo's keys."""
 _EXTENSIONS: Final = frozenset({0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)})
 
-_decoder: Final = msgspec.msgpack.Decoder(Ext)
+_decoder: Final = MsgpackDecoder(Ext)
 
 
 def compressed(body: bytes) -> bytes:

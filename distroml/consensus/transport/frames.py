@@ -20,6 +20,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.raft.membership import FOUNDERS, Membership
 from distroml.model import levels
 
@@ -202,7 +203,7 @@ _Greeting = TypeVar("_Greeting", Hello, Welcome)
 LinkMessage = Hello | Welcome | Confirm | Refused | Ping | Members
 TagOf = Callable[[bytes, bytes], bytes]
 """A function that computes the next frame's tag from its header and body."""
-_decoder: msgspec.msgpack.Decoder[LinkMessage] = msgspec.msgpack.Decoder(LinkMessage)
+_decoder: MsgpackDecoder[LinkMessage] = MsgpackDecoder(LinkMessage)
 
 
 class BadFrame(ValueError):

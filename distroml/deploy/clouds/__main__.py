@@ -13,6 +13,7 @@ from typing import get_args
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.deploy.clouds import calls
 from distroml.deploy.clouds.aws import Aws, AwsSettings
 from distroml.deploy.clouds.azure import Azure, AzureSettings
@@ -59,7 +60,7 @@ def _serve(settings: Settings, call: Call) -> Answer:
 
 def _settings_in(file: Path) -> Settings:
     try:
-        settings: Settings = msgspec.json.decode(file.read_bytes(), type=Settings)
+        settings: Settings = decode_json(file.read_bytes(), type=Settings)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(
             f"--config {file} cannot be used: {error}. 'distroml-setup again' fetches it."
@@ -70,7 +71,7 @@ def _settings_in(file: Path) -> Settings:
 def _call_for(action: str) -> Call:
     """Parse the leader's call from standard input, and check that it is for ``action``."""
     try:
-        call = msgspec.json.decode(sys.stdin.read(), type=Call)
+        call = decode_json(sys.stdin.read(), type=Call)
     except (msgspec.DecodeError, UnicodeError) as error:
         raise ConfigError(f"standard input is not a call of the leader: {error}.") from None
     if call.action != action:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import ConfigError
 from distroml.model.nodes.pools import NAME_PATTERN
 from distroml.model.nodes.provider_calls import VERSION, Answer, Call, HostAnswer, HostRequest
@@ -157,7 +158,7 @@ def _pool_of(call: Call, cloud: Cloud) -> Pool:
     It is not cached, so a change in Terraform needs no restart.
     """
     try:
-        pools = msgspec.json.decode(cloud.read(POOLS_KEY), type=dict[str, Pool])
+        pools = decode_json(cloud.read(POOLS_KEY), type=dict[str, Pool])
     except msgspec.DecodeError as error:
         raise ConfigError(f"{POOLS_KEY} cannot be used: {error}. Run 'terraform apply'.") from None
     name = call.pool.name

@@ -7,9 +7,8 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from distroml.client import Json
+from distroml.common.decoders import convert
 from distroml.deploy.kubernetes import scaling
 from distroml.deploy.kubernetes.clients import Cluster, Kubernetes
 from distroml.errors import DistroMLError, InvalidRequest, NotFound
@@ -49,7 +48,7 @@ class Autoscaler:
         scale = await self._kubernetes.get(self._path)
         replicas = scale["spec"].get("replicas", 0)
         response = await self._cluster.read("/api/cluster/nodes")
-        nodes = msgspec.convert(response["nodes"], list[scaling.Node])
+        nodes = convert(response["nodes"], list[scaling.Node])
         need = await self._needed(replicas, nodes)
         target = self._stabilization.target(replicas, need, time.monotonic())
         plan = scaling.plan(replicas, target, nodes)

@@ -12,11 +12,11 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from yarl import URL
 
 from distroml.client import AsyncClient, Json
 from distroml.client.job_document import unfinished_trackers
+from distroml.common.decoders import convert
 from distroml.deploy.slurm.runs import POLL_S, list_jobs
 from distroml.errors import Unavailable
 from distroml.model import TERMINAL
@@ -32,7 +32,7 @@ async def allow(client: AsyncClient, spec: Json) -> None:
 
     This is safe because the job belongs to the allocation's owner, who is the cluster's admin.
     """
-    tracking = msgspec.convert(spec.get("tracking") or {}, Tracking)
+    tracking = convert(spec.get("tracking") or {}, Tracking)
     servers = [tracker.url for tracker in (tracking.mlflow, tracking.wandb) if tracker]
     for url in filter(None, (*servers, spec.get("webhook"))):
         await client.allow_destinations(*await _destinations(url))

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from distroml.client import Json
 from distroml.client.login.credentials_file import FILE_VARIABLE
+from distroml.common.decoders import decode_json
 from distroml.deploy.slurm.cluster import CALL_TIMEOUT_S
 from distroml.errors import Conflict, InvalidSpec
 from distroml.model import TERMINAL, JobStatus
@@ -99,4 +100,4 @@ async def _submit(arguments: Sequence[str], credentials: Path) -> tuple[Json, st
     notes = errors.decode(errors="replace").strip()
     if process.returncode:
         raise InvalidSpec(f"The job was not submitted: {notes.removeprefix('distroml: ')}")
-    return msgspec.json.decode(output), notes
+    return decode_json(output), notes

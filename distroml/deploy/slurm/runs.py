@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from distroml.client import AsyncClient, Json
 from distroml.client.downloads import download
+from distroml.common.decoders import convert
 from distroml.deploy.slurm.state import StateDirectory
 from distroml.errors import Conflict, NotFound, Unavailable
 from distroml.model import ACTIVE, JobStatus
@@ -24,7 +25,7 @@ POLL_S: Final = 0.5
 
 def slots_needed(spec: Json) -> int:
     """Return the minimum number of slots that a job can run with."""
-    return msgspec.convert(spec.get("resources", {}), Resources).fewest
+    return convert(spec.get("resources", {}), Resources).fewest
 
 
 async def list_jobs(

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.slurm import Allocation
 from distroml.errors import UNDECODABLE, ConfigError, Conflict
 from distroml.security.certificates import write_new
@@ -78,7 +79,7 @@ class StateDirectory:
     def handover(self) -> Handover:
         """Read the handover record, which is empty at first. Raise ConfigError if it is damaged."""
         try:
-            return msgspec.json.decode(self._handover.read_bytes(), type=Handover)
+            return decode_json(self._handover.read_bytes(), type=Handover)
         except FileNotFoundError:
             return Handover()
         except UNDECODABLE:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.slurm import Gpus
 from distroml.deploy.slurm import task
 from distroml.deploy.slurm.layout import Offer, Plan
@@ -82,7 +83,7 @@ class Step:
             line = raw.decode(errors="replace").rstrip()
             try:
                 # With SLURM_LABELIO, lines begin with the number of their task.
-                self.offers.append(msgspec.json.decode(line.lstrip(" :0123456789"), type=Offer))
+                self.offers.append(decode_json(line.lstrip(" :0123456789"), type=Offer))
             except UNDECODABLE:
                 self._failure = self._failure or line.partition(task.FAILED)[2]
                 say(line)

@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.deploy.slurm.layout import PORTS_PER_HOST, Offer, Plan
 from distroml.deploy.slurm.state import StateDirectory
 from distroml.errors import ConfigError, DistroMLError, Unavailable
@@ -134,7 +135,7 @@ def _serve(host: str, state: StateDirectory, stack: contextlib.ExitStack) -> Non
     environ = node_environment(os.environ) | {"TMPDIR": stack.enter_context(private)}
     nodes: list[_Node] = []
     stack.callback(_stop, nodes)
-    for name, flags in msgspec.json.decode(line, type=Plan)[host].items():
+    for name, flags in decode_json(line, type=Plan)[host].items():
         nodes.append(_Node(name, flags, state, environ))
     while not select.select([sys.stdin], [], [], POLL_S)[0]:
         for node in nodes:

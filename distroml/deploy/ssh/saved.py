@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from distroml.client.login.credentials_file import CredentialsFile, Login
 from distroml.client.transport.failover import MAX_URLS
 from distroml.client.transport.target import token_in
+from distroml.common.decoders import decode_json
 from distroml.deploy.ssh.hosts_file import NAME
 from distroml.deploy.ssh.plan import Cluster
 from distroml.errors import ConfigError
@@ -37,7 +38,7 @@ class SavedCluster:
     def read(self) -> Cluster:
         """Load the cluster's configuration, or return a cluster without hosts if none is saved."""
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=Cluster)
+            return decode_json(self._file.read_bytes(), type=Cluster)
         except FileNotFoundError:
             return Cluster(name=self._name)
         except (OSError, ValueError, msgspec.DecodeError) as error:

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import jwt
-import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import convert
 from distroml.errors import Unauthorized, Unavailable
 from distroml.model.accounts import Caller
 from distroml.security.claims import name_of, roles_of, why_no_roles
@@ -140,7 +140,7 @@ class OidcVerifier:
         """Verify a JWT for an audience and return its claims. Raises the same errors as ``verify``."""
         try:
             claims = await self._claims(token, audience)
-            if msgspec.convert(claims, _Required).exp <= time.time():
+            if convert(claims, _Required).exp <= time.time():
                 raise jwt.ExpiredSignatureError
         except _MALFORMED as error:
             raise Unauthorized(self._explain(error, audience)) from None
@@ -148,7 +148,7 @@ class OidcVerifier:
 
     def caller_of(self, claims: dict[str, Any]) -> Caller:
         """Return the caller described by the claims of a verified token."""
-        required = msgspec.convert(claims, _Required)
+        required = convert(claims, _Required)
         caller = Caller(
             name=name_of(claims),
             roles=roles_of(claims, self._settings.roles_claim, self._settings.grants),

@@ -14,6 +14,7 @@ from operator import itemgetter
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.http.experiments.fields import Field, Run
 from distroml.http.experiments.params import Value, typed
@@ -106,7 +107,7 @@ class Page:
 
     def _key_in(self, cursor: str) -> _Key:
         try:
-            fingerprint, key = msgspec.msgpack.decode(decode_cursor(cursor), type=tuple[int, _Key])
+            fingerprint, key = decode_msgpack(decode_cursor(cursor), type=tuple[int, _Key])
             if fingerprint == self._fingerprint:
                 return key
         except UNDECODABLE:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.text.suggestions import unknown_field
 from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.http.handling.table import Call
@@ -27,7 +28,7 @@ async def body_as(call: Call, kind: type[_Body]) -> _Body:
     """
     body = await limits.read_body(call.request, call.settings)
     try:
-        return msgspec.json.decode(body.strip() or b"{}", type=kind)
+        return decode_json(body.strip() or b"{}", type=kind)
     except msgspec.ValidationError as error:
         raise _wrong_shape(str(error), kind) from None
     except UNDECODABLE as error:

@@ -7,10 +7,10 @@ import logging
 import time
 from typing import Annotated, TypeVar
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import (
     UNDECODABLE,
     Conflict,
@@ -140,7 +140,7 @@ async def _parse_body(call: Call, kind: type[_Body], *, shape: str, field: str) 
     """
     body = await limits.read_body(call.request, call.settings)
     try:
-        return msgspec.json.decode(body or b"{}", type=kind)
+        return decode_json(body or b"{}", type=kind)
     except UNDECODABLE as error:
         raise InvalidRequest(f"The body is not {shape}: {error}.", field=field) from None
 

@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
+from distroml.common.decoders import convert
 from distroml.errors import InvalidRequest, InvalidSpec
 from distroml.http.handling.table import Call, Route
 from distroml.http.routes import housekeeping, job_records, jobs, logs, summaries
@@ -45,7 +46,7 @@ def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
     spec = dict(document)
     world_size = spec.pop("world_size")
     try:
-        workers = msgspec.convert(world_size, WorldSize, strict=False)
+        workers = convert(world_size, WorldSize, strict=False)
     except msgspec.ValidationError:
         raise InvalidSpec(
             f"world_size must be an integer from 1 to {MAX_WORKERS}, not {world_size!r:.100}.",

@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from distroml.common import step_ranges
+from distroml.common.decoders import convert
 from distroml.consensus.state import ClusterState
 from distroml.errors import FilesAway, FilesLost, NotFound, StoreError
 from distroml.http.auth.references import CODE_ROLE
@@ -73,8 +74,8 @@ def _recorded_in(values: dict[str, Any]) -> tuple[tuple[PlatformUse, ...], dict[
     try:
         platforms = values.get("distroml", {}).get("course", {}).get("platforms", ())
         return (
-            msgspec.convert(platforms, tuple[PlatformUse, ...]),
-            msgspec.convert(values.get(CODE_VALUE, {}), dict[str, str]),
+            convert(platforms, tuple[PlatformUse, ...]),
+            convert(values.get(CODE_VALUE, {}), dict[str, str]),
         )
     except (AttributeError, msgspec.ValidationError):
         return (), {}

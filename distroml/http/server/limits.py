@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import convert, decode_json
 from distroml.common.text import json_text
 from distroml.common.text.decoding import Unreadable, decode
 from distroml.common.text.suggestions import unknown_field
@@ -172,7 +173,7 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
         else:
             values[name] = occurrences[0]
     try:
-        return msgspec.convert(values, kind, strict=False)
+        return convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
         text, _, where = str(error).partition(" - at `$.")
         name = re.split(r"[.\[`]", where)[0]
@@ -294,7 +295,7 @@ async def require_empty_body(request: web.Request, settings: HttpSettings) -> No
     if not body.strip():
         return
     try:
-        msgspec.json.decode(body, type=Query)
+        decode_json(body, type=Query)
     except msgspec.ValidationError as error:
         raise InvalidSpec(
             f"This request takes no fields: {error}.", field=unknown_field(str(error))
@@ -328,7 +329,7 @@ def _is_plain(body: bytes) -> bool:
     if b"\\u003" in body:
         return False  # possibly an escaped colon
     try:
-        return msgspec.json.encode(msgspec.json.decode(body)).count(b":") == body.count(b":")
+        return msgspec.json.encode(decode_json(body)).count(b":") == body.count(b":")
     except UNDECODABLE:
         return False
 

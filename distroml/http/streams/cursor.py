@@ -7,6 +7,7 @@ import base64
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.http.streams.job_events import Position
 
@@ -37,7 +38,7 @@ def decode_cursor(text: str, job_id: str) -> Cursor:
             raise ValueError("too long")
         head, dot, history = text.partition(".")
         raw = base64.b64decode(head + "=" * (-len(head) % 4), altchars=b"-_", validate=True)
-        cursor_job_id, position = msgspec.msgpack.decode(raw, type=tuple[str, Position])
+        cursor_job_id, position = decode_msgpack(raw, type=tuple[str, Position])
         if not dot or position.index < 0 or position.ordinal < 0:
             raise ValueError("not a place")
     except UNDECODABLE:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.files import write_durably
 from distroml.consensus.disaster_recovery.refounding import refound
 from distroml.consensus.state import encode_state
@@ -47,7 +48,7 @@ def carry_over(config: NodeConfig) -> None:
             shutil.rmtree(log.rename(scratch))
         move_to_cluster(directory, cluster_id)
     if list(config.voters) == [config.name] and inheritance.exists() and not log.exists():
-        old = msgspec.msgpack.decode(inheritance.read_bytes(), type=_Inheritance)
+        old = decode_msgpack(inheritance.read_bytes(), type=_Inheritance)
         scratch.mkdir(0o700)
         refound(
             scratch,

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import make_directory, write_durably
 from distroml.errors import UNDECODABLE
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
@@ -51,7 +52,7 @@ class VoterCache:
                 if is_note and time.time() - path.stat().st_mtime > KEEP_S:
                     path.unlink()
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=Run)
+            return decode_json(self._path.read_bytes(), type=Run)
         except (OSError, *UNDECODABLE):
             return None
 
@@ -92,7 +93,7 @@ class ContactFile:
 
     def read(self) -> tuple[Peer, ...]:
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=tuple[Peer, ...])
+            return decode_json(self._path.read_bytes(), type=tuple[Peer, ...])
         except (OSError, *UNDECODABLE):
             return ()
 

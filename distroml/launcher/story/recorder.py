@@ -23,6 +23,7 @@ from distroml.cli.report.record.format import Answer, Ending, Launcher, Record
 from distroml.cli.report.record.joining import all_incidents
 from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments, words_in
 from distroml.cli.report.verdicts import Omitted
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 from distroml.launcher import console
 from distroml.launcher.cluster import Cluster, Ended, Host
@@ -234,7 +235,7 @@ class Recorder:
         with contextlib.suppress(OSError, http.client.HTTPException, *UNDECODABLE), contextlib.closing(connection):  # fmt: skip
             connection.request("GET", path, headers={"Authorization": f"Bearer {self._token}"})
             if (response := connection.getresponse()).status == 200:
-                return msgspec.json.decode(response.read())
+                return decode_json(response.read())
         return None
 
     def _answer(self, body: Any) -> Answer:

@@ -12,7 +12,6 @@ import signal
 import sys
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from distroml.cli import scratch, terminal
@@ -21,6 +20,7 @@ from distroml.cli.main import EXIT_DEFECT, EXIT_INTERRUPTED
 from distroml.client.code.package import Package
 from distroml.client.code.selection import Reason
 from distroml.client.submission import Submission, prepare
+from distroml.common.decoders import decode_json
 from distroml.errors import DistroMLError
 from distroml.local_cluster import LocalCluster
 from distroml.local_cluster.drill import text, verdicts
@@ -169,7 +169,7 @@ def main(folder: Path) -> int:
     """Carry out the request on standard input, and return the exit code."""
     terminal.prepare()
     try:
-        return _run(msgspec.json.decode(sys.stdin.buffer.readline(), type=Request), folder)
+        return _run(decode_json(sys.stdin.buffer.readline(), type=Request), folder)
     except asyncio.CancelledError:
         return EXIT_INTERRUPTED
     except DistroMLError as error:

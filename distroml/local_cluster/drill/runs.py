@@ -17,6 +17,7 @@ import msgspec
 from distroml.client import AsyncClient
 from distroml.client.calls.jobs import TERMINAL_NAMES
 from distroml.client.submission import Submission
+from distroml.common.decoders import convert, decode_json
 from distroml.common.host.process_tree import state_of
 from distroml.errors import ConfigError, Conflict
 from distroml.local_cluster import LocalCluster
@@ -117,7 +118,7 @@ class Runner:
                 await self._check_nodes()
             if run.killed_at_ns is None:
                 if announced := job.get("protection"):
-                    run.protection = msgspec.convert(announced, Protection)
+                    run.protection = convert(announced, Protection)
                 self._kill_if_due(job, run)
             where = f"after step {run.steps}" if run.steps else "before any optimizer step"
             if job["incidents"] and run.killed_at_ns is None:
@@ -174,7 +175,7 @@ class Runner:
 
 def _read(file: Path, *, skip: int) -> list[Record]:
     whole_lines = file.read_bytes().split(b"\n")[skip:-1]
-    return [msgspec.json.decode(line, type=Record) for line in whole_lines]
+    return [decode_json(line, type=Record) for line in whole_lines]
 
 
 def _finals(records: list[Record], *, is_completed: bool) -> list[Record]:

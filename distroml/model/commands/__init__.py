@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.model import levels
 from distroml.model.commands.accounts import AccountCommand
 from distroml.model.commands.backups import BackupCommand
@@ -171,7 +172,7 @@ class Outcome(Struct, frozen=True, gc=False):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Entry)
+_decoder = MsgpackDecoder(Entry)
 
 
 def first_entry(level: int, at: float) -> bytes | None:

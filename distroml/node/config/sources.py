@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from distroml.common.decoders import convert
 from distroml.common.text import documents
 from distroml.common.text.decoding import Unreadable, decode
 from distroml.common.text.lookalikes import lookalike
@@ -76,7 +77,7 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
         parsed = _parse_values(source, values, environ)
         _check_types(source, parsed)
         merged.update(parsed)
-    return msgspec.convert(merged, NodeSettings, strict=False)
+    return convert(merged, NodeSettings, strict=False)
 
 
 def early_log_format(argv: Sequence[str], environ: Mapping[str, str]) -> str:
@@ -208,7 +209,7 @@ def _typed(source: str, name: str, text: str, kind: type) -> bool | int | float 
 def _check_types(source: str, values: dict[str, Any]) -> None:
     """Type-check the values of one source, raising a ConfigError that names the source."""
     try:
-        msgspec.convert(values, NodeSettings, strict=False)
+        convert(values, NodeSettings, strict=False)
     except msgspec.ValidationError as error:
         text, _, where = str(error).partition(" - at `$.")
         field = where.rstrip("`") or None

@@ -11,8 +11,7 @@ import re
 from collections.abc import Sequence
 from functools import partial
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.common.text.quantities import first_of
 from distroml.consensus.audit import REMOVED
 from distroml.consensus.state import ClusterState
@@ -106,7 +105,7 @@ def _job(state: ClusterState, stores: Stores, url: str, job_id: str) -> Job | No
     path = f"{owners_directory(state.uid)}/{job_id}"
     try:
         data = stores.of(url).read(path, 0, MAX_RECORD_BYTES)
-        record = msgspec.json.decode(data, type=OwnerRecord)
+        record = decode_json(data, type=OwnerRecord)
     except (MissingFile, *UNDECODABLE) as error:
         _log.warning("%s in %s is damaged, and is ignored: %s", path, url, error)
         return None

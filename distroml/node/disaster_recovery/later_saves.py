@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.consensus.state import ClusterState
 from distroml.errors import UNDECODABLE, DistroMLError, InvalidTree, StoreError
 from distroml.model import Checkpoint, FolderPart, Job, KeptFolder, trees
@@ -207,7 +207,7 @@ def _records(store: CheckpointStore, directory: str) -> Iterator[SaveRecord]:
         if path.startswith(f"{directory}/{PREFIX}"):
             data = store.read(path, 0, min(store.size(path), MAX_RECORD_BYTES))
             try:
-                yield msgspec.json.decode(data, type=SaveRecord)
+                yield decode_json(data, type=SaveRecord)
             except UNDECODABLE as error:
                 _log.warning("%s is damaged, and is ignored: %s", path, error)
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Generic, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder, decode_msgpack
 from distroml.errors import DistroMLError, InvalidRequest, all_kinds
 from distroml.http.services import HistoryBatch, LatestMetrics, LogLine, MetricPoint, Series
 from distroml.node.services.history_view import HistoryView
@@ -50,7 +51,7 @@ class Query(Struct, Generic[_A], frozen=True, array_like=True, tag=True):
         refusal, raw = _reply_decoder.decode(data)
         if refusal is not None:
             raise _ERRORS.get(refusal.slug, DistroMLError)(refusal.detail, field=refusal.field)
-        result: _A = msgspec.msgpack.decode(raw, type=self.answer_type)
+        result: _A = decode_msgpack(raw, type=self.answer_type)
         return result
 
 
@@ -182,8 +183,8 @@ class File(JobQuery[bytes | None], frozen=True):
 AnyQuery = (
     NewestOf | Latest | SeriesOf | Extreme | Tail | Page | End | After | News | FileNames | File
 )
-_query_decoder: msgspec.msgpack.Decoder[AnyQuery] = msgspec.msgpack.Decoder(AnyQuery)
-_reply_decoder = msgspec.msgpack.Decoder(tuple[Refusal | None, msgspec.Raw])
+_query_decoder: MsgpackDecoder[AnyQuery] = MsgpackDecoder(AnyQuery)
+_reply_decoder = MsgpackDecoder(tuple[Refusal | None, msgspec.Raw])
 
 
 def decode(data: bytes) -> AnyQuery:

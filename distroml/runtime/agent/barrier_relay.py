@@ -20,6 +20,7 @@ from typing import Protocol
 import msgspec
 
 from distroml.common.backoff import Backoff
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.errors import UNDECODABLE
@@ -80,9 +81,7 @@ class BarrierRelay:
         self._rosters = Rosters()
         self._early: dict[tuple[Barrier, int], int] = {}
         """Values of ranks that arrived before their generation appeared in the state."""
-        self._decoder: msgspec.msgpack.Decoder[BarrierMessage] = msgspec.msgpack.Decoder(
-            BarrierMessage
-        )
+        self._decoder: MsgpackDecoder[BarrierMessage] = MsgpackDecoder(BarrierMessage)
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = REPEAT.first_s
         self.counters: dict[str, int] = {}

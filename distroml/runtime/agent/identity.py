@@ -13,6 +13,7 @@ from typing import IO
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import make_directory, sync_directory
 from distroml.common.host.disk.file_identity import inode_of
 from distroml.consensus.raft.storage.directory import COPIED
@@ -59,7 +60,7 @@ def read_record(directory: Path) -> Record | None:
     """
     path = directory / _FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Record)
+        return decode_json(path.read_bytes(), type=Record)
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache, partial
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
 from distroml.model.jobs.health import Cutoff
@@ -300,7 +300,7 @@ def cutoffs_of(store: CheckpointStore, parent: str) -> tuple[Cutoff, ...]:
 def _latest(store: CheckpointStore, parent: str) -> tuple[str, str]:
     """Return the directory and manifest named by a run's ``LATEST`` file, or empty strings."""
     try:
-        raw = msgspec.json.decode(store.read(f"{parent}/{LATEST_FILE}"), type=dict[str, object])
+        raw = decode_json(store.read(f"{parent}/{LATEST_FILE}"), type=dict[str, object])
         return str(raw.get("directory", "")), str(raw.get("manifest", ""))
     except (MissingFile, *UNDECODABLE):
         return "", ""

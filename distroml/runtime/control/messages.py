@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.model import NEWEST_ARITHMETIC, Checkpoint, FailureKind, KeptFolder
 from distroml.model.commands import CommitFolder
@@ -576,7 +577,7 @@ class FrameReader(Generic[_Message]):
     """An incremental parser, without I/O, for framed messages of ``kind`` (a Struct or a union)."""
 
     def __init__(self, kind: type[_Message] | UnionType) -> None:
-        self._decoder: msgspec.msgpack.Decoder[_Message] = msgspec.msgpack.Decoder(kind)
+        self._decoder: MsgpackDecoder[_Message] = MsgpackDecoder(kind)
         self._buffer = bytearray()
 
     def feed(self, data: bytes | memoryview) -> list[_Message]:

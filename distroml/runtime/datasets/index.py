@@ -31,6 +31,7 @@ from blake3 import blake3
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.dataset import Extent, FormatName
 from distroml.runtime.datasets.order import paging
@@ -309,11 +310,11 @@ def _in_memory(pieces: Iterable[bytes]) -> memoryview:
 
 
 def _parsed(plain: memoryview, kind: type[T]) -> T:
-    if (version := msgspec.msgpack.decode(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
+    if (version := decode_msgpack(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
         raise ValueError(
             f"its format is {version}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
         )
-    parsed = msgspec.msgpack.decode(plain, type=kind)
+    parsed = decode_msgpack(plain, type=kind)
     paging.release_pages(plain)
     return parsed
 

@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.runtime.history.records import KINDS, MAX_GENERATION, MAX_RANK, Id, Kind, StreamKey
 
@@ -50,7 +51,7 @@ class _Token(Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Token)
+_decoder = MsgpackDecoder(_Token)
 
 
 @dataclass(slots=True)

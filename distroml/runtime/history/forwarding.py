@@ -18,6 +18,7 @@ from typing import Annotated, NamedTuple, Protocol
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.common.lru import Recent, put_newest
 from distroml.common.tasks import cancel_all
 from distroml.consensus.transport.frames import Channel
@@ -81,7 +82,7 @@ class Declined(Struct, frozen=True, array_like=True, tag=4):
 
 
 Message = Ask | Part | Working | Declined
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 def decode(body: bytes) -> Message:

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS, MAX_METRIC_NAMES, MetricRecord
 
@@ -58,10 +59,10 @@ class _LogTime(Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_metric_decoder = msgspec.msgpack.Decoder(MetricRecord)
-_log_decoder = msgspec.msgpack.Decoder(LogRecord)
-_metric_time = msgspec.msgpack.Decoder(_MetricTime)
-_log_time = msgspec.msgpack.Decoder(_LogTime)
+_metric_decoder = MsgpackDecoder(MetricRecord)
+_log_decoder = MsgpackDecoder(LogRecord)
+_metric_time = MsgpackDecoder(_MetricTime)
+_log_time = MsgpackDecoder(_LogTime)
 
 UndecodableRecord = UNDECODABLE
 """The exceptions that decoding an invalid record can raise. Readers skip such records."""

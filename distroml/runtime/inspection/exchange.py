@@ -11,6 +11,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.transport.frames import Channel
 from distroml.errors import (
     UNDECODABLE,
@@ -31,7 +32,7 @@ _ERRORS = {
     for error_type in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
 }
 _Response = TypeVar("_Response", bound=Response)
-_decoder = msgspec.msgpack.Decoder(Envelope)
+_decoder = MsgpackDecoder(Envelope)
 _log = logging.getLogger(__name__)
 
 

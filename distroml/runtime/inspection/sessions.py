@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.common.tasks import cancel_all
 from distroml.errors import UNDECODABLE, Conflict, NotFound, Unavailable
 from distroml.runtime.agent.processes.local_worker import LocalWorker
@@ -152,7 +151,7 @@ class Sessions:
         """
         with contextlib.closing(writer), contextlib.suppress(OSError, *UNDECODABLE):
             async with asyncio.timeout(START_S):
-                reply = msgspec.json.decode(await reader.readline(), type=ExecReply)
+                reply = decode_json(await reader.readline(), type=ExecReply)
             if entry := self._tickets.pop(reply.ticket, None):
                 problem = entry.worker.tail.mask.text(reply.problem)
                 entry.started.set_result(problem or _session(writer, entry.worker))

@@ -11,8 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.common.missing_packages import (
     FOR_FRAMEWORKS,
     FOR_TRAINING,
@@ -43,13 +42,13 @@ def report(directory: Path, secrets: Mapping[str, str], entrypoint: str | None) 
     """Run the replay prepared in ``directory`` and return its report. The job's own output goes to standard error."""
     code = _run([str(directory)], secrets, stdin=subprocess.DEVNULL, stdout=STDERR)
     if (directory / "problem.json").exists():
-        problem = msgspec.json.decode((directory / "problem.json").read_bytes())
+        problem = decode_json((directory / "problem.json").read_bytes())
         raise _error(problem["slug"], problem["detail"], entrypoint)
     if not (directory / "report.json").exists():
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         hint = " It holds the state of all workers, so memory may have run out."
         raise Conflict(f"The replay's process {how}.{hint * (code == -signal.SIGKILL)}")
-    document: dict[str, Any] = msgspec.json.decode((directory / "report.json").read_bytes())
+    document: dict[str, Any] = decode_json((directory / "report.json").read_bytes())
     return document
 
 

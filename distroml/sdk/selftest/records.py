@@ -7,6 +7,8 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import JsonDecoder
+
 MARK: Final = "selftest-record "
 """The prefix of a record's line. It duplicates the one in ``programs.process``, which imports torch."""
 SUM_CHOICE: Final = "Sums between hosts are "
@@ -83,9 +85,7 @@ class Speed(Record, frozen=True, kw_only=True):
 
 
 _Kind = TypeVar("_Kind", bound=Record)
-_DECODER: Final = msgspec.json.Decoder(
-    Probe | Sum | Generation | Start | Kill | Holdings | Weights | Speed
-)
+_DECODER: Final = JsonDecoder(Probe | Sum | Generation | Start | Kill | Holdings | Weights | Speed)
 
 
 def record_in(line: str, rank: int) -> Record | None:

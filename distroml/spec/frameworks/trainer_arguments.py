@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import convert
 from distroml.spec.frameworks.fine_tunes.checks import check_choices
 from distroml.spec.frameworks.fine_tunes.evaluation_checks import evaluation_metric
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at, written_at
@@ -172,7 +173,7 @@ def _with(owner: Any, field: str, value: Any, argument: str) -> Any:
         value = _with(getattr(owner, name), rest, value, argument)
     else:
         try:
-            msgspec.convert({name: value}, type(owner))
+            convert({name: value}, type(owner))
         except msgspec.ValidationError as error:
             expected = str(error).partition(" - at ")[0].replace("`", "").lower()
             refuse(argument, f"makes {name} {value}: {expected}")

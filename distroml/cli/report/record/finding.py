@@ -11,12 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-
 from distroml.cli.report.record import places
 from distroml.cli.report.record.format import Name, Record, decode, name_in
 from distroml.cli.report.record.joining import continues, joined, without_bulk
 from distroml.cli.report.record.places import RECORDS
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, DistroMLError, InvalidRequest, NotFound, StoreError
 
 STORES: Final = "distroml.runtime.storage.stores.opening"
@@ -49,7 +48,7 @@ def last_story(environ: Mapping[str, str], note: Note) -> list[Record]:
     files = _in_folder(folder) if os.path.isdir(folder) else []
     last: places.Last | None = None
     with contextlib.suppress(OSError, *UNDECODABLE):
-        last = msgspec.json.decode((folder / places.LAST).read_bytes(), type=places.Last)
+        last = decode_json((folder / places.LAST).read_bytes(), type=places.Last)
     if last is None:
         if not files:
             raise NotFound(f"No run has left a record in {folder}. {HOW_TO_GET}")

@@ -10,10 +10,10 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
 from msgspec import Struct, field
 
 from distroml.cli.report.page.requests import job_request
+from distroml.common.decoders import convert, decode_json
 from distroml.errors import UNDECODABLE, InvalidRequest, StoreError
 
 if TYPE_CHECKING:
@@ -170,16 +170,16 @@ def decode(data: bytes, where: str) -> Record:
         StoreError: it is damaged, or of a newer format.
     """
     try:
-        found = msgspec.json.decode(data, type=_Version).format
+        found = decode_json(data, type=_Version).format
         if found is not None and found > FORMAT:
             raise StoreError(
                 f"The record {where} has format {found}, and this version of DistroML reads up to {FORMAT}. "
                 "Upgrade DistroML to read it."
             )
         if found is not None:
-            record = msgspec.json.decode(data, type=Record)
-            msgspec.convert(record.job, _Job | None)
-            msgspec.convert(record.incidents, list[_Incident])
+            record = decode_json(data, type=Record)
+            convert(record.job, _Job | None)
+            convert(record.incidents, list[_Incident])
             return record
     except (*UNDECODABLE, LookupError, TypeError) as error:
         if MARK.encode() in data[:64] or name_in(re.split(r"[/\\]", where)[-1]):

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from distroml.cli.report.record.format import MARK, Launcher, Name, name_in
 from distroml.cli.report.record.liveness import is_running
+from distroml.common.decoders import decode_json
 from distroml.common.files import write_durably
 from distroml.errors import UNDECODABLE
 
@@ -115,5 +116,5 @@ def _head(path: Path) -> _Head | None:
     """Read the launchers of a record, or return None if the file only has the name of one."""
     with contextlib.suppress(OSError, *UNDECODABLE):
         if path.is_file() and not path.is_symlink():
-            return msgspec.json.decode(path.read_bytes(), type=_Head)
+            return decode_json(path.read_bytes(), type=_Head)
     return None

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.common.host.isolation.system_calls import (
     MS_BIND,
@@ -131,6 +132,6 @@ def _hide_processes() -> None:
 
 
 if __name__ == "__main__":
-    enter(msgspec.json.decode(sys.stdin.buffer.read(), type=Sandbox))
+    enter(decode_json(sys.stdin.buffer.read(), type=Sandbox))
     Path(__file__).read_bytes()
     os.execv(sys.executable, [sys.executable, "-c", "import msgspec"])

@@ -16,6 +16,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
+
 RESERVE_SHARE: Final = 0.05
 """The share of a node's memory that neither snapshots nor claims may take."""
 GIVE_WAY_S: Final = 10.0
@@ -42,7 +44,7 @@ def claims_in(root: Path) -> Iterator[list[Claim]]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for file in root.glob(f"*/{_CLAIM}"):
             with contextlib.suppress(OSError, msgspec.DecodeError):  # it was just withdrawn
-                found.append(msgspec.json.decode(file.read_bytes(), type=Claim))
+                found.append(decode_json(file.read_bytes(), type=Claim))
         yield found
     finally:
         fcntl.flock(lock, fcntl.LOCK_UN)  # a child that was forked meanwhile may share the lock

@@ -25,6 +25,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder, decode_msgpack
 from distroml.consensus.raft.log import (
     AnchorRecord,
     LogImage,
@@ -49,7 +50,7 @@ _SEARCH_SHARE: Final = 8
 of the file's length. Accidental damage needs less than one."""
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[list[Record]] = msgspec.msgpack.Decoder(list[Record])
+_decoder: MsgpackDecoder[list[Record]] = MsgpackDecoder(list[Record])
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -160,7 +161,7 @@ def _decode_header(content: bytes, where: str) -> tuple[_Header, int]:
     if len(raw) != length or zlib.crc32(raw) != checksum:
         raise _damage(where, 0, "its header is damaged")
     try:
-        header = msgspec.msgpack.decode(raw, type=_Header)
+        header = decode_msgpack(raw, type=_Header)
     except UNDECODABLE as error:
         raise _damage(where, 0, f"its header is unreadable: {error}") from error
     if header.format != FORMAT:

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.consensus.transport.authentication import (
     SECRET_BYTES,
     TAG_BYTES,
@@ -96,6 +97,6 @@ class Channel:
         ):
             raise ConnectionError("a message was changed on its way")
         try:
-            return msgspec.json.decode(body, type=Status)
+            return decode_json(body, type=Status)
         except UNDECODABLE as error:
             raise ConnectionError(f"another version of DistroML answers there: {error}") from None

@@ -9,9 +9,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-import msgspec
-
 from distroml.client.code.package import Package
+from distroml.common.decoders import decode_json
 from distroml.common.files import replace_durably
 from distroml.errors import InvalidSpec
 from distroml.local_cluster.drill.patch.proposal import Change, files_of
@@ -27,7 +26,7 @@ def observed(file: Path, package: Package) -> tuple[list[Stack], dict[str, bytes
     """
     entries = {entry.path: entry for entry in package.tree.entries if entry.blob}
     lines = file.read_bytes().split(b"\n")[:-1]
-    stacks = [msgspec.json.decode(line, type=Stack) for line in lines]
+    stacks = [decode_json(line, type=Stack) for line in lines]
     contents = {}
     for path in files_of(stacks):
         with contextlib.suppress(InvalidSpec, OSError):

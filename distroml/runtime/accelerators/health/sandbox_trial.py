@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.isolation.sandbox import enter
 from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.runtime.accelerators.health.nvml import NvmlUnavailable, start_nvml
@@ -51,5 +52,5 @@ def _open_all() -> Result:
 
 
 if __name__ == "__main__":
-    enter(msgspec.json.decode(sys.argv[1], type=Sandbox))
+    enter(decode_json(sys.argv[1], type=Sandbox))
     print(*_open_all())

@@ -25,6 +25,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.common.backoff import Backoff
+from distroml.common.decoders import convert
 from distroml.common.host import open_files
 from distroml.common.host.memory import huge_pages
 from distroml.common.tasks import cancel_all
@@ -416,7 +417,7 @@ class Spawner:
 
 def _up_to(level: int, spec: JobSpec) -> JobSpec:
     """Return the spec with all fields newer than ``level`` reset to their defaults."""
-    return msgspec.convert(msgspec.to_builtins(as_of(level, spec)), JobSpec)
+    return convert(msgspec.to_builtins(as_of(level, spec)), JobSpec)
 
 
 def _sealed(spawn: Spawn, path: Path) -> Spawn:

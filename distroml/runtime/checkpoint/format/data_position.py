@@ -12,6 +12,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import convert
+
 POSITION_VALUE = "distroml.data"
 """Key of the data position among a state's values."""
 MAX_PLACED_SHARDS = 64
@@ -60,6 +62,6 @@ class DataPosition(Struct, frozen=True, kw_only=True):
 def position_in(values: Mapping[str, Any]) -> DataPosition | None:
     """Return the data position in a manifest's values, or None if it is missing or malformed."""
     try:
-        return msgspec.convert(values.get(POSITION_VALUE), DataPosition)
+        return convert(values.get(POSITION_VALUE), DataPosition)
     except msgspec.ValidationError:
         return None

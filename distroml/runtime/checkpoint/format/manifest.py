@@ -26,6 +26,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from distroml.common.decoders import JsonDecoder
 from distroml.errors import UNDECODABLE, StoreError
 from distroml.model import Checkpoint
 from distroml.model.reports import DataCursor, ShardFact
@@ -358,7 +359,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1) + b"\n"
 
 
-_decoder = msgspec.json.Decoder(Manifest)
+_decoder = JsonDecoder(Manifest)
 """The manifest decoder, created at import for thread safety (see ``shard_file``)."""
 
 

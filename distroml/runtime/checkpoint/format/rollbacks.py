@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 from distroml.model.jobs.health import Cutoff
 
@@ -24,7 +25,7 @@ def encode_rollbacks(cutoffs: tuple[Cutoff, ...]) -> bytes:
 def decode_rollbacks(data: bytes) -> tuple[Cutoff, ...]:
     """Parse a ``ROLLBACKS`` file. Raises ValueError if it is malformed."""
     try:
-        return msgspec.json.decode(data, type=tuple[Cutoff, ...])
+        return decode_json(data, type=tuple[Cutoff, ...])
     except UNDECODABLE as error:
         raise ValueError(
             f"{ROLLBACKS_FILE} of its run cannot be read ({error}), so it may be damaged; delete that file to use it anyway"

@@ -27,6 +27,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from distroml.common.decoders import JsonDecoder
 from distroml.errors import UNDECODABLE
 from distroml.model.reports import DataCursor
 from distroml.runtime.checkpoint.format.regions import Region
@@ -352,11 +353,11 @@ class _Format(Struct, frozen=True):
 
 # Created once at import: threads read headers concurrently, and msgspec can crash if two of them
 # first decode a nested Struct at the same time.
-_header_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_metadata_decoder = msgspec.json.Decoder(dict[str, str])
-_note_decoder = msgspec.json.Decoder(ShardNote)
-_entry_decoder = msgspec.json.Decoder(_Entry)
-_format_decoder = msgspec.json.Decoder(_Format)
+_header_decoder = JsonDecoder(dict[str, msgspec.Raw])
+_metadata_decoder = JsonDecoder(dict[str, str])
+_note_decoder = JsonDecoder(ShardNote)
+_entry_decoder = JsonDecoder(_Entry)
+_format_decoder = JsonDecoder(_Format)
 
 
 def check_format(data: bytes, known: set[int], what: str) -> None:

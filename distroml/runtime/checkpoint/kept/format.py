@@ -19,6 +19,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import CorruptCheckpoint, StoreError
 
 FORMAT: Final = 1
@@ -181,7 +182,7 @@ def decode(path: str, preamble: bytes, data: bytes) -> Header:
     """Return a rank file's header, or raise ``CorruptCheckpoint``."""
     if blake3(data).digest(16) != PREAMBLE.unpack(preamble)[3]:
         raise CorruptCheckpoint(f"the header of {path} does not match its checksum.")
-    return msgspec.json.decode(data, type=Header)
+    return decode_json(data, type=Header)
 
 
 def superseded(states: Sequence[State]) -> list[State]:

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.process_tree import pid_space, state_of
 from distroml.errors import UNDECODABLE, Conflict, StoreError
 from distroml.runtime.checkpoint.kept.format import PACKS, STATES
@@ -111,7 +112,7 @@ class Lease:
         """Return how the run before this one has failed, if it has."""
         with suppress(MissingFile, *UNDECODABLE):
             data = self._store.read(_failed_path(self.number - 1))
-            return msgspec.json.decode(data, type=Failure)
+            return decode_json(data, type=Failure)
         return None
 
     def close(self) -> None:
@@ -157,7 +158,7 @@ class Lease:
         found = {}
         for path in self._store.list(_HOSTS):
             with suppress(MissingFile, *UNDECODABLE):
-                found[path] = msgspec.json.decode(self._store.read(path), type=Heartbeat)
+                found[path] = decode_json(self._store.read(path), type=Heartbeat)
         return {path: beat for path, beat in found.items() if beat.run == run}
 
     def _keep_beating(self) -> None:
@@ -189,7 +190,7 @@ def _last_number(store: CheckpointStore) -> int:
 
 def _claim(store: CheckpointStore, number: int) -> Claim | None:
     with suppress(*UNDECODABLE):  # without hard links, a crash can leave an empty file
-        return msgspec.json.decode(store.read(_claim_path(number)), type=Claim)
+        return decode_json(store.read(_claim_path(number)), type=Claim)
     return None
 
 

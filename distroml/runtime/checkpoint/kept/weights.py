@@ -21,6 +21,7 @@ import numpy as np
 from blake3 import blake3
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, CorruptCheckpoint
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.format.shard_file import Shape
@@ -82,7 +83,7 @@ def decode(outline: memoryview) -> tuple[list[Model], list[bytes]]:
     table_bytes, digests_bytes, _ = FOOTER.unpack(outline[end:])
     begin = end - digests_bytes
     try:
-        models = msgspec.json.decode(outline[begin - table_bytes : begin], type=list[Model])
+        models = decode_json(outline[begin - table_bytes : begin], type=list[Model])
     except UNDECODABLE as error:
         raise CorruptCheckpoint(f"the table of its weights cannot be read ({error}).") from None
     starts = range(begin, end, _DIGEST_BYTES)

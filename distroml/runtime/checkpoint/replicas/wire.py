@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE, StoreError
 from distroml.runtime.checkpoint.format.manifest import MAX_MANIFEST_BYTES
 from distroml.runtime.checkpoint.format.shard_file import SHARD_FILE, Sha256
@@ -122,7 +122,7 @@ Request = Have | Read | Keep | List
 Response = Holds | Part | Working | Kept | Failed | Listing
 Message = Request | Response | VerifyCopy
 
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 def decode(body: bytes) -> Message:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 
 DATA_WAIT = "data_wait"
@@ -118,7 +119,7 @@ class DataWaits:
             except BlockingIOError:
                 return
             with contextlib.suppress(*UNDECODABLE):
-                self._take(msgspec.msgpack.decode(data, type=_Wait))
+                self._take(decode_msgpack(data, type=_Wait))
 
     def _take(self, wait: _Wait) -> None:
         if wait.word != self._token:

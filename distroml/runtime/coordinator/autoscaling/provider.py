@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.text.printable import printable
 from distroml.errors import UNDECODABLE
 from distroml.model.nodes.provider_calls import Answer, Call
@@ -75,7 +76,7 @@ class Provider:
             problem = f"exited with code {exit_code}"
         else:
             try:
-                return msgspec.json.decode(pipes.output, type=Answer)
+                return decode_json(pipes.output, type=Answer)
             except UNDECODABLE as error:
                 problem = f"printed no valid answer ({str(error)[:200]})"
         stderr = printable(" ".join(pipes.errors.decode(errors="replace").split()))

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 
-import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.model import Node
 from distroml.model.reports import NodeReport
@@ -77,8 +77,8 @@ class Observations:
         self._down_since_s: dict[str, float] = {}
         """When each disconnected peer lost its connection, earliest first."""
         self._registered: Mapping[str, object] = {}
-        self._decoder: msgspec.msgpack.Decoder[NodeReport | list[NodeReport]] = (
-            msgspec.msgpack.Decoder(NodeReport | list[NodeReport])
+        self._decoder: MsgpackDecoder[NodeReport | list[NodeReport]] = MsgpackDecoder(
+            NodeReport | list[NodeReport]
         )
         self._taken = 0
         self.refused = 0

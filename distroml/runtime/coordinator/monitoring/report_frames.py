@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.msgpack import Ext
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.consensus.transport.compression import compressed, decompressed, extension_in
 from distroml.errors import UNDECODABLE
 
@@ -23,7 +24,7 @@ class Keys(Struct, frozen=True, array_like=True):
     keys: dict[str, bytes]
 
 
-_keys: Final = msgspec.msgpack.Decoder(Keys)
+_keys: Final = MsgpackDecoder(Keys)
 
 
 def frame_of(keys: Keys) -> bytes:

@@ -10,8 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.common.missing_packages import FOR_FRAMEWORKS
 from distroml.consensus.accounting.usage import takes_gpus
 from distroml.errors import UNDECODABLE
@@ -131,7 +130,7 @@ def _reads_with_the_nodes(job: Job) -> bool:
 @functools.lru_cache(maxsize=256)
 def _of_order(text: str) -> tuple[str, ...]:
     try:
-        order = msgspec.json.decode(text, type=Order)
+        order = decode_json(text, type=Order)
     except UNDECODABLE:
         return ()
     source, preparation = order.source, order.preparation

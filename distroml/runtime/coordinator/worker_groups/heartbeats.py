@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.common.wakeups import pause
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.raft.types import NotLeader
@@ -26,7 +27,7 @@ TICK_S = 0.5
 LOG_TIMEOUT_S = 2.0
 MAX_DECISIONS_PER_TICK = 32
 
-_decoder = msgspec.msgpack.Decoder(Heartbeat)
+_decoder = MsgpackDecoder(Heartbeat)
 _log = logging.getLogger(__name__)
 
 

@@ -15,8 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import msgspec
-
+from distroml.common.decoders import decode_json, decode_msgpack
 from distroml.errors import (
     UNDECODABLE,
     ConfigError,
@@ -63,7 +62,7 @@ class NodeLink:
         if not (text := environ.get(VARIABLE)):
             return None
         try:
-            return cls(msgspec.json.decode(text, type=Address))
+            return cls(decode_json(text, type=Address))
         except UNDECODABLE:
             raise ConfigError(f"{VARIABLE} is not as a node sets it; do not change it.") from None
 
@@ -74,11 +73,11 @@ class NodeLink:
     def pinned(self) -> tuple[PinnedDataset, ...]:
         """Return the dataset versions that the job trains on."""
         encoded = self.ask(wire.Pinned())[1]
-        return msgspec.msgpack.decode(encoded, type=tuple[PinnedDataset, ...])
+        return decode_msgpack(encoded, type=tuple[PinnedDataset, ...])
 
     def lineage(self) -> tuple[tuple[DatasetVersion, ...], ...]:
         encoded = self.ask(wire.Lineage())[1]
-        return msgspec.msgpack.decode(encoded, type=tuple[tuple[DatasetVersion, ...], ...])
+        return decode_msgpack(encoded, type=tuple[tuple[DatasetVersion, ...], ...])
 
     def resolve(self, reference: str) -> DatasetVersion:
         """Resolve a dataset reference in the job's project, and pin that version to the job if the cluster supports it.
@@ -86,7 +85,7 @@ class NodeLink:
         A reference without a version resolves to the newest version that existed when the job was submitted.
         """
         encoded = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
-        return msgspec.msgpack.decode(encoded, type=DatasetVersion)
+        return decode_msgpack(encoded, type=DatasetVersion)
 
     def index(self, version: DatasetVersion) -> Index:
         """Fetch the index of a dataset version, decoding it as a stream because it can take hundreds of MiB."""
@@ -176,7 +175,7 @@ class _NodeStore:
 
     def list(self) -> Iterator[Listed]:
         for _, page in self.link.replies(wire.List(self.url, with_stamps=True)):
-            yield from msgspec.msgpack.decode(page, type=tuple[Listed, ...])
+            yield from decode_msgpack(page, type=tuple[Listed, ...])
 
     def read(self, name: str, offset: int, length: int) -> Range:
         pieces, end = [], offset + length

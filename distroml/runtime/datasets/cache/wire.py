@@ -14,6 +14,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 from distroml.model.datasets.dataset import PathPin
 
@@ -161,7 +162,7 @@ def receive(connection: socket.socket, kind: type[_M]) -> tuple[_M, int]:
     if message_bytes > MAX_MESSAGE_BYTES:
         raise ConnectionAbortedError(f"a message has {message_bytes} bytes")
     try:
-        return msgspec.msgpack.decode(exactly(connection, message_bytes), type=kind), data_bytes
+        return decode_msgpack(exactly(connection, message_bytes), type=kind), data_bytes
     except UNDECODABLE as error:
         raise ConnectionAbortedError(f"a message cannot be read: {error}") from None
 

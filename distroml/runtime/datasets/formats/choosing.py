@@ -8,8 +8,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import TypeVar
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.schema.fields import all_fields, field_of, is_index, type_of
@@ -26,7 +25,7 @@ def side_file(read: Callable[[str], bytes], name: str, type: type[_T]) -> _T:
     """Read and parse a JSON sidecar file that describes the data files."""
     data = read(name).removeprefix(codecs.BOM_UTF8)
     try:
-        return msgspec.json.decode(data, type=type)
+        return decode_json(data, type=type)
     except UNDECODABLE as error:
         raise InvalidDataset(
             f"The file {name!r}, which describes the dataset, cannot be read: {error}. Repair it."

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import InvalidDataset
 from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import Field
@@ -164,7 +165,7 @@ def columns_named(names: list[str], parsing: Parsing) -> list[Column]:
 
 def type_alone(field: Field, file: str) -> str:
     """Return a column's type based on one file only. Raise ``InvalidDataset`` if a number is ambiguous."""
-    evidence = msgspec.json.decode(field.type, type=_Evidence)
+    evidence = decode_json(field.type, type=_Evidence)
     is_null = set(evidence.types.values()) == {"null"}
     return "null" if is_null else _field(field.name, [(file, evidence)], "").type
 
@@ -214,7 +215,7 @@ def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str
     for fields, file in files.items():
         for column in fields:
             try:
-                evidence = msgspec.json.decode(column.type, type=_Evidence)
+                evidence = decode_json(column.type, type=_Evidence)
             except ValueError:
                 raise InvalidDataset(
                     f"{file} was not scanned as CSV. Register the files again."

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 
+from distroml.common.decoders import JsonDecoder, decode_json
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import encodings, json_documents
@@ -53,7 +54,7 @@ _ARRAY: Final = ("records", "")
 """The orientation and key of a document that is a plain array of samples."""
 _MAX_SHAPES: Final = 4096
 _NAMED_AS_LINES: Final = re.compile(r"\.(?:jsonl|ndjson|ldjson)[^/]*$", re.IGNORECASE)
-_fast: Final = msgspec.json.Decoder().decode
+_fast: Final = JsonDecoder().decode
 
 
 def _lenient(data: bytes) -> Any:
@@ -307,7 +308,7 @@ def _items(data: bytes, orient: str, key: str) -> list[bytes]:
     data = data.removeprefix(codecs.BOM_UTF8)
     try:
         if (orient, key) == _ARRAY and encodings.is_utf8(data):
-            return [bytes(item) for item in msgspec.json.decode(data, type=list[msgspec.Raw])]
+            return [bytes(item) for item in decode_json(data, type=list[msgspec.Raw])]
     except UNDECODABLE:
         pass  # the lenient parser accepts more, and reports the line of an error
     return [

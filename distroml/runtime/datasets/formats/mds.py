@@ -9,10 +9,10 @@ from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, BinaryIO
 
-import msgspec
 import numpy as np
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.choosing import same_fields, side_file, without
@@ -132,7 +132,7 @@ class _Layout:
 
     def __init__(self, described: bytes, wanted: frozenset[str] | None) -> None:
         try:
-            schema = msgspec.json.decode(described, type=_Columns)
+            schema = decode_json(described, type=_Columns)
             columns = list(
                 zip(schema.column_names, schema.column_encodings, schema.column_sizes, strict=True)
             )

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_json, decode_msgpack
 from distroml.runtime.datasets.formats import detection, pictures
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.tally import Broken
@@ -36,7 +37,7 @@ class Codec(NamedTuple):
 
 def json_of(data: bytes) -> Any:
     try:
-        return msgspec.json.decode(data)
+        return decode_json(data)
     except msgspec.DecodeError:
         # Unlike msgspec, the standard library accepts NaN and byte-order marks.
         return json.loads(data)
@@ -72,7 +73,7 @@ _CODECS = {
     **dict.fromkeys(("txt", "text", "transcript"), TEXT),
     **dict.fromkeys(("cls", "cls2", "index", "inx", "id"), Codec("int64", int)),
     **dict.fromkeys(("json", "jsn"), JSON),
-    **dict.fromkeys(("mp", "msg", "msgpack"), Codec("msgpack", msgspec.msgpack.decode)),
+    **dict.fromkeys(("mp", "msg", "msgpack"), Codec("msgpack", decode_msgpack)),
     **dict.fromkeys((suffix[1:] for suffix in detection.SUFFIXES["images"]), IMAGE),
     "npy": Codec("array", array_of),
     "npz": Codec("arrays", _arrays_of),

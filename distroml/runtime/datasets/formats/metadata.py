@@ -17,6 +17,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from distroml.common.decoders import MsgpackDecoder, convert
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.interface import Chunk, Sample
 from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding, Index, Span
@@ -58,9 +59,7 @@ def packed_row(values: Sequence[Any]) -> bytes:
     return msgspec.msgpack.encode(values, enc_hook=_extension)
 
 
-unpacked_row: Final = msgspec.msgpack.Decoder(
-    list, ext_hook=lambda _, data: array_of(bytes(data))
-).decode
+unpacked_row: Final = MsgpackDecoder(list, ext_hook=lambda _, data: array_of(bytes(data))).decode
 
 
 def packed_borders(sizes: Sequence[int] | NDArray[Any]) -> bytes:
@@ -105,7 +104,7 @@ def rows_of(chunk: Chunk) -> Callable[[int], Sample]:
 
 def sources_of(index: Index) -> list[Span]:
     """Return the spans of a dataset's metadata tables, which are not among the index's files."""
-    return msgspec.convert(index.summary.settings.get(SETTING, {}).get("sources", []), list[Span])
+    return convert(index.summary.settings.get(SETTING, {}).get("sources", []), list[Span])
 
 
 def trimmed(excerpt: Index) -> Index:

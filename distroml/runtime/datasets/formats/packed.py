@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.runtime.datasets.formats.interface import Sample
 
 SETTING: Final = "packed"
@@ -21,7 +22,7 @@ INPUT_IDS: Final = "input_ids"
 FIELDS: Final = (INPUT_IDS, "labels", "position_ids")
 NOT_LEARNED: Final = -100
 
-_decode: Final = msgspec.msgpack.Decoder(tuple[bytes, bytes, list[int]]).decode
+_decode: Final = MsgpackDecoder(tuple[bytes, bytes, list[int]]).decode
 
 
 def is_packed(sample: Mapping[str, Any]) -> bool:

@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from distroml.common.decoders import convert
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import partitions, pictures
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Sample, View
@@ -40,7 +41,7 @@ class Noted(Struct, frozen=True, omit_defaults=True):
 
 def noted_in(note: Mapping[str, object]) -> Noted:
     try:
-        return msgspec.convert(note.get(SETTING, {}), Noted)
+        return convert(note.get(SETTING, {}), Noted)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
 

@@ -14,8 +14,9 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 import numpy as np
-from msgspec.msgpack import Decoder, Ext
+from msgspec.msgpack import Ext
 
+from distroml.common.decoders import MsgpackDecoder, convert, decode_msgpack
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import packed, pictures
@@ -68,7 +69,7 @@ def _value(code: int, data: memoryview) -> Any:
     return (pictures.pixels_of if code == _IMAGE else array_of)(bytes(data))
 
 
-_DECODER: Final = Decoder(dict, ext_hook=_value)
+_DECODER: Final = MsgpackDecoder(dict, ext_hook=_value)
 
 
 def _decode(record: memoryview) -> Sample:
@@ -97,7 +98,7 @@ class Samples:
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         others = {key: value for key, value in settings.items() if key != FIELDS}
         if FIELDS in settings:
-            return msgspec.convert(settings[FIELDS], tuple[Field, ...]), others
+            return convert(settings[FIELDS], tuple[Field, ...]), others
         types: dict[str, ValueType] = {}
         for field in (field for schema in fields for field in schema):
             types[field.name] = joined(types.get(field.name, NULL), field.detail or NULL)
@@ -147,7 +148,7 @@ def _walk(stream: BinaryIO, finds_types: bool, tally: Tally, size_bytes: int) ->
 
 def _undecoded(record: bytes) -> dict[Any, Any]:
     try:
-        return msgspec.msgpack.decode(record, type=dict)
+        return decode_msgpack(record, type=dict)
     except UNDECODABLE as error:
         raise Broken(f"a sample is damaged ({error})") from None
 

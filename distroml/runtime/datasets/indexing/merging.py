@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import folders, partitions
 from distroml.runtime.datasets.formats.known import format_named
@@ -112,7 +113,7 @@ def _summary(plan: Plan, remarks: Remarks, samples: int) -> Summary:
         format=plan.format,
         fields=labels.of_files(fields, schemas),
         # The round trip gives the settings the types that they have once stored.
-        settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),
+        settings=decode_msgpack(msgspec.msgpack.encode(settings)),
         skipped=remarks.skipped,
         findings=tuple(remarks.findings),
         warnings=(*dotted, *plan.warnings, *index_warnings(fields), *remarks.sentences()),

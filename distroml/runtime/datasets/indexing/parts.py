@@ -12,6 +12,7 @@ import zstandard
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets import index
 from distroml.runtime.datasets.formats import pictures
@@ -101,7 +102,7 @@ class Notes:
         key = msgspec.msgpack.encode(note, order="deterministic")
         if key not in self._numbers:
             self._numbers[key] = len(self.all)
-            self.all.append(msgspec.msgpack.decode(key))  # normalized as if stored
+            self.all.append(decode_msgpack(key))  # normalized as if stored
         return self._numbers[key]
 
 

@@ -25,6 +25,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 import distroml
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets import index
@@ -156,7 +157,7 @@ class EarlierScans:
         if cached.file.settings != settings.of(file.name):
             return "settings"
         try:
-            scan = msgspec.msgpack.decode(cached.file.scanned, type=_Scan)
+            scan = decode_msgpack(cached.file.scanned, type=_Scan)
         except UNDECODABLE:
             return "unkept"
         return Scanned(fields=cached.fields, **msgspec.structs.asdict(scan))
@@ -195,8 +196,8 @@ def joined(sections: Iterable[bytes]) -> bytes:
 
 def _sections_in(data: bytes) -> list[_Section]:
     try:
-        encoded = msgspec.msgpack.decode(data, type=list[bytes])
-        sections = [msgspec.msgpack.decode(raw, type=_Section) for raw in encoded]
+        encoded = decode_msgpack(data, type=list[bytes])
+        sections = [decode_msgpack(raw, type=_Section) for raw in encoded]
     except UNDECODABLE:
         return []
     return sorted(sections, key=lambda entry: entry.last)

@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import DistroMLError
 from distroml.runtime.datasets import index
 from distroml.runtime.datasets.formats.decoding import rows_of
@@ -74,7 +75,7 @@ def _fitting(samples: list[PreviewSample], head: Preview) -> list[PreviewSample]
 
 def _reply(source: BinaryIO) -> Reply:
     length = int.from_bytes(source.read(LENGTH_BYTES), "little")
-    order = msgspec.msgpack.decode(source.read(length), type=Order)
+    order = decode_msgpack(source.read(length), type=Order)
     signal.alarm(order.lifetime_s)  # exit even if the node has died
     picked = Picked(order.picks, index.decode(order.excerpt), order.is_truncated)
     try:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.text.printable import printable
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
 from distroml.runtime.datasets.index import Index, Span, encode
@@ -116,7 +117,7 @@ async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Reply:
     except TimeoutError:
         return decoder.Reply(problem=f"Decoding takes more than {DECODE_LIMIT_S:.0f} s; try fewer.")
     with contextlib.suppress(*UNDECODABLE):
-        return msgspec.msgpack.decode(output, type=decoder.Reply)
+        return decode_msgpack(output, type=decoder.Reply)
     last_error = printable(errors.decode(errors="replace").strip().rpartition("\n")[2][:300])
     return decoder.Reply(
         problem=f"The process that decodes them ended: {last_error or f'code {code}'}."

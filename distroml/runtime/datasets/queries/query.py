@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from distroml.common.decoders import convert
 from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidDataset
 from distroml.model.datasets.dataset import Parsing
@@ -162,7 +163,7 @@ def query_in(settings: Mapping[str, Any]) -> Query | None:
     if SETTING not in settings:
         return None
     try:
-        return query_of(msgspec.convert(settings[SETTING], Parsing))
+        return query_of(convert(settings[SETTING], Parsing))
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
 

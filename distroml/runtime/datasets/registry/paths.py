@@ -20,6 +20,7 @@ import zstandard
 from blake3 import blake3
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.text.quantities import first_of
 from distroml.errors import UNDECODABLE, DataAway, DistroMLError, InvalidDataset, Unavailable
 from distroml.model.datasets.dataset import Parsing
@@ -73,7 +74,7 @@ def pinned(place: str, parsing: Parsing, link: NodeLink) -> Member:
     in_run = _within(place, link.address.run_dir)
     key = _key(in_run or place, parsing)
     try:
-        pin_state = msgspec.msgpack.decode(_ask(link, wire.PinOf(key)), type=wire.PinState | None)
+        pin_state = decode_msgpack(_ask(link, wire.PinOf(key)), type=wire.PinState | None)
     except DistroMLError as error:
         _log.warning("%s is not pinned: %s %s", place, error.detail, _RISK)
         pin_state = None

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.text.quantities import counted, first_of
 from distroml.errors import UNDECODABLE, DatasetChanged, InvalidDataset
 from distroml.model import Job
@@ -232,6 +232,6 @@ def _bounded(notes: Sequence[str]) -> tuple[str, ...]:
 
 def _decoded(what: str, data: bytes, kind: type[_T]) -> _T:
     try:
-        return msgspec.msgpack.decode(data, type=kind)
+        return decode_msgpack(data, type=kind)
     except UNDECODABLE as error:
         raise InvalidDataset(f"Its job wrote {what}, which cannot be read: {error}.") from None

@@ -7,8 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.errors import DistroMLError
 from distroml.model.datasets.task_jobs import ORDER_VARIABLE, REFUSED_EXIT, RESULTS, Order
 from distroml.runtime.datasets.cache.client import NodeLink
@@ -44,7 +43,7 @@ def main() -> int:
         return _refuse(
             "Nodes start this program for 'distroml dataset add', 'verify' and 'prepare'."
         )
-    order = msgspec.json.decode(os.environ[ORDER_VARIABLE], type=Order)
+    order = decode_json(os.environ[ORDER_VARIABLE], type=Order)
     number, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     try:
         carry_out(order, Rank(number, world_size, Path(RESULTS).absolute()), link)

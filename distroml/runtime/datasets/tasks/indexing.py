@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model.datasets.dataset import Parsing
 from distroml.model.datasets.task_jobs import PLAN_SUFFIX, Lot
 from distroml.runtime.datasets.formats.interface import Scanned
@@ -96,7 +97,7 @@ def _kept_plan(rank: Rank, store: DataStore) -> Plan | None:
     path = min(rank.results.glob(f"*{PLAN_SUFFIX}"), default=None)
     if path is None:
         return None
-    planned = msgspec.msgpack.decode(path.read_bytes(), type=Plan)
+    planned = decode_msgpack(path.read_bytes(), type=Plan)
     stamped = {(file.name, file.size_bytes): file for file in store.list()}
     files = [stamped.get((file.name, file.size_bytes), file) for file in planned.files]
     return msgspec.structs.replace(planned, files=files)

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import numpy as np
 
+from distroml.common.decoders import decode_json
 from distroml.errors import InvalidDataset
 from distroml.model.datasets.dataset import Parsing
 from distroml.model.datasets.task_jobs import DEFAULT_CONTEXT, LEFT_OVER, Preparation
@@ -173,7 +174,7 @@ class LinePacker(Packer):
             return self._encoder.encode(sample)
         with contextlib.suppress(UnicodeEncodeError):  # half of a surrogate pair
             line = self._encoder.encode(sample)
-            if b"null" not in line or msgspec.json.decode(line) == sample:
+            if b"null" not in line or decode_json(line) == sample:
                 return line
         return json.dumps(sample, separators=(",", ":")).encode()
 

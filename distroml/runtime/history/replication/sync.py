@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.runtime.history.records import MAX_RECORD_BYTES, Id, StreamKey
 
@@ -138,7 +139,7 @@ Undecodable = UNDECODABLE
 """The exceptions that ``decode`` raises for an invalid message."""
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 def encode(message: Message) -> bytes:

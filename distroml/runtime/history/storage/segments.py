@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.runtime.history.records import ID_PATTERN, KINDS, Kind, StreamKey
 
@@ -31,7 +32,7 @@ _NAME = re.compile(
     r"\.(?P<rank>\d{1,5})\.(?P<first>\d{20})\.seg\Z"
 )
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(list[bytes])
+_decoder = MsgpackDecoder(list[bytes])
 
 
 class Segment(Struct, frozen=True):

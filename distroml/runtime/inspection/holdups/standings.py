@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.model.jobs.evidence.stacks import (
     MAIN_THREAD,
     OMITTED,
@@ -129,7 +130,7 @@ def _of_process(process: Process, folder: str) -> tuple[Standing, Sequence[str]]
     if dump.problem:
         return Standing(ranks=(), state=_state_of(process)), frames
     try:
-        account = msgspec.json.decode(dump.account, type=_Account)
+        account = decode_json(dump.account, type=_Account)
     except (msgspec.DecodeError, RecursionError):
         account = _Account()
     standing = _of_frames(frames, own_files(dump.text, folders), account)

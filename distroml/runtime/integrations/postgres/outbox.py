@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model import levels
 from distroml.runtime.integrations.postgres.changes import Change, Run
 
@@ -188,12 +189,12 @@ class Outbox:
         row = self._file.execute(query, (job_id,)).fetchone()
         if row is None:
             return None
-        run = msgspec.msgpack.decode(row[0], type=Run)
+        run = decode_msgpack(row[0], type=Run)
         rows = self._file.execute(
             f"SELECT body FROM changes WHERE {_UP_TO} ORDER BY log_index LIMIT ?",
             (*_key(run), run.index, BATCH_CHANGES),
         )
-        return Batch(run, [msgspec.msgpack.decode(body, type=Change) for (body,) in rows])
+        return Batch(run, [decode_msgpack(body, type=Change) for (body,) in rows])
 
     def _remove(self, batch: Batch, with_run: bool) -> None:
         key, last = _key(batch.run), batch.changes[-1].index if batch.changes else 0

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from asyncpg import Connection
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import Unavailable
 from distroml.model import Job
 from distroml.runtime.history.queries import LAST_STEP
@@ -94,7 +95,7 @@ class Reader:
         return [
             ArchivedRun(
                 key=key,
-                job=msgspec.msgpack.decode(record, type=Job),
+                job=decode_msgpack(record, type=Job),
                 project_uid=project_uid,
                 forgotten_at=forgotten_at and forgotten_at.timestamp(),
                 step=step or 0,

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
 from asyncpg import Connection
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model import Job
 from distroml.runtime.integrations.postgres import rows
 from distroml.runtime.integrations.postgres.changes import Change, Run, as_known, is_undone
@@ -73,7 +73,7 @@ async def set_apart_undone(connection: Connection, cluster_uid: str, run: Run) -
     row = await connection.fetchrow(
         query, cluster_uid, job.job_id, job.submit_index, run.refounded_index
     )
-    if row and is_undone(stored := msgspec.msgpack.decode(row["record"], type=Job), job):
+    if row and is_undone(stored := decode_msgpack(row["record"], type=Job), job):
         index, reason = (
             stored.change_index,
             rows.text(f"undone by a restore or revival: {stored.reason}"),

@@ -9,9 +9,9 @@ import struct
 from array import array
 from typing import Final
 
-from distroml.common.tfrecords import framed
 from distroml.runtime.integrations.trackers.rows import Row
 from distroml.runtime.integrations.trackers.sink import Params
+from distroml.runtime.storage.tfrecords import framed
 
 _FIELDS: Final = {
     "Event": {"wall_time": 1, "step": 2, "file_version": 3, "summary": 5, "session_log": 7},

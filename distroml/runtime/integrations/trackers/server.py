@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import aiohttp
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.integrations.trackers.sink import RunDeleted, TrackerError
@@ -93,10 +94,10 @@ class Server:
     ) -> _Response:
         status, error_text = response.status, ""
         try:
-            reply = msgspec.json.decode(body or b"{}", type=Reply)
+            reply = decode_json(body or b"{}", type=Reply)
             error_text = reply.error_text
             if status == HTTPStatus.OK and not reply.errors:
-                return msgspec.json.decode(body or b"{}", type=kind)
+                return decode_json(body or b"{}", type=kind)
         except UNDECODABLE:
             if status >= HTTPStatus.BAD_REQUEST and not body.lstrip().startswith(b"<"):
                 error_text = body.decode(errors="replace").strip()

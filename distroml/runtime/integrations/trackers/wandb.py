@@ -15,6 +15,7 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import convert
 from distroml.errors import UNDECODABLE
 from distroml.model import Job, JobStatus
 from distroml.runtime.integrations.trackers.rows import Row, RowReader
@@ -129,7 +130,7 @@ class WandbSink:
             return
         config = json.loads(stored.config or "{}")
         try:
-            sent = msgspec.convert(config[_SENT]["value"], _Labels)
+            sent = convert(config[_SENT]["value"], _Labels)
         except (KeyError, *UNDECODABLE):
             sent = _Labels()
         if changes := self._changes(sent, stored.tags or []):

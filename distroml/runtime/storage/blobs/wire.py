@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.model.trees import NAME_PATTERN
 from distroml.runtime.storage.peers.messages import (
@@ -88,7 +88,7 @@ class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
 Request = Have | Read | Keep | VerifyCopy
 Message = Request | Holds | Parts | Working | Kept | Failed
 
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 def decode(body: bytes) -> Message:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from distroml.common.backoff import Backoff
+from distroml.common.decoders import decode_json
 from distroml.common.host.capacity import capacity, meminfo
 from distroml.common.host.memory import own_memory
 from distroml.common.host.usage import memory_in_use
@@ -331,7 +332,7 @@ def _in_file_order(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def _frozen(blob: StateBlob) -> dict[str, Any]:
     """Return a deep copy of the blob's values in stored form, since training continues to change them."""
-    values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(to_store(blob)))
+    values: dict[str, Any] = decode_json(msgspec.json.encode(to_store(blob)))
     return values
 
 

@@ -22,6 +22,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from distroml.common.decoders import JsonDecoder, decode_json
 from distroml.errors import CorruptCheckpoint, DistroMLError, NotFound, StoreError
 from distroml.model import Checkpoint
 from distroml.model.reports import DataCursor, ShardFact
@@ -75,7 +76,7 @@ class _ReadFailure(msgspec.Struct, frozen=True):
     """Whether the error is one of ``DAMAGE``."""
 
 
-_failure_decoder = msgspec.json.Decoder(_ReadFailure)
+_failure_decoder = JsonDecoder(_ReadFailure)
 
 
 class CheckpointManager:
@@ -175,7 +176,7 @@ class CheckpointManager:
             strategy="data_parallel",
             backend="gloo",
         )
-        plain = {STATE_VALUE: msgspec.json.decode(values), DTYPES_VALUE: dtypes}
+        plain = {STATE_VALUE: decode_json(values), DTYPES_VALUE: dtypes}
         self._writer.write(
             me, step, DataCursor(epoch=0, batch=step), copies, plain if self._rank == 0 else None
         )
@@ -231,7 +232,7 @@ class CheckpointManager:
         # Use rank 0's list, since another checkpoint may have appeared meanwhile.
         if self._group is not None:
             (gathered, *_) = self._exchange(msgspec.json.encode(wanted[:MAX_CANDIDATES]))
-            wanted = msgspec.json.decode(gathered, type=list[int])
+            wanted = decode_json(gathered, type=list[int])
         damage: StoreError | NotFound | None = None
         for candidate in wanted:
             state, error = self._try(candidate, manifests)
@@ -278,7 +279,7 @@ class CheckpointManager:
         """
         try:
             gathered = [
-                msgspec.json.decode(message, type=_Report)
+                decode_json(message, type=_Report)
                 for message in self._exchange(msgspec.json.encode(own_report))
             ]
             reason = "; ".join(report.reason for report in gathered if report.shard is None)

@@ -12,6 +12,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import convert
 from distroml.common.step_ranges import Ranges
 from distroml.model import PlatformUse
 from distroml.runtime.checkpoint.format.data_position import POSITION_VALUE, DataPosition
@@ -152,7 +153,7 @@ class Run:
         self.ledger = blob.values.get(LEDGER_VALUE, EMPTY_LEDGER)
         self.evaluated = blob.values.get(EVALUATED_VALUE, -1)
         more = blob.values.get(RUN_VALUE, {})
-        self.control = msgspec.convert(more.get("course", {}), RunControl)
+        self.control = convert(more.get("course", {}), RunControl)
         self.data = dict(more.get("data", {}))
         if self.state.loss_scale is not None and "loss_scale" in more:
             self.state.loss_scale = LossScale(*more["loss_scale"])

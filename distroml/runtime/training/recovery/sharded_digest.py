@@ -16,6 +16,7 @@ from blake3 import blake3
 from msgspec import Struct
 from torch import Tensor
 
+from distroml.common.decoders import JsonDecoder
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.regions import Region, check_cover
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes, size_of
@@ -52,7 +53,7 @@ class _Part(Struct, frozen=True):
         return size_of(self.dtype, self.region.sizes)
 
 
-_parts_decoder = msgspec.json.Decoder(list[_Part])
+_parts_decoder = JsonDecoder(list[_Part])
 
 
 def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateBlob]) -> str:

@@ -18,6 +18,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, OPTIMIZER_PREFIX
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.control.messages import MetricRecord
@@ -196,7 +197,7 @@ def allocate(
     header: bytes, device: torch.device = CPU, memory: Memory | None = None
 ) -> ReceiveBuffers:
     """Allocate the tensors that ``header`` describes. Striped tensors reuse ``memory`` where it offers any."""
-    described = msgspec.msgpack.decode(header, type=Tensors)
+    described = decode_msgpack(header, type=Tensors)
     forms, streamed, striped = described.forms(), described.streamed, described.striped
     allocated = dict(memory({name: forms[name] for name in striped})) if memory and striped else {}
     missing = {name: forms[name] for name in (*streamed, *striped) if name not in allocated}
@@ -302,7 +303,7 @@ class Transfer:
         staging = torch.empty(0 if self._direct else max(sizes, default=0), dtype=torch.uint8)
         for size in sizes:
             self._pass_on(staging[:size])
-        if self._senders and (contents := msgspec.msgpack.decode(header, type=Contents)).striped:
+        if self._senders and (contents := decode_msgpack(header, type=Contents)).striped:
             tensors = own().tensors if own and self._group.rank in self._senders else {}
             forms = contents.forms()
             self._stripe([_or_zeros(tensors.get(name), forms[name]) for name in contents.striped])

@@ -9,6 +9,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model.layout.versions import Move
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -85,7 +86,7 @@ def gather_if_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int)
     data = memoryview(gathered.numpy())
     rows = (data[at : at + len(row)] for at in range(0, len(data), len(row)))
     parts = [padded[_SIZE_BYTES:][: int.from_bytes(padded[:_SIZE_BYTES])] for padded in rows]
-    return [msgspec.msgpack.decode(part, type=kind) for part in parts] if all(parts) else None
+    return [decode_msgpack(part, type=kind) for part in parts] if all(parts) else None
 
 
 def gather_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int = 64) -> list[_T]:
@@ -105,9 +106,7 @@ def exchange_values(group: RankGroup, to_each: Sequence[Any], kind: type[_T]) ->
     incoming = torch.empty(sum(received), dtype=torch.uint8)
     data = torch.frombuffer(bytearray().join(encoded), dtype=torch.uint8)
     group.all_to_all(incoming, data, received, sent)
-    return [
-        msgspec.msgpack.decode(bytes(part.numpy()), type=kind) for part in incoming.split(received)
-    ]
+    return [decode_msgpack(bytes(part.numpy()), type=kind) for part in incoming.split(received)]
 
 
 def _exchange_tensors(

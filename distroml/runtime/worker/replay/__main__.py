@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.errors import DistroMLError
 from distroml.runtime.control.replay_order import Order
 from distroml.runtime.control.worker_side import console
@@ -65,7 +66,7 @@ def _problem(error: BaseException, *, has_begun: bool) -> dict[str, str] | None:
 
 
 def _debug(order: Order, directory: Path) -> None:
-    report = msgspec.json.decode((directory / "report.json").read_bytes(), type=Report)
+    report = decode_json((directory / "report.json").read_bytes(), type=Report)
     finding = report.not_finite
     event = finding.event if finding and (finding.spoils_step or not report.error) else None
     debugger = Debugger(event, before_step=event is None and not report.error)
@@ -81,7 +82,7 @@ def _debug(order: Order, directory: Path) -> None:
 
 def main(directory: Path, *, debugs: bool) -> int:
     console.attach(STDERR)
-    order = msgspec.json.decode((directory / "order.json").read_bytes(), type=Order)
+    order = decode_json((directory / "order.json").read_bytes(), type=Order)
     try:
         (_debug if debugs else _report)(order, directory)
     except KeyboardInterrupt:

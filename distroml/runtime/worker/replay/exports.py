@@ -6,11 +6,11 @@ import hashlib
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-import msgspec
 from blake3 import blake3
 from msgspec import UNSET, Struct
 from torch import Tensor
 
+from distroml.common.decoders import convert, decode_json
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.commit import record_of
 from distroml.runtime.checkpoint.format.manifest import (
@@ -114,10 +114,10 @@ def as_checkpoint(export: Export, store: Path) -> Checkpoint:
 def _header(file: BinaryIO, export: Export) -> _Header:
     length = file.read(LENGTH.size)
     body = file.read(LENGTH.unpack(length)[0])
-    entries = msgspec.json.decode(body)
-    values = msgspec.json.decode(entries.pop("__metadata__")["values"])
+    entries = decode_json(body)
+    values = decode_json(entries.pop("__metadata__")["values"])
     places = {
-        name: msgspec.convert(entries[name.removeprefix(MODEL_PREFIX)], _TensorEntry)
+        name: convert(entries[name.removeprefix(MODEL_PREFIX)], _TensorEntry)
         for name in export.names
     }
     return _Header(length + body, values, places)

@@ -13,8 +13,7 @@ from os import _exit  # the user's code may replace os._exit
 from pathlib import Path
 from typing import NoReturn
 
-import msgspec
-
+from distroml.common.decoders import decode_msgpack
 from distroml.common.host import limits
 from distroml.common.host.isolation import sandbox
 from distroml.runtime.control.forkserver_messages import Spawn
@@ -84,7 +83,7 @@ def _unsealed(spawn: Spawn) -> Spawn:
         return spawn
     data = Path(spawn.sealed).read_bytes()
     os.unlink(spawn.sealed)
-    return msgspec.msgpack.decode(data, type=Spawn)
+    return decode_msgpack(data, type=Spawn)
 
 
 def _confine(plan: WorkerPlan, parent: int) -> None:

@@ -16,6 +16,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.host.memory import prefault
 from distroml.runtime.control.forkserver_messages import Spawn
 from distroml.runtime.control.worker_side.final_message import FinalMessage
@@ -83,7 +84,7 @@ def _wait_for_spawn(
         with channel:
             message, (log,), _, _ = socket.recv_fds(channel, MAX_SPAWN_BYTES, 1)
         os.set_inheritable(log, False)
-        forked.become_worker(msgspec.msgpack.decode(message, type=Spawn), log, heir, parent)
+        forked.become_worker(decode_msgpack(message, type=Spawn), log, heir, parent)
     finally:
         os._exit(forked.CRASHED_EXIT)
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from functools import cache
 
-import msgspec
 from torch.autograd.profiler import record_function
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.common.host.memory import huge_pages
 from distroml.runtime.control.messages import ToWorker
 from distroml.runtime.training.loop.run_state import RunControl
@@ -20,7 +20,7 @@ from distroml.runtime.training.recovery.state_transfer import Contents, Tensors
 def warm_up() -> None:
     """Build message decoders, trigger lazy imports and switch to huge pages. Call this after all imports."""
     for kind in (ToWorker, Contents, Tensors, RunControl):
-        msgspec.msgpack.Decoder(kind)  # the classes keep their evaluated annotations
+        MsgpackDecoder(kind)  # the classes keep their evaluated annotations
     with record_function("warm_up"):  # optimizers use it, and its first use imports a module
         pass
     huge_pages.collapse_own_memory()

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.runtime.workspace.environments.failures import (
     MAX_QUOTED_CHARS,
     TransientError,
@@ -92,7 +93,7 @@ def probe(python: str, variables: Mapping[str, str], prefix: Sequence[str] = ())
     if match is None:
         last = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise _unusable(python, last[:MAX_QUOTED_CHARS] or "it does not answer as Python does")
-    interpreter = msgspec.json.decode(match[1], type=Interpreter)
+    interpreter = decode_json(match[1], type=Interpreter)
     return msgspec.structs.replace(interpreter, is_in_container=bool(prefix))
 
 

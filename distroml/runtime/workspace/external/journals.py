@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 
 
@@ -34,7 +34,7 @@ def read(journals: Path) -> Written:
     merged = Written()
     for path in journals.glob("*.json"):
         with contextlib.suppress(OSError, *UNDECODABLE):
-            journal = msgspec.json.decode(path.read_bytes(), type=Written)
+            journal = decode_json(path.read_bytes(), type=Written)
             merged.files |= journal.files
             merged.directories |= journal.directories
             merged.event_files += journal.event_files

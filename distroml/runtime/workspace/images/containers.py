@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.runtime.workspace.images import entering, holder
 from distroml.runtime.workspace.images.podman import Image, Podman, PodmanError
 from distroml.runtime.workspace.stack import ContainerFiles
@@ -70,7 +70,7 @@ class RunContainers:
         for path in map(str, self._directory.glob("*.sock")):
             with contextlib.suppress(ConnectionError, FileNotFoundError):
                 reply, namespaces = entering.attach(path)
-                described = msgspec.json.decode(reply, type=Container)
+                described = decode_json(reply, type=Container)
                 return replace(described, socket=path, namespaces=tuple(namespaces))
         return None
 

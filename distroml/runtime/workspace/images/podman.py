@@ -16,6 +16,7 @@ from typing import IO, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.host import limits
 from distroml.model.nodes.inventory import PODMAN
 from distroml.runtime.control.worker_side.console import say
@@ -70,7 +71,7 @@ class Podman(NamedTuple):
                 return None
             raise
         try:
-            return msgspec.json.decode(described, type=tuple[Image])[0]
+            return decode_json(described, type=tuple[Image])[0]
         except msgspec.DecodeError as error:
             raise PodmanError(f"its description of the image cannot be read: {error}") from None
 

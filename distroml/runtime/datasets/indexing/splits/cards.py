@@ -8,11 +8,11 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, NoReturn
 
-import msgspec
 import yaml
 from msgspec import Struct
 from pathspec import GitIgnoreSpec
 
+from distroml.common.decoders import convert
 from distroml.common.text.quantities import first_of
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.dataset import Parsing
@@ -110,13 +110,13 @@ def configs_of(card: bytes) -> list[Config] | None:
     if front is None or "configs" not in front[1]:
         return []
     try:
-        return list(map(_config, msgspec.convert(yaml.safe_load(front[1]), _Card).configs or ()))
+        return list(map(_config, convert(yaml.safe_load(front[1]), _Card).configs or ()))
     except (yaml.YAMLError, *UNDECODABLE):
         return None
 
 
 def _config(written: dict[str, Any]) -> Config:
-    config = msgspec.convert(written, _Config)
+    config = convert(written, _Config)
     name, folder = str(config.config_name), posixpath.normpath(config.data_dir or ".")
     files = config.data_files or []
     if isinstance(files, dict):

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from typing import Annotated, Final, TypeVar
 from urllib.parse import quote
 
-import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 from yarl import URL
 
+from distroml.common.decoders import decode_json
 from distroml.common.lru import Recent
 from distroml.common.single_flight import SingleFlight
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
@@ -122,7 +122,7 @@ class HubStore(BucketStore):
         if response.status != 200:
             raise self._refused("list", response)
         try:
-            return msgspec.json.decode(response.body, type=kind)
+            return decode_json(response.body, type=kind)
         except UNDECODABLE:
             raise InvalidDataset(
                 f"Cannot list {self.url}: {self._client.endpoint} does not respond like a Hugging Face hub. Check HF_ENDPOINT."

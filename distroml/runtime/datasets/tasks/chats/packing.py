@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.model.datasets.task_jobs import RESPELLED, ROLE_READ_AS, UNKNOWN_ROLE, Preparation
 from distroml.runtime.datasets.formats.interface import Sample
@@ -190,7 +191,7 @@ def _settings(path: Path) -> tuple[_Config, dict[str, str]]:
     """Parse a ``tokenizer_config.json`` into its chat settings and its special tokens by name."""
     try:
         data = path.read_bytes()
-        config, document = msgspec.json.decode(data, type=_Config), msgspec.json.decode(data)
+        config, document = decode_json(data, type=_Config), decode_json(data)
     except (OSError, *UNDECODABLE) as error:
         raise InvalidDataset(
             f"The tokenizer's settings cannot be read: {error}. They must be a tokenizer_config.json with a chat_template."

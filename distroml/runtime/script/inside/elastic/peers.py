@@ -12,6 +12,7 @@ import msgspec
 import torch
 from blake3 import blake3
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.elastic.state.snapshot import ByRank
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -62,7 +63,7 @@ def compare(group: RankGroup, occasion: str, mine: dict[str, bytes]) -> ByRank:
         for name, data in mine.items()
     }
     rows = gather(group, occasion, msgspec.msgpack.encode(brief))
-    summaries = [msgspec.msgpack.decode(row, type=dict[str, tuple[bool, bytes]]) for row in rows]
+    summaries = [decode_msgpack(row, type=dict[str, tuple[bool, bytes]]) for row in rows]
     by_rank: ByRank = {}
     for name in sorted(mine):
         entries = [summary[name] for summary in summaries]

@@ -20,6 +20,7 @@ from typing import NoReturn
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import DistroMLError
 from distroml.model.reports import Marks, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
@@ -337,9 +338,7 @@ class Member:
         own = msgspec.structs.replace(summary, keeps_state=keeps_state), self.step
         # Between all pairs, as in every version, so that ranks of different versions can read it.
         messages = transport.peers.gather_directly(msgspec.msgpack.encode(own))
-        rows = [
-            msgspec.msgpack.decode(message, type=tuple[RankSummary, int]) for message in messages
-        ]
+        rows = [decode_msgpack(message, type=tuple[RankSummary, int]) for message in messages]
         if len({standing.format for standing, _ in rows}) > 1:
             # Ranks of an older version do not detect this; their workers notify them.
             self._restart("its processes run different versions of DistroML")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 
@@ -67,14 +68,14 @@ def read(directory: Path) -> list[Notes]:
     notes = []
     for path in directory.glob("*.notes"):
         with contextlib.suppress(OSError, *UNDECODABLE):
-            notes.append(msgspec.msgpack.decode(path.read_bytes(), type=Notes))
+            notes.append(decode_msgpack(path.read_bytes(), type=Notes))
     return notes
 
 
 def excuse(directory: Path, rank: int, generation: int) -> None:
     """Do not count a rank's start against its snapshot, since it was asked to end before its first step."""
     with contextlib.suppress(OSError, *UNDECODABLE):
-        notes = msgspec.msgpack.decode((directory / f"{rank}.notes").read_bytes(), type=Notes)
+        notes = decode_msgpack((directory / f"{rank}.notes").read_bytes(), type=Notes)
         if notes.generation == generation and notes.attempts:
             notes.attempts -= 1
             write(directory, rank, notes)

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 import torch.distributed as c10d
 
+from distroml.common.decoders import decode_json
 from distroml.runtime.script.inside.warm.groups.link import link, store_of_generation
 from distroml.runtime.training.communication.threads import inside_torch
 
@@ -94,7 +95,7 @@ def _compare(
     """Compare with the longest lists in the store, and leave this rank's there if they are longer."""
     for group, calls in own.items():
         key, data = f"distroml/first step/{group}", msgspec.json.encode(calls).decode()
-        longest = msgspec.json.decode(store.compare_set(key, "", data), type=list[str])
+        longest = decode_json(store.compare_set(key, "", data), type=list[str])
         if found := difference(calls, longest):
             differs(found)
         if len(calls) > len(longest):

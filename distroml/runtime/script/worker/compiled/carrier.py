@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import JsonDecoder
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected.compiled.copies import HEADERS
@@ -23,7 +24,7 @@ LOOK_S: Final = 1.0
 RETRY_S: Final = 30.0
 MAX_READ_BYTES: Final = 4 * 1024 * 1024
 """The most notes that one round takes."""
-_decoder = msgspec.json.Decoder(tuple[str, str])
+_decoder = JsonDecoder(tuple[str, str])
 
 
 class Carrier:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 from distroml.model.layout.script_facts import Writing
@@ -27,5 +28,5 @@ def announce(directory: Path, writing: Writing) -> None:
 def announced() -> Writing | None:
     """Return what this process's launcher has announced, if anything."""
     with suppress(KeyError, OSError, *UNDECODABLE):
-        return msgspec.json.decode(Path(os.environ[LAUNCHER], _NAME).read_bytes(), type=Writing)
+        return decode_json(Path(os.environ[LAUNCHER], _NAME).read_bytes(), type=Writing)
     return None

@@ -13,6 +13,7 @@ import socket
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.runtime.script.worker.processes.file_server import FileServer
 from distroml.runtime.script.worker.processes.store.server import BACKLOG, StoreServer
 from distroml.runtime.script.worker.progress.tracker import Saves
@@ -76,7 +77,7 @@ class Offer(Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, data: bytes) -> Offer:
-        return msgspec.json.decode(data, type=cls)
+        return decode_json(data, type=cls)
 
 
 class RankEndpoints:

@@ -21,6 +21,7 @@ from typing import BinaryIO, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import replacing
 from distroml.runtime.script.inside.injected.workdir.other_nodes import (
     CHUNK_BYTES,
@@ -103,7 +104,7 @@ class FileServer:
         client.settimeout(FIRST_REQUEST_S)
         file: BinaryIO | None = None
         while (line := requests.readline(MAX_REQUEST_BYTES)) and not self._is_closed:
-            request = msgspec.json.decode(line, type=_Request)
+            request = decode_json(line, type=_Request)
             if not hmac.compare_digest(request.key.encode(), self.key.encode()):
                 return
             client.settimeout(SILENCE_S)

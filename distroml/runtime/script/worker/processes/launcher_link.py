@@ -19,6 +19,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import convert
 from distroml.runtime.script.inside.injected.line import LAUNCHER
 from distroml.runtime.script.worker.processes.descendants import end_all
 from distroml.runtime.script.worker.processes.torchrun_env import of_role
@@ -105,7 +106,7 @@ def encode(message: object) -> bytes:
 
 
 def decode(data: bytes, kind: Any) -> Any:
-    return msgspec.convert(json.loads(data), kind)
+    return convert(json.loads(data), kind)
 
 
 class LauncherLink:

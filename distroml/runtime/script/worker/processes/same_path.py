@@ -19,6 +19,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_json
 from distroml.common.host.isolation.mount_point import MountPoint, mount_point_of
 from distroml.common.host.isolation.namespaces import Namespace
 from distroml.errors import InvalidSpec
@@ -180,7 +181,7 @@ class SamePath:
                 if not _is_locked(file):  # its worker has ended
                     path.unlink()
                     continue
-                holder = msgspec.json.decode(file.read(), type=_Holder)
+                holder = decode_json(file.read(), type=_Holder)
                 if holder.mount_point_inode == mount_point.inode:
                     return Namespace.held_by(holder.pid, holder.descriptors)
         return None

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
 from distroml.runtime.script.inside.log import LAST_STEP
@@ -289,7 +290,7 @@ News = (
     | Checked
     | Paced
 )
-_decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
+_decoder: JsonDecoder[News] = JsonDecoder(News, strict=False)
 
 
 class ProgressPipe:

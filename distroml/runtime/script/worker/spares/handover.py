@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.files import replacing
 from distroml.model.layout.script_facts import Handover
 from distroml.runtime.script.inside.injected import line
@@ -92,4 +93,4 @@ def fetch_notes(server: str, rank: int) -> Notes:
     """
     with connected(server, SILENCE_S) as connection:
         file = connection.open(f"{HANDOVER}/{_FOLDER}/{rank}")
-        return msgspec.msgpack.decode(file.read(min(file.size, MAX_NOTES_BYTES)) or b"", type=Notes)
+        return decode_msgpack(file.read(min(file.size, MAX_NOTES_BYTES)) or b"", type=Notes)

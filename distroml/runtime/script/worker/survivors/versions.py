@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.text.quantities import first_of
 from distroml.runtime.script.worker.processes.store.client import set_unless_set
 from distroml.runtime.script.worker.progress.pipe import Imported
@@ -105,7 +106,7 @@ class Comparison:
             if set_unless_set(connection, {_PREFIX + whole: own}) == [own]:
                 offered = {_PREFIX + file.name: msgspec.json.encode(file) for file in files}
                 firsts = (
-                    msgspec.json.decode(value, type=Imported)
+                    decode_json(value, type=Imported)
                     for value in set_unless_set(connection, offered)
                 )
                 return [*filter(None, map(conflict_between, firsts, files))]

@@ -14,6 +14,7 @@ from typing import Any
 import keras
 import msgspec
 
+from distroml.common.decoders import convert, decode_msgpack
 from distroml.runtime.control.worker_side.error_text import summary_of
 from distroml.runtime.training.frameworks.tensorflow import keras_compat
 from distroml.runtime.training.frameworks.tensorflow.variables import names_of
@@ -82,10 +83,10 @@ def describe(model: keras.Model) -> str:
 
 def read(description: str) -> Architecture:
     """Parse the output of ``describe``. Raise ``NotSavable`` if a newer version wrote it."""
-    fields = msgspec.msgpack.decode(zlib.decompress(base64.b64decode(description)))
+    fields = decode_msgpack(zlib.decompress(base64.b64decode(description)))
     if fields["version"] > VERSION:
         raise NotSavable("a newer DistroML has written the checkpoint. Upgrade this one.")
-    return msgspec.convert(fields, Architecture)
+    return convert(fields, Architecture)
 
 
 def rebuild(architecture: Architecture, custom_objects: Mapping[str, Any]) -> keras.Model:

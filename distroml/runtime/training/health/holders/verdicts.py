@@ -8,6 +8,7 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model.jobs.health import Anomaly, Remedy, Suspect
 from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.control.worker_side.console import say
@@ -63,7 +64,7 @@ class Verdicts:
             return
         self._rollback_generation = rollbacks[-1].generation
         try:
-            evidence = msgspec.msgpack.decode(rollbacks[-1].evidence, type=Evidence)
+            evidence = decode_msgpack(rollbacks[-1].evidence, type=Evidence)
         except msgspec.DecodeError:  # written by another version
             self._settle()
             return

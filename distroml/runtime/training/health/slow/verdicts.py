@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.common.text.quantities import first_of
 from distroml.model.jobs.health import Anomaly, Remedy, Suspect
 from distroml.model.jobs.incidents import FailureKind
@@ -223,9 +224,7 @@ def anomalies_of(
 def causes_in(anomalies: Iterable[Anomaly]) -> set[str]:
     """Return the ``Finding.cause`` keys stored in the anomalies' evidence."""
     encoded = (anomaly.evidence for anomaly in anomalies if anomaly.evidence)
-    return {
-        cause for evidence in encoded for cause in msgspec.msgpack.decode(evidence, type=list[str])
-    }
+    return {cause for evidence in encoded for cause in decode_msgpack(evidence, type=list[str])}
 
 
 def _others(findings: Sequence[Finding]) -> str:

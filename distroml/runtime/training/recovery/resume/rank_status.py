@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 import torch
 
+from distroml.common.decoders import JsonDecoder
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.model import Platform
 from distroml.model.layout.recovery_plan import Position, RankMemory
@@ -21,7 +22,7 @@ PLATFORM_BYTES = 2048
 """The space for a size-limited ``Platform`` as JSON, allowing four bytes per character."""
 _ROW = struct.Struct(f">qq32s32sqq32s?{PLATFORM_BYTES}s")
 
-_platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(Platform | None)
+_platform_decoder: JsonDecoder[Platform | None] = JsonDecoder(Platform | None)
 
 
 class RankStatus(msgspec.Struct, frozen=True):

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import convert
 from distroml.runtime.training.state.values.memory_layout import (
     kept_strides,
     laid_out,
@@ -70,7 +71,7 @@ _UNTAGGED: dict[str, Callable[[Any], Any]] = {tag: back for tag, _, back in _TAG
     EXACT: lambda value: value,
     "$int": int,
     "$defaultdict": lambda parts: defaultdict(_FACTORIES.get(parts[0]), parts[1]),
-    "$dated": lambda parts: msgspec.convert(parts[1], _DATED[parts[0]]),
+    "$dated": lambda parts: convert(parts[1], _DATED[parts[0]]),
     "$number": lambda parts: np.frombuffer(b64decode(parts[1]), parts[0])[0],
 }
 _TAGS = frozenset((*_UNTAGGED, _ITEMS, _TENSOR, _ARRAY))

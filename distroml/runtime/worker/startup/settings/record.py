@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from distroml.common.decoders import convert
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.frameworks.arrays.optimizer import ArrayOptimizer
@@ -76,7 +77,7 @@ class Settings(msgspec.Struct, frozen=True):
 def settings_in(values: Mapping[str, Any]) -> Settings | None:
     """Return the settings recorded in a checkpoint's values, or None for those of release d87c5ace and earlier."""
     text = values.get(SETTINGS_VALUE)
-    return None if text is None else msgspec.convert(json.loads(text), Settings)
+    return None if text is None else convert(json.loads(text), Settings)
 
 
 def settings_of(spec: JobSpec, adapter: FrameworkAdapter, state: TrainState) -> Settings:

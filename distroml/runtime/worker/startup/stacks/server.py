@@ -21,8 +21,7 @@ import time
 from pathlib import Path
 from typing import Final, NoReturn
 
-import msgspec
-
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.control.forkserver_messages import Exited, Ready, Spawn, Unfit
 from distroml.runtime.control.messages import encode_frame
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
@@ -117,7 +116,7 @@ def _become_worker(starter: socket.socket, parent: int, warning: str) -> NoRetur
         with starter, starter.makefile("rb") as rest:
             starter.sendall(encode_frame(Ready(pid=os.getpid(), torch_warning=warning)))
             _, (log, heir), _, _ = socket.recv_fds(starter, 1, 2)
-            spawn = msgspec.msgpack.decode(rest.read(), type=Spawn)
+            spawn = decode_msgpack(rest.read(), type=Spawn)
         for descriptor in (log, heir):
             os.set_inheritable(descriptor, False)
         if spawn.plan.spec.saves:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import make_directory, write_durably
 from distroml.common.tasks import cancel_all
 from distroml.common.text.shortening import shortened
@@ -268,7 +269,7 @@ def _read_requests(directory: Path) -> list[KeepFolder]:
     requests = []
     for path in directory.glob("[!.]*"):  # temporary files start with a dot
         try:
-            requests.append(msgspec.json.decode(path.read_bytes(), type=KeepFolder))
+            requests.append(decode_json(path.read_bytes(), type=KeepFolder))
         except (OSError, *UNDECODABLE) as error:
             _log.warning("the queued commit %s cannot be read: %s", path, error)
     return requests

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 from distroml.model import Basis, Moment, Pattern
@@ -133,7 +134,7 @@ class Ledger(Struct, kw_only=True):
         return {entry.blob for entries in every for entry in entries.values()}
 
 
-_decoder = msgspec.msgpack.Decoder(Ledger)
+_decoder = MsgpackDecoder(Ledger)
 
 
 def load(run: RunDirectory) -> Ledger:

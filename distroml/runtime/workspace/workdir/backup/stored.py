@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_json
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger
@@ -49,6 +50,6 @@ def note_stored(run: RunDirectory, ledger: Ledger, entries: Entries) -> None:
 def stored_files(run: RunDirectory) -> list[StoredFile]:
     """Return the durable files recorded by ``note_stored``, newest first."""
     try:
-        return msgspec.json.decode(run.stored.read_bytes(), type=list[StoredFile])
+        return decode_json(run.stored.read_bytes(), type=list[StoredFile])
     except (OSError, *UNDECODABLE):
         return []

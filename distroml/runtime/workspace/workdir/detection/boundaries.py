@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-
+from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 
 ARRIVAL_S = 1.0
@@ -195,7 +194,7 @@ class Boundaries:
     def _with_saves(self, process: Process) -> Process:
         with contextlib.suppress(OSError, *UNDECODABLE):
             data = (self._directory / f"{process.pid}{_SAVES}").read_bytes()
-            paths, finished = msgspec.json.decode(data, type=tuple[frozenset[str], int])
+            paths, finished = decode_json(data, type=tuple[frozenset[str], int])
             return process._replace(checkpointing=paths, checkpoints=finished)
         return process
 

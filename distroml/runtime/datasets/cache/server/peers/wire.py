@@ -5,9 +5,9 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.errors import UNDECODABLE
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES, Failed, Number, Size, Working
 
@@ -58,7 +58,7 @@ class Part(Struct, frozen=True, array_like=True, tag=4):
 Question = Have | Read
 Message = Question | Stages | Part | Working | Failed
 
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_decoder: MsgpackDecoder[Message] = MsgpackDecoder(Message)
 
 
 def decode(body: bytes) -> Message:

@@ -15,6 +15,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.script.inside.elastic.peers import gather
 from distroml.runtime.script.inside.elastic.state.snapshot import Snapshot
@@ -71,7 +72,7 @@ class LiveSnapshot:
             self._checksums = self._compute(list(self._large))
             raise
         for row in rows:
-            self._checksums |= msgspec.msgpack.decode(row, type=dict[Key, bytes])
+            self._checksums |= decode_msgpack(row, type=dict[Key, bytes])
 
     def was_written(self) -> bool:
         """Return whether torch's version counters show a write to a large tensor.

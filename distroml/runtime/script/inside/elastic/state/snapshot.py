@@ -15,6 +15,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from distroml.common.decoders import decode_json, decode_msgpack
 from distroml.common.files import make_directory, replace_durably
 from distroml.errors import DistroMLError
 from distroml.model.layout.pieces import COMMON
@@ -69,7 +70,7 @@ class Snapshot:
         """Rebuild a snapshot from the result of ``as_blob``."""
         tensors, values = dict(blob.tensors), dict(blob.values)
         data = tensor_view(tensors.pop(_OWN))
-        own, world_size = msgspec.msgpack.decode(data, type=tuple[ByRank, int])
+        own, world_size = decode_msgpack(data, type=tuple[ByRank, int])
         pieces = {piece: StateBlob({}, {}) for piece in values.pop(_PIECES, ())}
         for key in blob.tensors:
             if key.startswith(_PIECES):
@@ -130,7 +131,7 @@ def read(path: Path) -> Snapshot:
         tensors = {name: file.get_tensor(name).clone() for name in names}
         if metadata["blake3"] != _digest(tensors, metadata):
             raise ValueError("its contents do not match their checksum")
-        values = from_store(msgspec.json.decode(metadata["values"]))
+        values = from_store(decode_json(metadata["values"]))
         return Snapshot.of_blob(StateBlob(tensors, values), int(metadata["step"]))
 
 

@@ -9,6 +9,7 @@ from concurrent.futures import Future, wait
 import msgspec
 import torch
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.script.inside.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
@@ -81,7 +82,7 @@ def _open(
             opened.result()
         own_keys = dict(published.get() for _ in range(published.qsize()))
         rows = gather(msgspec.msgpack.encode((is_open, own_keys)))
-        reports = [msgspec.msgpack.decode(row, type=tuple[bool, dict[str, bytes]]) for row in rows]
+        reports = [decode_msgpack(row, type=tuple[bool, dict[str, bytes]]) for row in rows]
         if all(has_opened for has_opened, _ in reports):
             return
         for _, keys in reports:

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.script.inside.in_place.collectives.operation import tensor_of
 from distroml.runtime.script.inside.in_place.collectives.scratch import empty_bytes
 from distroml.runtime.training.communication.collectives import TAGS, Group
@@ -117,7 +118,7 @@ class Peers:
             merged: merges the values of consecutive ranks, or earlier results of that.
             concluded: turns the merged value of all ranks into the result, on the first rank.
         """
-        below = [msgspec.msgpack.decode(row, type=kind) for row in self.swap({}, self._children)]
+        below = [decode_msgpack(row, type=kind) for row in self.swap({}, self._children)]
         value = merged([own, *below])
         if self._parent is None:
             result = msgspec.msgpack.encode(concluded(value))
@@ -125,4 +126,4 @@ class Peers:
             self.swap({self._parent: msgspec.msgpack.encode(value)}, [])
             (result,) = self.swap({}, [self._parent])
         self.swap(dict.fromkeys(self._children, result), [])
-        return msgspec.msgpack.decode(result, type=kind)
+        return decode_msgpack(result, type=kind)

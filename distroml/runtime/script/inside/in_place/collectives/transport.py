@@ -17,6 +17,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import MsgpackDecoder, decode_msgpack
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.in_place.collectives.connecting import (
     connect,
@@ -54,7 +55,7 @@ SHARE_AFTER = 6
 """The number of collectives before shared memory is set up, so that the setup does not delay a recovery."""
 _SIZE = struct.Struct("q")
 _OF_ANY_SIZE = (Kind.OBJECTS, Kind.DECISION)
-_HEADER_AND_PARCEL = msgspec.msgpack.Decoder(tuple[Header, Parcel | None])
+_HEADER_AND_PARCEL = MsgpackDecoder(tuple[Header, Parcel | None])
 
 Keep = Callable[[Mapping[int, Parcel]], None]
 """Stores the parcels of a rank and of its wards."""
@@ -199,7 +200,7 @@ class Transport:
             self._holders, self._wards = holders[self._rank], wards_of(self._rank, holders)
         sends = dict.fromkeys(self._holders, msgspec.msgpack.encode(own))
         arrived = zip(self._wards, self.peers.swap(sends, self._wards), strict=True)
-        parcels = {ward: msgspec.msgpack.decode(data, type=Parcel) for ward, data in arrived}
+        parcels = {ward: decode_msgpack(data, type=Parcel) for ward, data in arrived}
         return {self._rank: own, **parcels}
 
     def _why_apart(self, own: str, signatures: Mapping[str, int], reason: str) -> str:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.script.inside.in_place.collectives.headers import Parcel
 from distroml.runtime.script.inside.in_place.collectives.holders import holders_among, wards_of
 from distroml.runtime.script.inside.in_place.collectives.journal import OPENING, Reach
@@ -157,4 +158,4 @@ def _add_logs(record: Record, top: int, note: Note, shared: Versions) -> Version
 
 
 def decode_notes(data: bytes) -> list[Note]:
-    return msgspec.msgpack.decode(data, type=list[Note]) if data else []
+    return decode_msgpack(data, type=list[Note]) if data else []

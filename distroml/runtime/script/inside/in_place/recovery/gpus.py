@@ -11,6 +11,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.script.inside.in_place.collectives.connecting import connect
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots, Tensors
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -54,7 +55,7 @@ class Gpu:
             Stream(device).enter_thread()
             connect(group, device, gather, parties)  # first, since NCCL takes memory too
             own = largest_round(device) if group.rank in parties else DEVICE_ROUND_BYTES
-            sizes = [msgspec.msgpack.decode(row) for row in gather(msgspec.msgpack.encode(own))]
+            sizes = [decode_msgpack(row) for row in gather(msgspec.msgpack.encode(own))]
             if not (round_bytes := min(sizes)):
                 reason = f"the GPU of rank {sizes.index(0)} has no room"
         self.why_gloo = reason

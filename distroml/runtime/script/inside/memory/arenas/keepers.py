@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 from distroml.runtime.script.inside.memory.plans import Seat
 
@@ -32,7 +31,7 @@ def ask(directory: Path, rank: int) -> tuple[Seat | None, list[int]]:
             keeper.send(b"ask")
             reply, descriptors = receive(keeper)
             close([fd for fd in descriptors if files.setdefault(os.fstat(fd).st_ino, fd) != fd])
-            if (seat := msgspec.msgpack.decode(reply, type=Seat | None)) and seat.rank == rank:
+            if (seat := decode_msgpack(reply, type=Seat | None)) and seat.rank == rank:
                 seats.append(seat)
     newest = max(seats, key=lambda seat: seat.generation, default=None)
     return newest, [files[inode] for inode in sorted(files)]

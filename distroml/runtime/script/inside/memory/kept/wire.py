@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.checkpoint.kept.lease import Failure
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.memory.arenas import keepers
@@ -115,4 +116,4 @@ def receive(connection: socket.socket, kind: Any) -> tuple[Any, list[int]]:
     data, files = keepers.receive(connection)
     if not data:
         raise ConnectionResetError("it has hung up")
-    return msgspec.msgpack.decode(data, type=kind), files
+    return decode_msgpack(data, type=kind), files

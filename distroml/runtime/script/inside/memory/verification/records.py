@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.memory.network.peers import Network, Peers
@@ -132,7 +133,7 @@ class Records:
 
     def _receive(self, rank: int) -> None:
         for message in self._network.links.posted(_CHANNEL, rank):
-            self._write(rank, msgspec.msgpack.decode(message, type=_Addition))
+            self._write(rank, decode_msgpack(message, type=_Addition))
 
 
 def encoded(entries: Record) -> bytes:
@@ -147,7 +148,7 @@ def decoded(data: bytes) -> Record:
     with contextlib.suppress(*UNDECODABLE):
         while left:
             end = _SIZE_BYTES + int.from_bytes(left[:_SIZE_BYTES])
-            entry = msgspec.msgpack.decode(left[_SIZE_BYTES:end], type=tuple[Subject, list[bytes]])
+            entry = decode_msgpack(left[_SIZE_BYTES:end], type=tuple[Subject, list[bytes]])
             record.setdefault(*entry)
             left = left[end:]
     return record

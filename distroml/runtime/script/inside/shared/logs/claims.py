@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.script.inside.injected.in_place.shared_logs import claims_of
 from distroml.runtime.script.inside.shared.logs.ends import End
 
@@ -52,7 +53,7 @@ class Claims:
         """Yield this rank's first appends in ``run`` since step boundary ``top``."""
         for file in self._folder.glob(f"*/{self._rank}"):
             with suppress(OSError, msgspec.DecodeError):  # a crash may have truncated it
-                first = msgspec.msgpack.decode(file.read_bytes(), type=FirstAppend | None)
+                first = decode_msgpack(file.read_bytes(), type=FirstAppend | None)
                 if first is not None and first.run == run and first.top >= top:
                     yield first
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import streams
 from distroml.runtime.script.inside.injected.in_place.log_queues import Queues
@@ -55,7 +56,7 @@ class Logs:
 
     def load_state_dict(self, state: bytes) -> None:
         state_type = tuple[bytes, int, list[End]]
-        self._run, self._top, self._ends = msgspec.msgpack.decode(state, type=state_type)
+        self._run, self._top, self._ends = decode_msgpack(state, type=state_type)
 
     def flush(self) -> tuple[dict[str, Handle], bool]:
         """Flush buffered output. Return the open logs, and whether the writer threads have caught up."""

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import torch
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.values.tensor_bytes import as_tensor, dtype_name, tensor_view
@@ -42,7 +43,7 @@ def dumps(value: Any, name: str) -> bytes:
 
 def loads(data: bytes, device: torch.device) -> Any:
     """Decode what ``dumps`` returned. Tensors that were on an accelerator are placed on ``device``."""
-    plain, listed = msgspec.msgpack.decode(data, type=_Encoded)
+    plain, listed = decode_msgpack(data, type=_Encoded)
     tensors = {
         key: as_tensor(TensorBytes(key, dtype, shape, memoryview(content))).clone()
         for key, dtype, shape, content in listed

@@ -9,9 +9,9 @@ import time
 from collections.abc import Collection, Sequence
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
+from distroml.common.decoders import convert
 from distroml.common.host.memory.oom_kills import OomKills
 from distroml.model.jobs.evidence.ends import NO_SPACE, Disk, EndEvidence, Proof, Raised
 from distroml.model.reports import CRASHES, KILLS, ProgramEnd, fatal_signal, killed_loader_worker
@@ -162,4 +162,4 @@ class Witness:
 
 
 def _disk_of(path: str) -> Disk | None:
-    return msgspec.convert(disks.facts_of(path), Disk | None)
+    return convert(disks.facts_of(path), Disk | None)

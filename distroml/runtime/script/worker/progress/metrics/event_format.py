@@ -10,8 +10,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from distroml.common.tfrecords import FOOTER, HEADER, checksum
 from distroml.runtime.script.worker.progress.metrics import MAX_STEP
+from distroml.runtime.storage.tfrecords import FOOTER, HEADER, checksum
 
 _VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
 _MAX_VARINT_BYTES = 10

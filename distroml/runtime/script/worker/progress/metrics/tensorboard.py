@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 
-from distroml.common.tfrecords import HEADER
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
 from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.metrics.event_format import (
@@ -20,6 +19,7 @@ from distroml.runtime.script.worker.progress.metrics.event_format import (
     decode_event,
 )
 from distroml.runtime.script.worker.progress.metrics.pending import PendingValues
+from distroml.runtime.storage.tfrecords import HEADER
 
 MAX_ENTRIES = 500
 """Directory entries that one call examines; the search of a larger folder continues in the next."""

@@ -17,6 +17,7 @@ import torch
 import transformers
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.frameworks.huggingface.weights import base_files
@@ -169,7 +170,7 @@ def adapter_json(settings: Mapping[str, Any]) -> str:
 
 def unpacked(packed: Tensor) -> dict[str, bytes]:
     """Unpack a byte tensor into file contents keyed by name."""
-    return msgspec.msgpack.decode(packed.numpy().tobytes(), type=dict[str, bytes])
+    return decode_msgpack(packed.numpy().tobytes(), type=dict[str, bytes])
 
 
 def _classes(packed: Tensor) -> Any:

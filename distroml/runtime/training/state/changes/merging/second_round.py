@@ -14,6 +14,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.training.state.changes.merging import notices
 from distroml.runtime.training.state.changes.merging.row_writes import RowWrites
 from distroml.runtime.training.state.changes.merging.tables import Patch, Table
@@ -192,7 +193,7 @@ def _encoded(message: _Message) -> bytes:
 
 
 def _decoded(data: bytes) -> _Message:
-    message = msgspec.msgpack.decode(data, type=dict[str, list[_Encoded]])
+    message = decode_msgpack(data, type=dict[str, list[_Encoded]])
     return {path: [_tensor(*encoded) for encoded in tensors] for path, tensors in message.items()}
 
 

@@ -19,6 +19,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
+from distroml.common.decoders import decode_msgpack
 from distroml.runtime.training.state.changes.observed.originals import Originals
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.values.variables import members, native
@@ -78,7 +79,7 @@ def pack(value: object, originals: Originals, max_bytes: int) -> Packed:
 
 def unpack(data: bytes, originals: Originals, device: torch.device, live: object) -> Any:
     """Deserialize a packed value. Original objects, and ``live`` if its type matches, are updated in place."""
-    return _Unpacker(originals, device).value(msgspec.msgpack.decode(data), live)
+    return _Unpacker(originals, device).value(decode_msgpack(data), live)
 
 
 class _Packer:

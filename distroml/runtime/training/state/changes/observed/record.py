@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from distroml.common.decoders import decode_msgpack
 from distroml.model.layout.script_facts import Risk
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.changes.observed.inventory import Address
@@ -83,7 +84,7 @@ class Variables:
         if arrived is None:
             tracker.restore(tracker.tracked)  # set_up may have made them anew
             return
-        saved = msgspec.msgpack.decode(arrived, type=Saved) if arrived else Saved()
+        saved = decode_msgpack(arrived, type=Saved) if arrived else Saved()
         self.agreed, self.differing = set(saved.agreed), set(saved.differing)
         self.unmerged.update(saved.unmerged)
         self.mirrors = {at: by_shard for at, by_shard in saved.by_shard if len(by_shard) == shards}

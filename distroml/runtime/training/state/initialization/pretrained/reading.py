@@ -19,6 +19,7 @@ import torch
 from numpy._core.multiarray import scalar as np_scalar
 from torch import Tensor
 
+from distroml.common.decoders import decode_json
 from distroml.errors import InvalidSpec
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.initialization.pretrained.refusal import first_line, refused
@@ -107,7 +108,7 @@ def read_json(path: Path, kind: type[T]) -> T:
         data = path.read_bytes()
         _refuse_pointer(path, data)
         encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-        return msgspec.json.decode(data.decode(encoding), type=kind)
+        return decode_json(data.decode(encoding), type=kind)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise _damaged(path, error) from None
 

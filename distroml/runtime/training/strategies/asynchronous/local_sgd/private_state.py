@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from distroml.common.decoders import decode_json
 from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
 from distroml.runtime.training.recovery.vote import copy_of
 from distroml.runtime.training.state.modules.module_names import parameters_by_name, unwrapped
@@ -84,7 +85,7 @@ class PrivateState:
     ) -> PrivateState:
         """Deserialize a piece that ``dump`` created, copying its tensors."""
         outline = bytes(piece.tensors[prefix_of(worker) + OUTLINE].numpy())
-        whole = from_plain(msgspec.json.decode(outline), copy_of(piece).tensors, device)
+        whole = from_plain(decode_json(outline), copy_of(piece).tensors, device)
         slots = {}
         for name, optimizer in optimizers_of(state).items():
             known = _parameters(state, optimizer)

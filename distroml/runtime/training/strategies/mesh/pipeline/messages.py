@@ -19,6 +19,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.common.decoders import MsgpackDecoder
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.strategies.mesh.pipeline.packing import Outline, Packed, pack, unpack
@@ -26,7 +27,7 @@ from distroml.runtime.training.strategies.mesh.pipeline.receiver import Receiver
 from distroml.runtime.training.strategies.sharding.side_stream import SideStream, Ticket
 
 Subject = tuple[str | int, ...]
-_HEADER = msgspec.msgpack.Decoder(tuple[Subject, Outline])
+_HEADER = MsgpackDecoder(tuple[Subject, Outline])
 _END_OF_SERIES: Subject = ("end of series",)
 
 
