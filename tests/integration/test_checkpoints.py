@@ -74,6 +74,14 @@ async def test_a_checkpoint_is_saved_on_demand_and_only_the_newest_are_kept(
             await client.request_checkpoint(job_id)
 
 
+async def test_every_periodic_checkpoint_is_kept_however_fast_the_next_follows(
+    start_cluster: StartCluster,
+) -> None:
+    async with start_cluster(nodes=3, slots=1) as cluster, cluster.client() as client:
+        job = await _done(client, spec(25, every=1, keep_last=1, keep_every_n_steps=2))
+        assert steps_in(await client.checkpoints(job["job_id"])) == [*range(2, 25, 2), 25]
+
+
 @pytest.mark.slow
 async def test_a_job_goes_on_with_anothers_checkpoint_after_everything_else_is_lost(
     start_cluster: StartCluster, tmp_path: Path

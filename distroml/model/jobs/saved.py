@@ -55,6 +55,11 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """Whether its ranks were auditing steps as often as the job's specification says."""
 
 
+def is_periodic(step: int, policy: Checkpointing) -> bool:
+    """Return whether ``keep_every_n_steps`` keeps a checkpoint of this step."""
+    return policy.keep_every_n_steps is not None and step % policy.keep_every_n_steps == 0
+
+
 def best_steps(checkpoints: Iterable[Checkpoint], policy: Checkpointing) -> list[int]:
     """Return the steps of the checkpoints that the policy retains for their metric, best first.
 

@@ -553,5 +553,9 @@ def _needs_commits(spec: JobSpec) -> bool:
     """Return whether a job's workers use or wait for checkpoints, and so need commit notifications."""
     saving = spec.checkpointing
     return bool(
-        saving.delta or saving.best_count or spec.health.on_divergence or saves_milestones(spec)
+        saving.delta
+        or saving.best_count
+        or saving.keep_every_n_steps
+        or spec.health.on_divergence
+        or saves_milestones(spec)
     )

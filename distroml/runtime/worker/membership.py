@@ -102,6 +102,7 @@ class Membership:
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
+        self._leaves_as_planned = False
         self._runner: StepRunner | None = None
         self._observers: list[StepObserver] = []
         self.damage: Anomaly | None = None
@@ -281,8 +282,11 @@ class Membership:
             prepared.checkpointer = Checkpointer(
                 prepared.plan, store, self._link, prepared.committed, record
             )
-        prepared.checkpointer.join(self._join)
+        prepared.checkpointer.join(self._join, self._has_failed)
         return prepared.checkpointer
+
+    def _has_failed(self) -> bool:
+        return self._group.broken is not None and not self._leaves_as_planned
 
     def _on_first_step(self) -> None:
         self._mark(stepped_at=host_time())
@@ -296,6 +300,7 @@ class Membership:
 
     def _leave_together(self) -> None:
         """Wait at a barrier, so that no rank sees a closed socket before it has completed the step."""
+        self._leaves_as_planned = True
         with contextlib.suppress(CollectiveBroken):  # its own step is done, and that is what counts
             self._group.barrier()
         self._prepared.left_at = host_time()

@@ -567,11 +567,11 @@ class TestMessages:
         copies.answers[0](bad)
         await until(lambda: worker.got[1:] == [bad], "the answer")
 
-    @pytest.mark.parametrize("delta", [True, False])
-    async def test_workers_that_write_deltas_are_told_of_each_commit_once(
-        self, agent: Agent, delta: bool
+    @pytest.mark.parametrize("saving", [{"delta": True}, {"keep_every_n_steps": 10}, {}])
+    async def test_workers_that_depend_on_commits_are_told_of_each_once(
+        self, agent: Agent, saving: dict[str, int]
     ) -> None:
-        agent.log.ok(submit("job", workers=1, checkpointing=Checkpointing(delta=delta)))
+        agent.log.ok(submit("job", workers=1, checkpointing=Checkpointing(**saving)))
         agent.assign("a")
         worker = await agent.running()
         agent.log.ok(c.MarkRunning(job_id="job", generation=1, total_steps=100))
@@ -585,7 +585,7 @@ class TestMessages:
         agent.log.ok(c.StopJob(job_id="job", reason="r"))
         agent.converge()
         await until(lambda: Stop() in worker.got, "the end of what it is told")
-        assert worker.got == [*(told if delta else ()), Stop()]
+        assert worker.got == [*(told if saving else ()), Stop()]
 
     async def test_what_a_fact_carries_is_bounded(self, agent: Agent) -> None:
         agent.assign("a")

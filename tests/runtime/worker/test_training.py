@@ -12,7 +12,7 @@ import pytest
 from distroml.model import Checkpoint
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, Committed, Save
-from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
+from distroml.runtime.training.checkpointing.checkpointer import COMMIT_WAIT_S, read_checkpoint
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 
@@ -268,6 +268,41 @@ def test_a_worker_refers_to_what_the_agent_says_is_committed(agent: AgentStub) -
     assert ended.outcome is not None
     last = agent.commit([worker], ended.outcome.step)
     assert last.refers_to == (first.directory,)
+
+
+def _wait_for_files(agent: AgentStub, workers: list[StubWorker], step: int) -> None:
+    run_id = workers[0].plan.run_id
+
+    def are_written() -> bool:
+        files = agent.store_dir.glob(f"**/{run_id}/*/ckpt_step_{step:08}/worker_*.safetensors")
+        return len([*files]) == len(workers)
+
+    agent.pump(are_written, f"the files of step {step}", poll_s=0.02)
+
+
+def test_no_shard_is_reported_before_a_periodic_checkpoint_is_committed(agent: AgentStub) -> None:
+    """That holds for the final shard too. No step is skipped, although each finds the writer busy."""
+    spec = spec_of(2, steps=5, checkpointing={"every_n_steps": 1, "keep_every_n_steps": 1})
+    workers = agent.start(spec, agent.new_run())
+    for step in range(1, 5):
+        _wait_for_files(agent, workers, step + 1)
+        agent.pump(lambda at=step: all(len(w.shards) >= at for w in workers), "the shards")
+        assert [worker.shards[-1].step for worker in workers] == [step, step]
+        committed = Committed(checkpoint=agent.commit(workers, step))
+        for worker in workers:
+            agent.send(worker, committed)
+    agent.wait_exit(workers)
+    for worker in finished(workers):
+        assert ([shard.step for shard in worker.shards], worker.abandoned) == ([1, 2, 3, 4, 5], [])
+
+
+def test_a_shard_waits_for_no_checkpoint_of_a_failed_generation(agent: AgentStub) -> None:
+    spec = spec_of(2, steps=3, checkpointing={"every_n_steps": 1, "keep_every_n_steps": 1})
+    survivor, victim = workers = agent.start(spec, agent.new_run())
+    _wait_for_files(agent, workers, 2)
+    agent.kill(victim)
+    agent.abort([survivor], 1)
+    agent.pump(lambda: len(survivor.shards) == 2, "the second shard", timeout_s=COMMIT_WAIT_S / 2)
 
 
 def test_a_plain_sequence_is_a_dataset(agent: AgentStub) -> None:

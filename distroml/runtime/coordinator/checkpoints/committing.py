@@ -26,7 +26,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, StoreError, TooManyRequests, Unavailable
 from distroml.model.commands import AnyCommand, CommitCheckpoint, Outcome
 from distroml.model.commands.checkpoints import NoteUnstored
-from distroml.model.jobs.saved import MAX_PROBLEM_BYTES, UnstoredKind
+from distroml.model.jobs.saved import MAX_PROBLEM_BYTES, UnstoredKind, is_periodic
 from distroml.model.levels import Feature
 from distroml.runtime.checkpoint.commit import UnfitShards, publish_latest, write_manifest
 from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
@@ -36,6 +36,8 @@ from distroml.runtime.storage.stores.opening import LOCAL, Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
 
 PROPOSE_TIMEOUT_S = 5.0
+PERIODIC_WAIT_S = 3.0
+"""How long a commit lets an older periodic checkpoint go first. A recovery waits only a little longer for both."""
 RETRY = Backoff(first_s=0.5, limit_s=5.0)
 GIVE_UP_S = 60.0
 """How long a store may keep failing before a checkpoint is abandoned.
@@ -88,7 +90,7 @@ class Committer:
         self._is_deleting = is_deleting
         self._threads = StoreThreads("commit", STORE_THREADS)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._writing: set[CheckpointKey] = set()
+        self._writing: dict[CheckpointKey, asyncio.Task[None]] = {}
         self._failures: dict[CheckpointKey, str] = {}
         self._troubles: dict[CheckpointKey, _Trouble] = {}
         self._times_led = 0
@@ -120,9 +122,8 @@ class Committer:
         """Write the manifest of a complete checkpoint, then propose its commit, unless that is under way."""
         key = (effect.job_id, effect.generation, effect.step)
         if key not in self._writing:
-            self._writing.add(key)
             _log.info("job %s: checkpoint of step %d is complete", effect.job_id, effect.step)
-            self._start(self._commit(key, effect, self._times_led))
+            self._writing[key] = self._start(self._commit(key, effect, self._times_led))
 
     def committed(self, job_id: str) -> None:
         """Schedule an update of the run's ``LATEST`` pointer after a checkpoint was committed."""
@@ -151,7 +152,7 @@ class Committer:
             _log.exception("the manifest of %s could not be written", key)
             self._give_up(key, f"{type(error).__name__}: {error}")
         finally:
-            self._writing.discard(key)
+            del self._writing[key]
             self._done()
 
     async def _write(self, effect: WriteManifest) -> Outcome:
@@ -182,7 +183,23 @@ class Committer:
         command = CommitCheckpoint(
             job_id=effect.job_id, generation=effect.generation, checkpoint=checkpoint
         )
+        await self._let_periodic_go_first(effect)
         return await self._propose(command, PROPOSE_TIMEOUT_S)
+
+    async def _let_periodic_go_first(self, effect: WriteManifest) -> None:
+        """Wait for the commits of older checkpoints that ``keep_every_n_steps`` keeps, which the log refuses later.
+
+        A job has several commits under way only after a failure.
+        """
+        job = self._state().jobs.get(effect.job_id)
+        older = [
+            task
+            for (job_id, _, step), task in self._writing.items()
+            if job and job_id == job.job_id and step < effect.step
+            if is_periodic(step, job.spec.checkpointing)
+        ]
+        if older:
+            await asyncio.wait(older, timeout=PERIODIC_WAIT_S)
 
     async def _note_wait(self, effect: WriteManifest, error: Exception) -> None:
         """Record on the job, once, that its final checkpoint is waiting for the store."""
@@ -231,10 +248,11 @@ class Committer:
         finally:
             self._publishing.discard(job_id)
 
-    def _start(self, work: Awaitable[None]) -> None:
+    def _start(self, work: Awaitable[None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
 
 def _remember(known: dict[CheckpointKey, _T], key: CheckpointKey, value: _T) -> None:

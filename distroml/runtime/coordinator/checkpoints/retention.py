@@ -12,7 +12,7 @@ from distroml.consensus.protected_checkpoints import deletable_checkpoints, indi
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job
 from distroml.model.jobs.health import is_verified
-from distroml.model.jobs.saved import best_steps
+from distroml.model.jobs.saved import best_steps, is_periodic
 from distroml.spec import Checkpointing
 from distroml.spec.health import audit_interval
 
@@ -29,10 +29,7 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
         checkpoint for checkpoint in checkpoints if checkpoint.status is CheckpointStatus.COMMITTED
     ]
     newest = {checkpoint.step for checkpoint in complete[-policy.keep_last :]}
-    every = policy.keep_every_n_steps
-    multiples = {
-        checkpoint.step for checkpoint in complete if every and checkpoint.step % every == 0
-    }
+    multiples = {checkpoint.step for checkpoint in complete if is_periodic(checkpoint.step, policy)}
     best = set(best_steps(checkpoints, policy))
     oldest = min(newest, default=0)
     broken = {

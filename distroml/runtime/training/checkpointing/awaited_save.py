@@ -13,20 +13,13 @@ from dataclasses import dataclass
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.checkpointing.checkpointer import (
     COMMIT_POLL_S,
-    COMMIT_WAIT_S,
+    WRITE_WAIT_S,
     Checkpointer,
+    commit_limit_s,
 )
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
-WRITE_WAIT_S = 600.0
-"""The timeout for writing a shard, so that a hanging store cannot stall training forever."""
-SLOWEST_COPY_BYTES_PER_S = 100e6
 SIGN_OF_LIFE_S = 0.25
-
-
-def commit_limit_s(size_bytes: int) -> float:
-    """Return how long to wait for the commit of a written checkpoint, which may first be copied to other nodes."""
-    return min(WRITE_WAIT_S, COMMIT_WAIT_S + size_bytes / SLOWEST_COPY_BYTES_PER_S)
 
 
 @dataclass(frozen=True)
@@ -51,9 +44,14 @@ class AwaitedSave:
                 "continues, so that step may be missing from 'distroml checkpoint list' even if it is the best."
             )
 
+    def wait_for_writers(self) -> bool:
+        """Wait until no rank writes a shard, and return False if that takes too long. All ranks must call this together."""
+        is_free = self._wait_until(lambda: not self.checkpointer.busy, WRITE_WAIT_S)
+        return self._holds_for_all(is_free)
+
     def _save(self, step: int, begin_save: Callable[[], None]) -> bool:
         checkpointer = self.checkpointer
-        if not self._holds_for_all(self._wait_until(lambda: not checkpointer.busy, WRITE_WAIT_S)):
+        if not self.wait_for_writers():
             return False
         begin_save()
         self._wait_until(lambda: not checkpointer.busy, WRITE_WAIT_S)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -18,7 +18,7 @@ from distroml.common.host.memory import own_memory
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint
-from distroml.model.jobs.saved import STORE_WAIT_S
+from distroml.model.jobs.saved import STORE_WAIT_S, is_periodic
 from distroml.model.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Base
 from distroml.runtime.checkpoint.format.manifest import (
@@ -62,10 +62,27 @@ FINAL_RETRY = Backoff(first_s=1.0, limit_s=10.0)
 FINAL_WAIT_S = STORE_WAIT_S + 600.0
 """How long a rank retries its final shard. The coordinator ends the job before that, with a reason."""
 COMMIT_WAIT_S, COMMIT_POLL_S = 30.0, 0.01
+WRITE_WAIT_S = 600.0
+"""The timeout for writing a shard, so that a hanging store cannot stall training forever."""
+SLOWEST_COPY_BYTES_PER_S = 100e6
 BUFFER_SHARE = 1 / 6
 """The fraction of a worker's memory that the checkpoint buffer may add. The rest of the copy is spilled to disk."""
 SPARE_SHARE = 1 / 8
 """The fraction of free memory that all ranks' copies of an unsharded state may use to avoid the slower disk."""
+
+
+def commit_limit_s(size_bytes: int) -> float:
+    """Return how long to wait for the commit of a written checkpoint, which may first be copied to other nodes."""
+    return min(WRITE_WAIT_S, COMMIT_WAIT_S + size_bytes / SLOWEST_COPY_BYTES_PER_S)
+
+
+class _Periodic(NamedTuple):
+    """A written shard of a checkpoint that ``keep_every_n_steps`` keeps."""
+
+    generation: int
+    step: int
+    awaited_until_s: float
+    """The monotonic time after which newer shards no longer wait for its commit."""
 
 
 class Checkpointer:
@@ -75,6 +92,10 @@ class Checkpointer:
     parts of a sharded state that this rank owns; only their tensors are saved.
 
     The checkpointer and its buffers live as long as the process. ``join`` sets its rank in each generation.
+
+    The cluster drops an uncommitted checkpoint once a newer one is complete, and nodes copy shards concurrently. So a
+    shard that follows one of a periodic checkpoint (``keep_every_n_steps``) is reported only after that one's commit.
+    The writer counts as busy until then, which bounds the backlog.
 
     Args:
         committed: returns the latest checkpoint that is known to be committed.
@@ -115,10 +136,20 @@ class Checkpointer:
         """The value to report as ``ShardFact.audited``, set by the training loop."""
         self._room_bytes: int | None = None
         """The size limit of the buffer, computed on first use."""
+        self._periodic: _Periodic | None = None
+        self._has_failed: Callable[[], bool] = lambda: False
+        self._unbroken_since = 0
+        """The generation from which only planned changes have led to the present one."""
 
-    def join(self, join: Join) -> None:
-        """Adopt the rank and generation of ``join`` for future saves. A save in progress is not affected."""
-        spec = self._plan.spec
+    def join(self, join: Join, has_failed: Callable[[], bool] = lambda: False) -> None:
+        """Adopt the rank and generation of ``join`` for future saves. A save in progress is not affected.
+
+        Args:
+            has_failed: returns whether the generation has failed, after which its checkpoints may never be complete.
+        """
+        spec, self._has_failed = self._plan.spec, has_failed
+        if not join.at_boundary:
+            self._unbroken_since = join.generation
         if self._identity is not None and self._identity.world_size != join.world_size:
             # This rank's share and memory use have changed. Pinned blocks stay in use, since torch would cache them
             # anyway.
@@ -292,7 +323,19 @@ class Checkpointer:
         durable = msgspec.structs.replace(
             shard, save_request=self._save_request, audited=self.is_audited
         )
+        while self._would_overtake():
+            time.sleep(COMMIT_POLL_S)
         self._link.send(ShardDurable(generation=identity.generation, shard=durable))
+        if is_periodic(shard.step, self._plan.spec.checkpointing):
+            limit_s = commit_limit_s(shard.size_bytes * identity.world_size)
+            self._periodic = _Periodic(identity.generation, shard.step, time.monotonic() + limit_s)
+
+    def _would_overtake(self) -> bool:
+        """Return whether a periodic checkpoint is still on its way to its commit."""
+        periodic = self._periodic
+        if periodic is None or periodic.generation < self._unbroken_since or self._has_failed():
+            return False
+        return not self.is_committed(periodic.step) and time.monotonic() < periodic.awaited_until_s
 
     def _abandoned(self, identity: ShardIdentity, step: int, reason: str) -> None:
         self._link.send(ShardAbandoned(generation=identity.generation, step=step, reason=reason))

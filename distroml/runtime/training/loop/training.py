@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from distroml.common.step_ranges import Ranges
+from distroml.model.jobs.saved import is_periodic
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.console import say
@@ -475,7 +476,8 @@ class Training:
         """Start a checkpoint of this step if one is due, or was explicitly requested (``asked``).
 
         An optional checkpoint is skipped while any rank is still writing an earlier one, and that rank reports the
-        skip. A required checkpoint is waited for.
+        skip. One that ``keep_every_n_steps`` keeps waits for those ranks instead. A required checkpoint is waited for
+        until its commit.
         """
         step, checkpointer, is_required = (
             self.state.step,
@@ -487,12 +489,13 @@ class Training:
         if self.replicas.drift:
             # Align even if the checkpoint is skipped, so that disk speed cannot change the result.
             self._align()
+        awaited = AwaitedSave(
+            checkpointer, self.dist.group, self.dist.all_gather, self.reporter.send_sign_of_life
+        )
+        is_kept = is_periodic(step, self.adapter.spec.checkpointing)
         if is_required:
-            awaited = AwaitedSave(
-                checkpointer, self.dist.group, self.dist.all_gather, self.reporter.send_sign_of_life
-            )
             awaited.run(step, partial(self._begin_save, checkpointer))
-        elif not boundary.any_busy:
+        elif not boundary.any_busy or (is_kept and awaited.wait_for_writers()):
             self._begin_save(checkpointer)
         elif boundary.is_busy:
             checkpointer.leave_out(step)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec import UNSET
@@ -15,6 +17,7 @@ from distroml.errors import StoreError
 from distroml.model import Checkpoint
 from distroml.model.commands import AnyCommand, CommitCheckpoint, Outcome
 from distroml.model.reports import ShardFact
+from distroml.runtime.checkpoint.commit import write_manifest
 from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.coordinator.checkpoints import committing
@@ -23,6 +26,7 @@ from distroml.runtime.coordinator.decisions import WriteManifest
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.interface import MissingFile, Stored
 from distroml.runtime.storage.stores.opening import Stores
+from distroml.spec import Checkpointing
 from tests.builders import Log, checkpoint, submit
 from tests.consensus.live import until
 from tests.runtime.checkpoint.shards import JOB, RUN, write_shards
@@ -129,6 +133,40 @@ async def test_a_fault_that_passes_costs_no_checkpoint(
     await until(lambda: world.committed, "the commit")
     assert isinstance(world.proposed[0], CommitCheckpoint)
     assert world.committer.failures == {}
+
+
+async def test_a_periodic_checkpoint_is_proposed_before_a_newer_one_that_is_written_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, store, newer_is_written = Log(), FileStore(tmp_path), threading.Event()
+    log.ok(submit(JOB, checkpointing=Checkpointing(keep_every_n_steps=100)))
+    proposed: list[int] = []
+
+    def write(*arguments: Any, **keywords: Any) -> Checkpoint:
+        if keywords["shards"][0].step == 100:
+            newer_is_written.wait(60)
+        written = write_manifest(*arguments, **keywords)
+        loop.call_soon_threadsafe(loop.call_later, 0.05, newer_is_written.set)
+        return written
+
+    async def propose(command: AnyCommand, timeout_s: float) -> Outcome:
+        proposed.append(command.checkpoint.step)
+        return Outcome(1)
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(committing, "write_manifest", write)
+    monkeypatch.setattr(committing, "PERIODIC_WAIT_S", 60.0)
+    committer = Committer(
+        Stores(store), state=lambda: log.state, propose=propose, done=lambda: None
+    )
+    for step in (100, 101):
+        shards = tuple(write_shards(store, step))
+        committer.commit(
+            WriteManifest(job_id=JOB, run_id=RUN, generation=1, step=step, shards=shards)
+        )
+    await until(lambda: len(proposed) == 2, "both commits")
+    await committer.stop()
+    assert proposed == [100, 101]
 
 
 async def test_a_final_checkpoint_is_tried_until_its_store_is_back(world: World) -> None:
