@@ -9,7 +9,7 @@ import sys
 import threading
 
 from _distroml_inside import rank
-from _distroml_inside.imports import Imports
+from _distroml_inside.hooks.imports import Imports
 
 
 def watch(optimizers):

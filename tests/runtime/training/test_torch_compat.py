@@ -29,7 +29,8 @@ NAMES_TORCH = re.compile(r"""(import|from) torch\b|["']torch["'.]""")
 OF_PYTHON = re.compile(
     r"(os\._exit|sys\._getframe|sys\._current_frames|_current_exceptions|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
     r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst"
-    r"|_thread|_weakref|parser\._actions|_active|_execute_child|_initializing)"
+    r"|_thread|_weakref|parser\._actions|_active|_execute_child|_initializing"
+    r"|_exit|_shutdown|_NormalAccessor|_run_module_as_main)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
 OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
@@ -190,6 +191,7 @@ def test_private_torch_names_used_inside_scripts_are_declared() -> None:
     ]
     declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
     declared.append("_dump_nccl_trace")  # only builds with NCCL have it, so it cannot be probed
+    declared.append("_torchdynamo_disable")  # a mark on functions, which only torch's code names
     private_parts = [
         {part for name in names for part in name.split(".") if part.startswith("_")}
         for names in (set().union(*inside), declared)

@@ -1,4 +1,4 @@
-"""Reads the journals in which this node's scripts record their writes (``script.inside.workdir.external``)."""
+"""Reads the journals in which this node's scripts record their writes (``script.inside.injected.workdir.external``)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,13 @@ from msgspec import Struct
 
 from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
+from distroml.runtime.workspace.external import recent_files
+
+_Rest = tuple[dict[str, bool], list[str], int]
+"""The part of a journal that is kept as JSON: ``directories``, ``event_files`` and ``running``."""
 
 
-class Written(Struct, array_like=True):
+class Written(Struct):
     """The files and directories that one or more script processes wrote recently."""
 
     files: dict[str, int] = {}
@@ -32,12 +36,17 @@ class Written(Struct, array_like=True):
 def read(journals: Path) -> Written:
     """Merge the journals in a directory."""
     merged = Written()
+    for path in journals.glob(f"*{recent_files.SUFFIX}"):
+        with contextlib.suppress(OSError):
+            for file, state in recent_files.decode(path.read_bytes()).items():
+                if state == recent_files.EARLY:
+                    merged.early.append(file)
+                else:
+                    merged.files[file] = max(0, state)
     for path in journals.glob("*.json"):
         with contextlib.suppress(OSError, *UNDECODABLE):
-            journal = decode_json(path.read_bytes(), type=Written)
-            merged.files |= journal.files
-            merged.directories |= journal.directories
-            merged.event_files += journal.event_files
-            merged.early += journal.early
-            merged.running += journal.running
+            directories, event_files, running = decode_json(path.read_bytes(), type=_Rest)
+            merged.directories |= directories
+            merged.event_files += event_files
+            merged.running += running
     return merged

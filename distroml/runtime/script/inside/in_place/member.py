@@ -39,7 +39,7 @@ from distroml.runtime.script.inside.in_place.collectives.transport import Transp
 from distroml.runtime.script.inside.in_place.recovery.holdings import WORLD, Holdings, Part
 from distroml.runtime.script.inside.in_place.recovery.plan import RankSummary, Restart, Resume, plan
 from distroml.runtime.script.inside.in_place.state.snapshot import Snapshots
-from distroml.runtime.script.inside.injected.imports import awaited_by
+from distroml.runtime.script.inside.injected.hooks.imports import awaited_by
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
 from distroml.runtime.script.inside.shared.groups.plain import PlainGroups
 from distroml.runtime.script.inside.shared.snapshots.digests import checksum_of

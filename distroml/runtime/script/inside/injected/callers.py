@@ -30,10 +30,10 @@ _rule = load_alone("control", "worker_side", "libraries.py")
 is_standard = _rule.is_standard
 _classifying: list[int] = []
 """The threads that are in ``is_library``."""
-_unseen: set[int] = set()
+unseen: set[int] = set()
 """The threads that are in an ``Unseen`` block."""
 os.register_at_fork(  # a child's new threads may get the ids of its parent's
-    after_in_child=lambda: _unseen.intersection_update([_thread.get_ident()])
+    after_in_child=lambda: unseen.intersection_update([_thread.get_ident()])
 )
 is_sandboxed = False
 """Whether the process is in the sandbox, where the script changes no real file."""
@@ -44,21 +44,21 @@ class Unseen:
 
     def __enter__(self) -> None:
         self._is_nested = is_own_work()
-        _unseen.add(_thread.get_ident())
+        unseen.add(_thread.get_ident())
 
     def __exit__(self, *_: object) -> None:
         if not self._is_nested:
-            _unseen.discard(_thread.get_ident())
+            unseen.discard(_thread.get_ident())
 
 
 def is_unseen() -> bool:
     """Return whether hooks should ignore what this thread does to files, since that is DistroML's work or is diverted."""
-    return is_sandboxed or _thread.get_ident() in _unseen
+    return is_sandboxed or _thread.get_ident() in unseen
 
 
 def is_own_work() -> bool:
     """Return whether this thread is in an ``Unseen`` block."""
-    return _thread.get_ident() in _unseen
+    return _thread.get_ident() in unseen
 
 
 def is_library(path: str) -> bool:
@@ -90,6 +90,14 @@ def files() -> Iterator[str]:
         if not frame.f_code.co_filename.startswith(_HERE):
             yield frame.f_code.co_filename
         frame = frame.f_back
+
+
+def nearest_module() -> str:
+    """Return the name of the module from which the current call into this package has come."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_filename.startswith(_HERE):
+        frame = frame.f_back
+    return "" if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
 def is_importing() -> bool:

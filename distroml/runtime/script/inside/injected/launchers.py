@@ -12,13 +12,15 @@ import signal
 import sys
 import time
 
-from .imports import wrap
+from .hooks.table import RENDEZVOUS
 from .line import AMONG_SURVIVORS, DIRECTORY, LAUNCHER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
+
+    from .hooks.wrappers import Call
 
 ARRIVAL_S, POLL_S = 60.0, 0.02
 """How long a launcher waits for those of the other workers, which may never call one."""
@@ -82,17 +84,16 @@ def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> No
 def watch_trl(utils: Any) -> None:
     """Log the keys of a ``--config`` file that a script of TRL skips. The command ``trl`` would hand them to its launcher."""
 
-    def set_defaults(apply: Callable[..., Any], /, *arguments: Any, **config: Any) -> Any:
-        remaining = apply(*arguments, **config)
-        skipped = [key for key in config if f"--{key}" in (remaining or ())]
+    def has_set_defaults(call: Call) -> None:
+        skipped = [key for key in call.named if f"--{key}" in (call.result or ())]
         if skipped and _main_module().startswith("trl.scripts.") and os.environ.get("RANK") == "0":
             _say(
                 f"these keys of the --config file have no effect: {', '.join(skipped)}. TRL's script does not know them. Check "
                 "their spelling, and put a launcher's options on the command line"
             )
-        return remaining
 
-    wrap(getattr(utils, "TrlParser", None), "set_defaults_with_config", set_defaults)
+    parser = getattr(utils, "TrlParser", None)
+    RENDEZVOUS.observe(parser, "set_defaults_with_config", after=has_set_defaults)
 
 
 def note_rank() -> None:

@@ -15,7 +15,9 @@ import time
 
 from . import callers, launchers
 from .evidence import collectives, crashes, exceptions, stacks
-from .imports import Imports, wrap
+from .hooks import switches, table
+from .hooks.imports import Imports
+from .hooks.table import RENDEZVOUS, SAVES, STEPS
 from .in_place import loading
 from .line import (
     AMONG_SURVIVORS,
@@ -31,6 +33,7 @@ from .line import (
     IN_PLACE,
     JOINS,
     LAUNCHER,
+    LIST_HOOKS,
     ORIGINALS,
     RECORDING,
     REHEARSES,
@@ -39,7 +42,7 @@ from .line import (
     Line,
     is_under_torchrun,
 )
-from .workdir import renames
+from .workdir import events, renames
 from .workdir.boundaries import Boundaries
 from .workdir.resume_option import ResumeOption
 
@@ -50,12 +53,14 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
     from .evidence.watching.watch import Watch
+    from .hooks.listing import Listing
     from .in_place.originals import Guard
     from .sources import Sources
     from .standby.gate import Gate
     from .standby.rehearsal import Rehearsal
     from .standby.sandbox import Sandbox
-    from .workdir.checkpoint_calls import CheckpointCalls
+    from .workdir.distributed.checkpoint_calls import CheckpointCalls
+    from .workdir.events import Event
     from .workdir.undo.recorder import Recorder
     from .workdir.unread_saves import UnreadSaves
 
@@ -85,12 +90,18 @@ def install() -> None:
     directory = os.environ.get(DIRECTORY)
     if not directory:
         return
-    stacks.install(directory)
-    atexit.register(stacks.leave_last_dump, directory)
+    for name in switches.turned_off(os.environ.get(switches.VARIABLE, "")):
+        table.FEATURES[name].is_on = False
+    if table.STACKS.is_on:
+        stacks.install(directory)
+        atexit.register(stacks.leave_last_dump, directory)
+        table.STACKS.note("stack-signals")
     renames.install()
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
+    events.install(imports)
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
-    sources = _sources(line) if boundaries.external else None  # nobody edits submitted code
+    has_edits = boundaries.external and table.EDITS.is_on  # nobody edits submitted code
+    sources = _sources(line) if has_edits else None
     crashes.install(directory, imports)
     current = Rank(directory, line, imports, boundaries, sources)
     gate = current.stand_by() if GATE in os.environ else None
@@ -109,13 +120,13 @@ def install() -> None:
         from . import streams
 
         streams.copy_to_log(directory)
-    if orders := os.environ.get(DRILL):
+    if (orders := os.environ.get(DRILL)) and table.DRILL.is_on:
         from .drill import recorder
 
         recorder.install(
             orders, imports, gate, lambda: current.own_count() if current.own_count else None
         )
-    sys.meta_path.insert(0, imports)
+    imports.install()
     line.tell("Started", os.getpid())
     if sources is not None:
         sources.install()
@@ -162,6 +173,7 @@ class Rank:
         self._unread: UnreadSaves | None = None
         self._recorder: Recorder | None = None
         self._watch: Watch | None = None
+        self._listing: Listing | None = None
         self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
@@ -244,32 +256,41 @@ class Rank:
         return self._gate is not None and self._gate.holds
 
     def watch(self, imports: Imports, directory: str) -> None:
-        imports.after("torch", functools.partial(self._watch_training, imports))
+        """Install the hooks of the features that are on, or arrange for that when their libraries are imported."""
+        if os.environ.pop(LIST_HOOKS, "") == "1":  # the script's own children are no ranks
+            self._list_hooks()
+        if table.WATCH.is_on:
+            imports.after("torch", functools.partial(self._watch_training, imports))
         self._exceptions.install(imports)
-        imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
-        imports.after("torch.optim.optimizer", self._watch_optimizers)
-        imports.after("torch.serialization", self._watch_files)
-        imports.after("torch._inductor.codecache", self._watch_compiler)
-        imports.after(
-            "safetensors.torch", lambda module: wrap(module, "save_file", self._writes_natively)
-        )
-        if LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ):
-            self._watch_restart(imports)
+        if SAVES.is_on:
+            imports.after(
+                "torch.distributed", lambda _: self._watch_checkpoints(imports, directory)
+            )
+        if STEPS.is_on:
+            imports.after("torch.optim.optimizer", self._watch_optimizers)
+        if table.COMPILE_CACHE.is_on:
+            imports.after("torch._inductor.codecache", self._watch_compiler)
+        self.watch_saves()
+        may_restart = LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ)
+        if may_restart and table.SET_ASIDE.is_on:
+            self._resume_option = ResumeOption(imports)
         imports.after(
             "torch.distributed.distributed_c10d",
-            lambda module: wrap(module, "init_process_group", self._meet),
+            lambda module: RENDEZVOUS.steer(module, "init_process_group", self._meet),
         )
         imports.after(
             "torch.distributed.rendezvous",
-            lambda module: wrap(module, "_create_c10d_store", _create_store),
+            lambda module: RENDEZVOUS.steer(module, "_create_c10d_store", _create_store),
         )
         imports.after(
             "jax._src.distributed",
-            lambda module: wrap(getattr(module, "State", None), "initialize", _initialize_jax),
+            lambda module: RENDEZVOUS.steer(
+                getattr(module, "State", None), "initialize", _initialize_jax
+            ),
         )
         imports.after(
             "torch.distributed.launcher.api",
-            lambda module: wrap(module, "launch_agent", launchers.launch_agent),
+            lambda module: RENDEZVOUS.steer(module, "launch_agent", launchers.launch_agent),
         )
         imports.after("trl.scripts.utils", launchers.watch_trl)
         for framework in ("jax", "tensorflow"):  # they have their own rendezvous
@@ -284,12 +305,14 @@ class Rank:
         undo.
         """
         self._boundaries.begin_journal()
-        if generation := os.environ.get(FROM_MEMORY):  # before the next guard, which empties files
+        generation = os.environ.get(FROM_MEMORY)
+        if generation and table.UNDO.is_on:  # before the next guard, which empties files
             self._record_changes(int(generation)).begin_setup()
         if self._resume_option is not None and RESTART in os.environ:
             self._guard_unread_saves(directory, self._resume_option)
         if began_ns := os.environ.get(JOINS):
             from .in_place.originals import Guard, Originals
+            from .workdir import open_files
 
             folder, notes = (
                 os.path.realpath(os.path.join(directory, path)) for path in (FILES, ORIGINALS)
@@ -306,10 +329,14 @@ class Rank:
                 is_external=bool(external),
             )
             sys.addaudithook(self._guard.on_event)
+            if open_files.current is not None:
+                open_files.current.divert_shared_logs()
 
-    def undo_log(self, generation: int) -> Recorder:
+    def undo_log(self, generation: int) -> Recorder | None:
         """Return the recorder of this process's changes to files, for a script that has come to its loop."""
         os.environ.pop(FROM_MEMORY, None)
+        if not table.UNDO.is_on:
+            return None
         if self._recorder is not None and self._recorder.generation < generation:
             self._recorder.outlive(generation)
         return self._recorder or self._record_changes(generation)
@@ -333,43 +360,23 @@ class Rank:
         if self._unread is not None:
             self._unread.removes(path)
 
-    def _watch_restart(self, imports: Imports) -> None:
-        """Hook what the guard of unread saves cannot learn from audit events."""
-
-        def reads(load: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-            result = load(*arguments, **named)
-            if self._unread is not None:
-                self._unread.reads(arguments[0] if arguments else named.get("filename"))
-            return result
-
-        def opens_hdf5(
-            opens: Callable[..., Any], name: Any, mode: str, *more: Any, **named: Any
-        ) -> Any:
-            self._wait("opens an HDF5 file")
-            if self._unread is not None and mode == "w":
-                self._unread.rewrites(name, is_save=True)
-            elif self._unread is not None:
-                self._unread.reads(name)
-            return opens(name, mode, *more, **named)
-
-        self._resume_option = ResumeOption(imports)
-        for module, name, around in (
-            ("safetensors.torch", "load_file", reads),
-            ("safetensors.numpy", "load_file", reads),
-            ("safetensors.numpy", "save_file", self._writes_natively),
-            ("h5py._hl.files", "make_fid", opens_hdf5),
-        ):
-            imports.after(module, functools.partial(wrap, name=name, around=around))
-        imports.after(
-            "torch.jit._script",
-            lambda module: wrap(module.RecursiveScriptModule, "save", self._writes_natively),
-        )
+    def _opens_natively(self, event: Event) -> None:
+        assert self._unread is not None
+        try:
+            if event.is_save and event.flags & os.O_TRUNC:
+                self._unread.rewrites(event.path, is_save=True)
+            elif event.is_save or event.kind == events.LOAD:
+                self._unread.reads(event.path)
+        except OSError as error:
+            event.error = error
 
     def _guard_unread_saves(self, directory: str, option: ResumeOption) -> None:
         from .workdir.unread_saves import UnreadSaves
 
         folder, orders = self._boundaries.working_directory(), json.loads(os.environ[RESTART])
         self._unread = UnreadSaves(directory, folder, orders, self._line, option.advice)
+        kinds = events.READ, events.WRITE, events.LOAD
+        events.subscribe(table.SET_ASIDE, kinds, self._opens_natively, steers=True)
         if JOINS in os.environ or AMONG_SURVIVORS in os.environ:
             self._unread.resumes_from_memory()
             self._unread.is_paused = JOINS in os.environ  # what its setup changes is put back
@@ -492,7 +499,7 @@ class Rank:
             self._line.tell("Met")
 
     def _watch_checkpoints(self, imports: Imports, directory: str) -> None:
-        from .workdir.checkpoint_calls import CheckpointCalls
+        from .workdir.distributed.checkpoint_calls import CheckpointCalls
 
         def on_save() -> int | None:
             self._wait("saves a checkpoint")
@@ -505,48 +512,44 @@ class Rank:
     def _is_in_checkpoint_call(self) -> bool:
         return self._checkpoint_calls is not None and self._checkpoint_calls.is_in_call
 
-    def _watch_files(self, module: Any) -> None:
-        def telling(kind: str, place: int) -> Callable[..., Any]:
-            def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-                result = function(*arguments, **named)
-                file: Any = arguments[place] if len(arguments) > place else named.get("f")
-                # A save in the background is of an earlier step than the present one.
-                if kind == "Saved" and self._trainer not in (None, _own_thread()):
-                    return result
-                if self._is_in_checkpoint_call():
-                    return result
-                with contextlib.suppress(OSError, TypeError, ValueError):  # it may be in memory
-                    status = os.stat(file.fileno() if hasattr(file, "fileno") else file)
-                    step = [self._own_step()] if kind == "Saved" else []
-                    self._line.tell(kind, status.st_mtime_ns, *step)
-                return result
+    def watch_saves(self) -> None:
+        """Report the script's saves and loads."""
+        saves = self._saves, self._has_saved, self._save_failed
+        events.subscribe(SAVES, [events.SAVE], *saves, steers=True, in_sandbox=True)
+        events.subscribe(SAVES, [events.LOAD], after=self._has_loaded)
 
-            return around
-
-        wrap(module, "save", telling("Saved", 1))
-        wrap(module, "save", self._writes_natively)
-        wrap(module, "load", telling("Loaded", 0))
-
-    def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-        path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
-        self._wait(f"calls {save.__name__}")  # the guards begin with the release
+    def _saves(self, event: Event) -> None:
+        self._wait(f"calls {event.function.__name__}")  # the guards begin with the release
         if self.is_dry:
-            return self.sandbox.save(save, *arguments, **named)
-        if self._recorder is not None:
-            self._recorder.writes(path)
-        if self._unread is not None:
-            self._unread.rewrites(path, is_save=True)
-        if self._guard is not None:
-            self._guard.rewrites(path)
-        self._boundaries.writes(path)
-        self._note_save()  # also for a save into memory, which Lightning then writes by itself
+            event.function = functools.partial(self.sandbox.save, event.function)
+            return
         try:
-            result = save(*arguments, **named)
-        except Exception:
-            self._exceptions.write_failed(path)
-            raise
-        self._boundaries.has_written(path)
-        return result
+            if self._recorder is not None:
+                self._recorder.writes(event.path or None)
+            if self._unread is not None:
+                self._unread.rewrites(event.path or None, is_save=True)
+            if self._guard is not None:
+                self._guard.rewrites(event.path or None)
+        except OSError as error:
+            event.error = error
+        self._note_save()  # also for a save into memory, which Lightning then writes by itself
+
+    def _has_saved(self, event: Event) -> None:
+        if self.is_dry or (status := events.status_of(event.path or event.given)) is None:
+            return
+        self._boundaries.has_written()
+        # A save in the background is of an earlier step than the present one.
+        is_present = self._trainer in (None, _own_thread()) and not self._is_in_checkpoint_call()
+        if is_present and event.name == "torch.serialization.save":
+            self._line.tell("Saved", status.st_mtime_ns, self._own_step())
+
+    def _save_failed(self, event: Event) -> None:
+        self._exceptions.write_failed(event.path or event.given)
+
+    def _has_loaded(self, event: Event) -> None:
+        is_own = event.name == "torch.serialization.load" and not self._is_in_checkpoint_call()
+        if is_own and (status := events.status_of(event.path or event.given)):
+            self._line.tell("Loaded", status.st_mtime_ns)
 
     def _note_save(self) -> None:
         if not self._is_saving and self._trainer == _own_thread():
@@ -560,6 +563,12 @@ class Rank:
 
         self._watch = watch.install(torch, imports, self._line, self._own_step)
 
+    def _list_hooks(self) -> None:
+        from .hooks.listing import Listing
+
+        self._listing = Listing()
+        atexit.register(self._listing.show, "at its end")
+
     def _watch_compiler(self, codecache: Any) -> None:
         from .compiled import cache
 
@@ -568,13 +577,18 @@ class Rank:
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
             module.register_optimizer_step_post_hook(self._after_step)
+            STEPS.note("optimizer-step")
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
+        if not _is_compiling():
+            STEPS.safely(self._count_step, optimizer)
+
+    def _count_step(self, optimizer: Any) -> None:
         """Count a training step after an optimizer step.
 
         Several optimizers may share one training step. A new one starts when any of them steps again.
         """
-        if _is_compiling() or self.is_dry or self._is_in_checkpoint_call():
+        if self.is_dry or self._is_in_checkpoint_call():
             return
         is_first = not self._stepped
         if is_first or id(optimizer) in self._stepped:
@@ -589,12 +603,14 @@ class Rank:
                 self._is_saving = False
                 self._line.tell("SaveEnds", time.time_ns())
             if self._unread is not None:
-                self._unread.stepped()
+                table.SET_ASIDE.safely(self._unread.stepped)
             self._tell_step(_steps_of(optimizer) if is_first else None)
             self._boundaries.pass_one()
         if self._watch is not None:
             self._watch.stepped(optimizer, is_new=not self._stepped)
         self._stepped.add(id(optimizer))
+        if is_first and self._listing is not None:
+            self._listing.show("at its first step")
 
     def _tell_step(self, number: int | None) -> None:
         fields = (time.monotonic(), number, os.getpid())

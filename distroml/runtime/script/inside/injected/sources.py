@@ -8,6 +8,7 @@ from __future__ import annotations
 import binascii
 import contextlib
 import importlib.util
+import io
 import os
 import stat
 import sys
@@ -15,13 +16,17 @@ import time
 from importlib.machinery import SourceFileLoader
 
 from . import callers
-from .imports import wrap
+from .hooks.table import EDITS
 from .line import FILE_CLOCK
+from .workdir import events
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
+
+    from .hooks.wrappers import Call
+    from .workdir.events import Event, Subscription
 
 MAX_FILES, MAX_CONFIGURATIONS = 4096, 64
 MAX_CONFIGURATION_BYTES = 256 * 1024
@@ -50,28 +55,41 @@ class Sources:
     def __init__(self, tell: Callable[..., None]) -> None:
         self._tell = tell
         self.files: dict[str, Source] = {}
-        self.written: set[str] = set()
-        """The names of the files that the script has written, which are no edits."""
+        self._written: set[str] = set()
+        self._unnamed: set[str] = set()
+        """The paths of the written files that ``written`` has yet to name."""
+        self._reading: Subscription | None = None
         self.script = ""
         """The name of the file that Python was started with."""
         self.arguments = list(sys.argv)[1:]
-        self.is_setting_up = True
+        self._is_setting_up = True
         """Whether the script has yet to come to its loop, so that what it reads may be its configuration."""
         self._names: dict[str, str] = {}
         self._script_folder = self._folder = os.path.join(os.getcwd(), "")
         self._began_ns = self._text_bytes = self._configuration_count = 0
 
     def install(self) -> None:
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event == "open":
-                self._opens(arguments[0], is_written=bool(arguments[2] & os.O_ACCMODE))
-            elif event == "os.rename":
-                self._opens(arguments[1], is_written=True)
-            elif event == "cpython.run_file":
-                self._runs(arguments[0])
+        if os.path.isfile(script := sys.argv[0]) and not script.startswith("-"):
+            # From 3.9 on, Python makes the script's path absolute, but does not normalize it.
+            self._runs(os.path.join(os.getcwd(), script) if sys.version_info >= (3, 9) else script)
+        self._reading = events.subscribe(EDITS, [events.READ], self._reads, in_sandbox=True)
+        events.subscribe(EDITS, [events.WRITE, events.RENAME], self._writes, in_sandbox=True)
+        EDITS.observe(io, "open_code", self._opens_code)
+        EDITS.steer(SourceFileLoader, "get_code", self._get_code)
 
-        sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
-        wrap(SourceFileLoader, "get_code", self._get_code)
+    def end_setup(self) -> None:
+        """Note that the script has come to its loop. What it reads from now on is no configuration."""
+        self._is_setting_up = False
+        if self._reading is not None:
+            self._reading.cancel()
+
+    @property
+    def written(self) -> set[str]:
+        """The names of the files that the script has written, which are no edits."""
+        while self._unnamed:  # naming a file at each write would slow a script that writes many
+            if not callers.is_in_environment(path := self._unnamed.pop()):
+                self._written.add(self._name(path))
+        return self._written
 
     def begin(self) -> None:
         """Report the code that has been read, and all later code. A standby process calls this when it is released."""
@@ -128,24 +146,21 @@ class Sources:
         self._report(name, source)
         return source
 
-    def _opens(self, given: object, *, is_written: bool) -> None:
-        if not (is_written or self.is_setting_up) or not isinstance(given, (str, os.PathLike)):
-            return
-        with contextlib.suppress(Exception):
-            path = os.fsdecode(given)
-            if (
-                not path.endswith(_SUFFIXES)
-                or (callers.is_own_work() if self.is_setting_up else callers.is_unseen())
-                or callers.is_in_environment(path)
-            ):
-                return
-            if is_written:
-                if len(self.written) < MAX_FILES:
-                    self.written.add(self._name(path))
-            elif sys._getframe(2).f_globals.get("__name__") == "runpy":  # as in a spawned process
-                self._runs(path)
-            elif path not in self._names:
-                self._note_configuration(os.path.abspath(path))
+    def _opens_code(self, call: Call) -> None:
+        """Note the script of a spawned process, which ``runpy`` reads."""
+        path = call.argument(0, "path")
+        if callers.nearest_module() == "runpy" and self._is_setting_up and _is_users(path):
+            self._runs(path)
+
+    def _reads(self, event: Event) -> None:
+        if _is_users(event.path) and event.path not in self._names:
+            self._note_configuration(os.path.normpath(event.path))
+
+    def _writes(self, event: Event) -> None:
+        is_real = self._is_setting_up or not callers.is_sandboxed
+        has_room = len(self._written) + len(self._unnamed) < MAX_FILES
+        if has_room and is_real and event.path.endswith(_SUFFIXES):
+            self._unnamed.add(event.path)
 
     def _note_configuration(self, path: str) -> None:
         name = self._name(path)
@@ -189,6 +204,11 @@ class Sources:
         if self._name(source.path) in self.written:  # its name as a module may be another
             self.written.add(name)
         return name in self.written
+
+
+def _is_users(path: str) -> bool:
+    """Return whether a path may be that of the user's code or configuration."""
+    return path.endswith(_SUFFIXES) and not callers.is_in_environment(path)
 
 
 def _read(path: str, *, is_code: bool) -> Source | None:

@@ -8,17 +8,21 @@ message that native code wrote to stderr.
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
-import shutil
+import posix
 import sys
 
+from .hooks.features import STEERS
+from .hooks.table import OUTPUT
 from .line import DIRECTORY, HELD_ERRORS, HELD_OUTPUT, STREAMS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Any
+
+    from .hooks.wrappers import Call
 
 BUFFER_SUFFIX = ".stderr"
 """The suffix that turns the path of the job's log into that of the worker's buffer for the C library's stderr."""
@@ -33,6 +37,8 @@ def take_over(directory: str, *, shows_held: bool) -> None:
 
     With ``shows_held``, also print the output that it wrote while it waited.
     """
+    import shutil  # the gate has imported it, and other processes need not
+
     for number, target in enumerate(_orders(directory)["targets"]):
         source = target if isinstance(target, int) else os.open(target, os.O_WRONLY | os.O_APPEND)
         os.dup2(source, number)
@@ -62,13 +68,16 @@ def _adapt(stream: Any) -> None:
 
 def copy_to_log(directory: str) -> None:
     """Start copying this process's writes to its rank's stdout and stderr into the job's log."""
+    if not OUTPUT.is_on:
+        return
     with contextlib.suppress(OSError, ValueError):
         orders = _orders(directory)
         log = os.open(orders["log"], os.O_WRONLY | os.O_APPEND)
         log_descriptors.append(log)
-        for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
+        for name, stream in ("sys.stdout", sys.__stdout__), ("sys.stderr", sys.__stderr__):
             # The output of a child process may go to a pipe or file of the script's instead.
-            if identity(stream.fileno()) in orders["identities"]:
+            if stream and identity(stream.fileno()) in orders["identities"]:
+                OUTPUT.note(name)
                 _copy_writes(getattr(stream.buffer, "raw", stream.buffer), log)
         if identity(2) == orders["identities"][1]:
             _copy_plain_errors(log)
@@ -89,41 +98,39 @@ def identity(file: int | str) -> list[int]:
     return [status.st_dev, status.st_ino]
 
 
-def _copy_writes(raw: Any, log: int) -> None:
+def _copier(log: int) -> Callable[[Any, int | None], None]:
+    """Return a function that appends the first bytes of a buffer to the log, given how many of them were written."""
     # Bound now, since scripts still print while the interpreter takes its modules apart.
-    write, append, stat, is_same = raw.write, os.write, os.fstat, os.path.samestat
+    append, stat, is_same = posix.write, os.fstat, os.path.samestat
     opened, ignoring_errors = stat(log), contextlib.suppress(OSError, TypeError)
 
-    def write_and_copy(data: Any) -> int | None:
-        count: int | None = write(data)
+    def copy(data: Any, count: int | None) -> None:
         with ignoring_errors:
             if count and is_same(stat(log), opened):  # a daemon closes and reuses all descriptors
                 append(log, memoryview(data).cast("B")[:count])
+
+    return copy
+
+
+def _copy_writes(raw: Any, log: int) -> None:
+    write, copy = raw.write, _copier(log)
+
+    def write_and_copy(data: Any) -> int | None:
+        count: int | None = write(data)
+        copy(data, count)
         return count
 
     raw.write = write_and_copy
 
 
-class _PlainWrite:
-    """A wrapper of ``os.write`` that copies what goes to stderr. Like a built-in, it is never bound."""
-
-    def __init__(self) -> None:
-        functools.update_wrapper(self, os.write)
-        self.__module__ = "os"
-        self._write = os.write
-        self.write = functools.partial(os.write, 2)
-
-    def __reduce__(self) -> str:
-        return "write"
-
-    def __call__(self, descriptor: int, data: Any) -> int:
-        return self.write(data) if descriptor == 2 else self._write(descriptor, data)
-
-
 def _copy_plain_errors(log: int) -> None:
-    wrapper = _PlainWrite()
-    _copy_writes(wrapper, log)
-    os.write = wrapper
+    copy = _copier(log)
+
+    def has_written(call: Call) -> None:
+        if call.arguments[0] == 2:
+            copy(call.arguments[1], call.result)
+
+    OUTPUT.observe(os, "write", after=has_written)
 
 
 def _share_native_errors(path: str) -> None:
@@ -144,6 +151,7 @@ def _share_native_errors(path: str) -> None:
         at = libc.mmap(None, size, _READ_AND_WRITE, _SHARED, file.fileno(), ctypes.c_long(0))
         if at != pointer(-1).value:
             libc.setvbuf(stderr, pointer(at), _LINE_BUFFERED, size)
+            OUTPUT.note("libc-stderr", STEERS)
             os.register_at_fork(
                 after_in_child=lambda: libc.setvbuf(stderr, None, _UNBUFFERED, ctypes.c_size_t(0))
             )

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 
 
 class Updates:
@@ -23,7 +23,7 @@ class Updates:
         self._has_optimizer = has_optimizer
         if not has_optimizer and not self._is_wrapped:
             self._is_wrapped = True
-            wrap(torch.autograd, "backward", self._backward)
+            MEMORY.steer(torch.autograd, "backward", self._backward)
 
     def _stepped(self, *_: object) -> None:
         self._has_optimizer = True

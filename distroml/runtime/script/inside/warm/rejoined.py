@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from distroml.runtime.script.inside import log, rehearsal
-from distroml.runtime.script.inside.injected.imports import without_collections
+from distroml.runtime.script.inside.injected.hooks.imports import without_collections
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.memory.training import Training
 from distroml.runtime.script.inside.warm.first_step import FirstStep

@@ -22,7 +22,7 @@ POLL_S = 0.0005
 SAVED = "saved"
 """The file that a loop which recovers in place touches at the end of a step in which it saved."""
 _SAVES: Final = ".saves"
-"""Suffix of the per-pid file that ``script.inside.workdir.running_saves`` writes."""
+"""Suffix of the per-pid file that ``script.inside.injected.workdir.distributed.running_saves`` writes."""
 
 
 class Process(NamedTuple):

@@ -30,7 +30,7 @@ from distroml.runtime.script.inside.in_place import member, steps
 from distroml.runtime.script.inside.in_place.collectives import journal
 from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 from distroml.runtime.script.inside.shared.alone import without_collectives
 from tests.runtime.script.inside.in_place.traps import trap
 

@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.in_place.state.trained import keeper
 from distroml.runtime.script.inside.in_place.state.trained.hooks import UpdateHooks
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 
 FOLDER = "TRAPS_FOLDER"
 AT_RISK = "at risk from"

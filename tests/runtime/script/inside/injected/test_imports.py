@@ -16,7 +16,7 @@ other.join()
 """
 SCRIPT = """
 import sys
-from distroml.runtime.script.inside.injected.imports import Imports
+from distroml.runtime.script.inside.injected.hooks.imports import Imports
 sys.path.append(sys.argv[1])
 for imports in (Imports(""), Imports("")):
     sys.meta_path.insert(0, imports)
@@ -34,7 +34,7 @@ def test_a_thread_imports_a_hooked_module_while_another_imports_its_package(tmp_
 
 
 HOOKED_WHILE_IT_RUNS = """
-from distroml.runtime.script.inside.injected.imports import Imports
+from distroml.runtime.script.inside.injected.hooks.imports import Imports
 for number in (1, 2):
     Imports("").after(__name__, lambda module, number=number: print(number * module.VALUE))
 VALUE = {value}

@@ -14,7 +14,7 @@ from torch import nn
 
 import distroml
 from distroml.runtime.script.inside import rehearsal
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 from distroml.runtime.script.inside.memory.arenas import arena, keepers
 from distroml.runtime.script.inside.warm.rejoined import Rejoined
 

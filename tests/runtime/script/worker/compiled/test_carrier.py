@@ -12,7 +12,15 @@ import pytest
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.barriers import NotMet
 from distroml.runtime.script.inside.injected import callers, line
-from distroml.runtime.script.inside.injected.compiled.cache import ROOT, Cache
+from distroml.runtime.script.inside.injected.compiled.cache import (
+    LOADS,
+    LOOKS,
+    ROOT,
+    USES,
+    WRITES,
+    Cache,
+    probed_by,
+)
 from distroml.runtime.script.inside.injected.compiled.copies import Copies, entries_in
 from distroml.runtime.script.inside.injected.compiled.fingerprint import cpu_types
 from distroml.runtime.script.worker.compiled import adding, carrier, transfer
@@ -56,10 +64,10 @@ class Node:
     def lists(self):
         return transfer.lists_of(self.run)
 
-    def audit(self, event, *arguments):
+    def use(self, use, path):
         self._monkeypatch.setenv(ROOT, str(self.root))
         self._monkeypatch.setenv("RANK", str(self.rank))
-        self.cache.on_event(event, arguments)
+        self.cache.on_use(use, path)
 
     def write(self, name, data):
         (path := self.root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -68,7 +76,7 @@ class Node:
 
     def compile(self, files):
         for name, data in files.items():
-            self.audit("os.rename", "draft", self.write(name, data))
+            self.use(WRITES, self.write(name, data))
         self.carry()
 
     def carry(self):
@@ -77,7 +85,7 @@ class Node:
 
     def look_up(self):
         """Return what the cache has when torch looks into it."""
-        self.audit("os.mkdir", str(self.root))
+        self.use(LOOKS, str(self.root))
         files = (path for path in self.root.rglob("*") if path.is_file())
         return {str(path.relative_to(self.root)): path.read_bytes() for path in files}
 
@@ -112,22 +120,22 @@ def test_all_that_a_rank_has_compiled_outlives_its_node(nodes):
 def test_only_what_the_script_has_used_is_taken_from_a_shared_cache(nodes):
     node = nodes[1]
     node.write("fxgraph/zz/fzz/1", b"of another program")
-    node.audit("open", str(node.root / TUNING))  # a miss
-    node.audit("open", node.write(GRAPH, b"graph"))
-    node.audit("open", node.write("triton/0/ABC/kernel.json", b"{}"))
+    node.use(USES, str(node.root / TUNING))  # a miss
+    node.use(USES, node.write(GRAPH, b"graph"))
+    node.use(USES, node.write("triton/0/ABC/kernel.json", b"{}"))
     probe = node.write("gh/cgh.so", LIBRARY)
-    node.audit("subprocess.Popen", "python", ["python", "-c", f'cdll.LoadLibrary("{probe}")'])
+    node.use(USES, probed_by(["python", "-c", f'cdll.LoadLibrary("{probe}")']))
     node.compile({TUNING: b"{}"})
     assert set(replace_the_second(nodes).look_up()) == {GRAPH, TUNING, "gh/cgh.so"}
 
 
 def test_a_precompiled_header_is_taken_once_a_kernel_is_loaded(nodes):
     node = nodes[1]
-    node.audit("open", str(node.headers / "locks/cab.lock"))
+    node.use(USES, str(node.headers / "locks/cab.lock"))
     node.write("../headers/cab.h.gch", b"half")
     node.carry()
     node.write("../headers/cab.h.gch", b"whole")
-    node.audit("import", "kernel", node.write(KERNEL, LIBRARY))
+    node.use(LOADS, node.write(KERNEL, LIBRARY))
     node.carry()
     spare = replace_the_second(nodes)
     assert spare.look_up() == {KERNEL: LIBRARY}
@@ -160,8 +168,8 @@ def test_a_rehearsal_fills_a_cache_that_lies_behind_a_link(nodes, monkeypatch):
     spare = replace_the_second(nodes)
     (spare.program / "link").symlink_to(spare.program)
     spare.root, real = spare.program / "link/cache", spare.program / "cache"
-    monkeypatch.setattr(callers, "is_unseen", lambda: True)  # as in the sandbox
-    spare.audit("os.mkdir", str(real))
+    monkeypatch.setattr(callers, "is_sandboxed", True)
+    spare.use(LOOKS, str(spare.root))
     assert (real / GRAPH).read_bytes() == b"graph"
 
 

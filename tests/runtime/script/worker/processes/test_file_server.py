@@ -6,7 +6,9 @@ import socket
 
 import pytest
 
-from distroml.runtime.script.inside.injected.workdir.joint_checkpoints import JointCheckpoints
+from distroml.runtime.script.inside.injected.workdir.distributed.joint_checkpoints import (
+    JointCheckpoints,
+)
 from distroml.runtime.script.inside.injected.workdir.other_nodes import HANDOVER, connected
 from distroml.runtime.script.worker.processes.file_server import FileServer, list_nodes
 from distroml.runtime.workspace.workdir.layout import RunDirectory

@@ -18,7 +18,7 @@ from distroml.runtime.script.inside.in_place.hooks.group import WaitingGroup, ne
 from distroml.runtime.script.inside.in_place.hooks.objects import arguments_of
 from distroml.runtime.script.inside.in_place.recording import InPlaceRecording
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
 from distroml.runtime.script.inside.shared.groups import hooks as group_hooks
 from distroml.runtime.script.inside.shared.groups.hooks import Made, NewGroup
@@ -36,10 +36,10 @@ def install() -> None:
         **objects.HOOKS,
     }
     for name, around in hooks.items():
-        wrap(distributed_c10d, name, around)
+        IN_PLACE.steer(distributed_c10d, name, around)
         if hasattr(c10d, name):
             setattr(c10d, name, getattr(distributed_c10d, name))
-    wrap(device_mesh, "split_group", _derive_group)  # it has imported the original
+    IN_PLACE.steer(device_mesh, "split_group", _derive_group)  # it has imported the original
 
 
 def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:

@@ -18,24 +18,24 @@ from torch.nn.parallel import DistributedDataParallel
 from distroml.runtime.script.inside.in_place.hooks.gradients import GradientGroup
 from distroml.runtime.script.inside.in_place.hooks.group import WaitingGroup
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.training import torch_compat
 
 _groups: WeakKeyDictionary[Reducer, GradientGroup] = WeakKeyDictionary()
 
 
 def install() -> None:
-    wrap(DistributedDataParallel, "__init__", _construct)
-    wrap(DistributedDataParallel, torch_compat.MAKE_REDUCER, _make_reducer)
-    wrap(DistributedDataParallel, "no_sync", _no_sync)
-    wrap(Reducer, "prepare_for_backward", _prepare_for_backward)  # Lightning calls it too
+    IN_PLACE.steer(DistributedDataParallel, "__init__", _construct)
+    IN_PLACE.steer(DistributedDataParallel, torch_compat.MAKE_REDUCER, _make_reducer)
+    IN_PLACE.steer(DistributedDataParallel, "no_sync", _no_sync)
+    IN_PLACE.steer(Reducer, "prepare_for_backward", _prepare_for_backward)  # Lightning calls it too
     for name, what in (
         ("register_comm_hook", "a communication hook"),
         (torch_compat.BUILTIN_HOOK, "a communication hook"),
         (torch_compat.STATIC_GRAPH, "static_graph"),
     ):
-        wrap(DistributedDataParallel, name, _refusing(what))
-    wrap(Join, "__enter__", _join)
+        IN_PLACE.steer(DistributedDataParallel, name, _refusing(what))
+    IN_PLACE.steer(Join, "__enter__", _join)
 
 
 def _construct(construct: Callable[..., None], /, *arguments: Any, **named: Any) -> None:

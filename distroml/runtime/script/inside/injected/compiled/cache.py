@@ -1,4 +1,4 @@
-"""An audit hook that notes which files of torch's cache a script uses, and adds those that its rank has used elsewhere.
+"""Notes which files of torch's cache a script uses, and adds those that its rank has used elsewhere.
 
 The cache folder is shared with the user's other programs, so only its use shows what belongs to this job.
 ``torch.compiler.save_cache_artifacts`` would not do: it leaves out all that the C++ compiler has built, and a call of
@@ -8,13 +8,15 @@ ours would take entries away from the script's own.
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import re
 import sys
+from importlib.machinery import ExtensionFileLoader
 
 from .. import callers, line
+from ..hooks.table import COMPILE_CACHE
+from ..workdir import events
 from .copies import CARRIED, HEADERS, MAX_ENTRIES, Copies, copy, key_of
 from .fingerprint import fingerprint
 
@@ -23,24 +25,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
+    from ..hooks.wrappers import Call
+    from ..workdir.events import Event
+
 ROOT = "TORCHINDUCTOR_CACHE_DIR"
 """The variable with the cache folder. Torch sets it, unless the user has."""
-_PATH_AT = {
-    "open": 0,
-    "os.mkdir": 0,
-    "os.rename": 1,
-    "import": 1,
-    "ctypes.dlopen": 0,
-    "subprocess.Popen": 1,
-}
-"""The audit events by which torch uses its cache, with the position of the argument that says what it uses."""
+USES, WRITES, LOADS, LOOKS = "uses", "writes", "loads", "looks"
+"""What torch does in its cache: it opens a file, finishes one, imports a kernel, or makes sure of a folder."""
+_USES = {events.READ: USES, events.WRITE: USES, events.RENAME: WRITES, events.MKDIR: LOOKS}
 _PROBE = re.compile(r'LoadLibrary\("(.+?)"\)')
 """The code with which a child process tries out a library that was built for one of the CPU's instruction sets."""
 _HEADER_LOCK = re.compile(r"/locks/(\w+)\.lock")
 
 
 def watch(directory: str, is_fenced: Callable[[], bool], codecache: Any) -> None:
-    """Install the hook, in a process that has just imported torch's compiler."""
+    """Install the hooks, in a process that has just imported torch's compiler."""
     if not hasattr(codecache, "default_cache_dir"):
         return  # an old torch, or one that has changed its cache
     cache = Cache(
@@ -50,11 +49,29 @@ def watch(directory: str, is_fenced: Callable[[], bool], codecache: Any) -> None
         lambda: is_fenced() or codecache.config.force_disable_caches,
     )
 
-    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _PATH_AT:
-            cache.on_event(event, arguments)
+    def on_event(event: Event) -> None:
+        if event.kind == events.COMMAND:
+            cache.on_use(USES, probed_by(event.given))
+        else:
+            cache.on_use(_USES[event.kind], event.given)
 
-    sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
+    def loads_module(call: Call) -> None:
+        cache.on_use(LOADS, call.argument(1, "spec").origin)
+
+    def loads_library(call: Call) -> None:
+        cache.on_use(USES, call.argument(1, "name"))
+
+    kinds = *_USES, events.COMMAND
+    events.subscribe(COMPILE_CACHE, kinds, on_event, in_sandbox=True)
+    COMPILE_CACHE.observe(ExtensionFileLoader, "create_module", loads_module)
+    library = getattr(sys.modules.get("ctypes"), "CDLL", None)
+    COMPILE_CACHE.observe(library, "__init__", loads_library)
+
+
+def probed_by(command: object) -> str | None:
+    """Return the library that a child process with this command line tries out, if it does."""
+    code = command[-1] if isinstance(command, list) and command else None
+    return next(iter(_PROBE.findall(code)), None) if isinstance(code, str) else None
 
 
 class Cache:
@@ -83,23 +100,18 @@ class Cache:
         self._filled: tuple[str, int, int] | None = None
         """The cache folder, and the rank and the size of the list from which it was last filled."""
 
-    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        # Whatever fails here costs only a compilation, while an error would fail the script's own call.
-        with contextlib.suppress(Exception):
-            used = arguments[_PATH_AT[event]]
-            if event == "subprocess.Popen":
-                used = next(iter(_PROBE.findall(str(used[-1]))), None)
-            if not isinstance(used, str) or callers.is_own_work() or ROOT not in os.environ:
-                return
-            root = os.environ[ROOT]
-            if event == "os.mkdir" and not self._is_off() and used == _real(root):
-                used = root  # the sandbox has resolved its links
-            if used.startswith((root, self._headers)) and not self._is_off():
-                with callers.Unseen():
-                    self._on_use(event, used, root.rstrip(os.sep))
+    def on_use(self, use: str, path: object) -> None:
+        """Note that the script does one of ``USES``, ``WRITES``, ``LOADS`` and ``LOOKS`` to a path, which may be anywhere."""
+        root = os.environ.get(ROOT)
+        if not isinstance(path, str) or root is None or callers.is_own_work():
+            return
+        if path.startswith((root, self._headers)) and not self._is_off():
+            # A full disk or a missing list costs only a compilation.
+            with contextlib.suppress(OSError, KeyError), callers.Unseen():
+                self._on_use(use, path, root.rstrip(os.sep))
 
-    def _on_use(self, event: str, path: str, root: str) -> None:
-        if event == "os.mkdir":
+    def _on_use(self, use: str, path: str, root: str) -> None:
+        if use == LOOKS:
             if path.rstrip(os.sep) == root:  # torch makes sure of its folder before each lookup
                 self._fill(root)
         elif path.startswith(self._headers):
@@ -107,10 +119,10 @@ class Cache:
                 self._unfinished.append(f"{HEADERS}/{lock[1]}.h.gch")
         elif path.startswith(root + os.sep):
             name = path[len(root) + 1 :]
-            if event == "os.rename" or os.path.exists(path):
+            if use == WRITES or os.path.exists(path):
                 self._note(name, root)
             # A header is complete before any kernel is built with it.
-            while event == "import" and self._unfinished:
+            while use == LOADS and self._unfinished:
                 self._note(self._unfinished.pop(), root)
 
     def _note(self, name: str, root: str) -> None:
@@ -158,9 +170,3 @@ class Cache:
     def _own_fingerprint(self) -> str:
         self._fingerprint = self._fingerprint or self._find_fingerprint()
         return self._fingerprint
-
-
-@functools.lru_cache(4)
-def _real(folder: str) -> str:
-    with callers.Unseen():
-        return os.path.realpath(folder)

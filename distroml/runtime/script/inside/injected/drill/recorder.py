@@ -18,7 +18,8 @@ import sys
 import time
 import weakref
 
-from ..imports import wrap
+from ..hooks.features import STEERS
+from ..hooks.table import DRILL
 from ..line import DIRECTORY, FILE_CLOCK, FILES
 from .rounds import Observer
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
     from ..standby.gate import Gate
 
 SAMPLED_ELEMENTS = 1024
@@ -47,9 +48,12 @@ def install(
     """
     settings = json.loads(orders)
     # A patched script must number its steps as the unchanged one does, which has no loop that counts them.
+    DRILL.note("optimizer-step", STEERS)
     recorder = Recorder(settings, (lambda: None) if settings["is_patched"] else loop_step)
     imports.after("torch.optim.optimizer", recorder.watch_optimizers)
-    imports.after("torch.autograd", lambda module: wrap(module, "backward", recorder.backward))
+    imports.after(
+        "torch.autograd", lambda module: DRILL.steer(module, "backward", recorder.backward)
+    )
     if gate is None:
         recorder.check_saves()
     else:
@@ -95,7 +99,7 @@ class Recorder:
             return add(optimizer, *more, **named)
 
         if hasattr(module, "register_optimizer_step_pre_hook"):  # from torch 2.0 on
-            wrap(module.Optimizer, "add_param_group", add_group)
+            DRILL.steer(module.Optimizer, "add_param_group", add_group)
 
     def check_saves(self) -> None:
         """Record which checkpoint files are missing, before the script can change any."""

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 
-from ..imports import wrap
+from ..hooks.table import ERRORS
 from ..line import CRASHES
 
 TYPE_CHECKING = False
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
 
 _SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT)
 """The signals that ``faulthandler`` takes."""
@@ -28,14 +28,16 @@ _SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.
 
 def install(directory: str, imports: Imports) -> None:
     """Record the crashes of this process and its forks. Called once at interpreter startup."""
-    if faulthandler.is_enabled():  # by PYTHONFAULTHANDLER or -X
+    if faulthandler.is_enabled() or not ERRORS.is_on:  # PYTHONFAULTHANDLER or -X enables it
         return
     with contextlib.suppress(OSError, RuntimeError):
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
         handler = _Handler(os.open(os.path.join(directory, CRASHES), flags, 0o600))
         imports.after(
             "torch.utils.data._utils.signal_handling",
-            lambda module: wrap(module, "_set_worker_signal_handlers", handler.in_loader_worker),
+            lambda module: ERRORS.steer(
+                module, "_set_worker_signal_handlers", handler.in_loader_worker
+            ),
         )
 
 
@@ -47,9 +49,12 @@ class _Handler:
         self._enable = faulthandler.enable
         self._disable: Callable[[], Any] = faulthandler.disable  # it returns whether it was enabled
         self._begin()
-        wrap(faulthandler, "enable", self._hand_over)
-        wrap(faulthandler, "is_enabled", lambda is_enabled: not self._is_ours and is_enabled())
-        wrap(faulthandler, "disable", lambda _: not self._is_ours and self._withdraw())
+        ERRORS.note("crash-signals")
+        ERRORS.steer(faulthandler, "enable", self._hand_over)
+        ERRORS.steer(
+            faulthandler, "is_enabled", lambda is_enabled: not self._is_ours and is_enabled()
+        )
+        ERRORS.steer(faulthandler, "disable", lambda _: not self._is_ours and self._withdraw())
         atexit.register(self._before_finalization)
 
     def in_loader_worker(self, set_handlers: Callable[[], None]) -> None:

@@ -7,15 +7,15 @@ reaches ``destroy_process_group`` or the top of the script, whichever comes firs
 from __future__ import annotations
 
 import _thread
+import atexit
 import contextlib
-import functools
 import json
 import os
 import sys
 import time
 
 from .. import callers
-from ..imports import wrap
+from ..hooks.table import ERRORS
 from . import disks
 
 TYPE_CHECKING = False
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from types import FrameType, TracebackType
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
+    from ..hooks.wrappers import Call
     from ..line import Line
 
 MAX_OWN_FRAMES = 3
@@ -45,37 +46,44 @@ class Reporter:
     def __init__(self, line: Line, is_held: Callable[[], bool]) -> None:
         self._line, self._is_held = line, is_held
         self._main = os.getpid(), _thread.get_ident()
+        self._has_ended = False
         self._first_seen: tuple[int, type, float] | None = None
         """The id and type of the last reported exception, with its time. A reference would keep its frames alive."""
 
     def install(self, imports: Imports) -> None:
-        # An audit hook also sees the exceptions of a script that has its own sys.excepthook.
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event == "sys.excepthook":
-                self._report(arguments[2], arguments[3])
+        def watch_group(module: Any) -> None:
+            ERRORS.observe(module, "destroy_process_group", self._leaves_group)
 
-        sys.addaudithook(on_event)
-        sys.exit = _Exit(self._exits)  # type: ignore[assignment]
-        imports.after(
-            "torch.distributed.distributed_c10d",
-            lambda module: wrap(module, "destroy_process_group", self._leaves_group),
-        )
+        # The script may have its own sys.excepthook. Whatever that does, one of these comes next.
+        imports.after("threading", lambda module: ERRORS.observe(module, "_shutdown", self._ends))
+        atexit.register(ERRORS.safely, self._ends)
+        ERRORS.observe(os, "_exit", self._ends)
+        ERRORS.observe(sys, "exit", self._exits)
+        imports.after("torch.distributed.distributed_c10d", watch_group)
 
     def write_failed(self, path: object) -> None:
         """Report the file system of a file that could not be saved, before the script removes the part that was."""
         with self._harmless():
             self._tell_disk(disks.path_of(path))
 
-    def _leaves_group(self, destroy: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-        is_default = (arguments[0] if arguments else named.get("group")) is None
-        if is_default and isinstance(sys.exc_info()[1], (Exception, SystemExit)):
-            self._report(*sys.exc_info()[1:])
-        return destroy(*arguments, **named)
+    def _leaves_group(self, call: Call) -> None:
+        if call.argument(0, "group") is None:
+            self._ends()
+            if isinstance(sys.exc_info()[1], (Exception, SystemExit)):
+                self._report(*sys.exc_info()[1:])
 
-    def _exits(self, code: object) -> None:
-        error = SystemExit(code)
+    def _exits(self, call: Call) -> None:
+        self._ends()
+        error = SystemExit(call.argument(0))
         error.__context__ = sys.exc_info()[1]
         self._report(error, None, is_leaving=False)  # the script may still catch it
+
+    def _ends(self, _: object = None) -> None:
+        """Report the exception that has reached the top of the script, if there is one."""
+        error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+        if error is not None and not self._has_ended and _is_uncaught(error, trace):
+            self._has_ended = True
+            self._report(error, trace)
 
     def _report(self, error: Any, trace: TracebackType | None, *, is_leaving: bool = True) -> None:
         if self._is_held() or self._main != (os.getpid(), _thread.get_ident()):
@@ -87,7 +95,7 @@ class Reporter:
                 at_s = known[2]
             self._first_seen = id(chain[0]), type(chain[0]), at_s
             # A traceback begins at the frame that handles it.
-            outer = trace.tb_frame.f_back if trace else sys._getframe()
+            outer = trace.tb_frame.f_back if trace else None if is_leaving else sys._getframe()
             stacks = [(chain[0], _frames_of(chain[0].__traceback__))] if len(chain) > 1 else []
             stacks.append((error, [*_stack_at(outer), *_frames_of(trace)]))
             text = _fitting([(_quoted(frames), _message(link)) for link, frames in stacks])
@@ -104,21 +112,12 @@ class Reporter:
             yield
 
 
-class _Exit:
-    """A wrapper of ``sys.exit`` that reports its calls. Like a built-in, it is never bound."""
-
-    def __init__(self, on_exit: Callable[[object], None]) -> None:
-        functools.update_wrapper(self, sys.exit)
-        self._exit, self._on_exit = sys.exit, on_exit
-
-    def __reduce__(self) -> str:
-        return "exit"
-
-    def __call__(self, status: Any = None, /) -> None:
-        try:
-            self._on_exit(status)
-        finally:  # the hook may fail while the interpreter takes its modules apart
-            self._exit(status)
+def _is_uncaught(error: BaseException, trace: TracebackType | None) -> bool:
+    """Return whether Python has ended the script with this exception. Debuggers and pytest set ``sys.last_value`` too."""
+    if trace is None:
+        return isinstance(error, SyntaxError)
+    top = trace.tb_frame
+    return top.f_back is None and top.f_code.co_name in ("<module>", "_run_module_as_main")
 
 
 def _exit_code(error: BaseException) -> int | None:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import importlib
 import os
 
+from ..hooks import switches, table
 from ..line import DIRECTORY, IN_PLACE, LOG_CLAIMS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
     from ..workdir.boundaries import Boundaries
 
 _PACKAGE = "distroml.runtime.script.inside.in_place"
@@ -35,7 +36,9 @@ def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], 
         except Exception as error:  # another Python or torch may fail in any way
             falls_back(_reason(error, getattr(torch, "__version__", "?")))
 
-    if os.environ.get(IN_PLACE) == "1":
+    if os.environ.get(IN_PLACE) == "1" and not table.IN_PLACE.is_on:
+        falls_back(f"{switches.VARIABLE} turns its hooks off")
+    elif os.environ.get(IN_PLACE) == "1":
         imports.after("torch", install)
         _record_open_files(imports, boundaries, os.environ[DIRECTORY])
 

@@ -48,7 +48,7 @@ class SharedLogs:
         self._working_directory, self._claims = working_directory, claims
         self._began_in = os.getcwd() + os.sep
         self._diverted: list[tuple[os.stat_result, str, int]] = []
-        self._is_external, self._has_ended = is_external, False
+        self._is_external, self.has_ended = is_external, False
         self._created: set[str] = set()
         os.register_at_fork(after_in_child=self.end)  # a child never catches up
 
@@ -57,7 +57,7 @@ class SharedLogs:
 
         Only a replacement process that is still catching up is diverted, and only from logs that other ranks may write.
         """
-        may_train = not self._has_ended and "torch" in sys.modules
+        may_train = not self.has_ended and "torch" in sys.modules
         if not (may_train and os.path.abspath(path).startswith(self._began_in)):
             return None
         path = os.path.realpath(path)  # a standby process waits here, and learns whether it joins
@@ -87,7 +87,7 @@ class SharedLogs:
 
     def end(self) -> None:
         """Point the diverted descriptors, and the script's duplicates of them, at the ends of their logs."""
-        self._has_ended = True
+        self.has_ended = True
         while self._diverted:
             scratch, path, flags = self._diverted.pop()
             with contextlib.suppress(OSError):  # the script may have removed it

@@ -14,7 +14,7 @@ import stat
 import sys
 
 from .. import callers
-from ..imports import Builtin, wrap
+from ..hooks.wrappers import Builtin, wrap
 from . import natives
 
 TYPE_CHECKING = False
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
     from .gate import Gate
 
 BUDGET_S = 30

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
     from ..line import Line
 
 POLL_S = 1.0

@@ -9,14 +9,14 @@ import functools
 import os
 import sys
 
-from ..imports import wrap
+from ..hooks.wrappers import wrap
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
 
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 """The flags of ``os.open`` with which a file may change."""

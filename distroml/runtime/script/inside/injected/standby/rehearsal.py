@@ -9,7 +9,7 @@ from .gate import Gate
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from ..imports import Imports
+    from ..hooks.imports import Imports
     from ..line import Line
     from .sandbox import Sandbox
 

@@ -8,13 +8,13 @@ import sys
 import time
 
 from .. import line
+from ..hooks.table import SAVES
 from . import external
+from .external.journal import Journal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
-    from .running_saves import RunningSaves
+    from .distributed.running_saves import RunningSaves
     from .saving_threads import SavingThreads
 
 POLL_S = 0.0005
@@ -42,7 +42,7 @@ class Boundaries:
         self._memory = memoryview(bytearray(line.BOUNDARIES_BYTES))
         self._fields = self._memory[: line.FIELDS_BYTES].cast("q")
         self._threads: SavingThreads | None = None
-        self._journal: external.Journal | None = None
+        self._journal: Journal | None = None
         self._saves: RunningSaves | None = None
         self._written_ns = self._saved_ns = 0
 
@@ -56,21 +56,21 @@ class Boundaries:
         """This process's saves of distributed checkpoints."""
         self._own_fields()
         if self._saves is None:
-            from .running_saves import RunningSaves
+            from .distributed.running_saves import RunningSaves
 
             self._saves = RunningSaves(self._path)
         return self._saves
 
     def begin_journal(self) -> None:
         """Start journaling writes if the working directory is external, in which case no worker scans it."""
-        if self.external:
-            self._journal = external.Journal(self._directory, self.external["folder"])
+        if self.external and SAVES.is_on:
+            self._journal = Journal(self._directory, self.external["folder"])
             self._journal.install()
 
     def pass_one(self) -> None:
         """Record an optimizer step, which shows that this thread is not saving, and pause if the worker asks."""
         if self._journal is not None:
-            self._journal.end_save()
+            SAVES.safely(self._journal.end_save)
         if self._written_ns:
             _await_tick(self._written_ns)
             self._written_ns = 0
@@ -83,31 +83,19 @@ class Boundaries:
         if 0 < fields[line.HOLD_AT] <= fields[line.COUNT]:
             self._hold(fields)
 
-    def writes(self, path: object) -> None:
-        """Record that the calling thread is about to write ``path`` from native code."""
-        if self._journal is not None:
-            self._journal.writes(path)
-        if self._threads is not None:
-            self._threads.note(path)
-
     def is_writing(self, call: object, is_writing: bool) -> None:
         """Record the start or the end of a call that writes a save, for an external working directory."""
         if self._journal is not None:
-            self._journal.is_running(call, is_writing)
+            SAVES.safely(self._journal.is_running, call, is_writing)
 
-    def has_written(self, file: Any) -> None:
-        """Ensure that the next step is timestamped after this write, which marks the file as complete.
-
-        In-memory buffers are ignored.
-        """
-        with contextlib.suppress(OSError, TypeError, ValueError):
-            os.stat(file.fileno() if hasattr(file, "fileno") else file)
-            self._written_ns = time.time_ns()
+    def has_written(self) -> None:
+        """Ensure that the next step is timestamped after a write that has just ended, which marks the file as complete."""
+        self._written_ns = time.time_ns()
 
     def declare(self) -> None:
         """Declare a save complete, and wait until the worker has recorded the files."""
         if self._journal is not None:
-            self._journal.end_save()
+            SAVES.safely(self._journal.end_save)
         fields = self._own_fields()
         _await_tick()
         fields[line.DECLARED_NS] = time.clock_gettime_ns(line.FILE_CLOCK)
@@ -181,7 +169,10 @@ class Boundaries:
         if self._threads is None:
             from .saving_threads import SavingThreads
 
-            self._threads = SavingThreads(self.working_directory(), self._tell_saving)
+            tell = (
+                None if self.external else self._tell_saving
+            )  # no worker scans an external folder
+            self._threads = SavingThreads(self.working_directory(), tell)
         return self._threads
 
     def _hold(self, fields: memoryview) -> None:

@@ -1,28 +1,28 @@
 """Records which files a script opens for writing, so that a recovery can flush and continue its logs.
 
-Python has no list of open files, and its audit event does not give the file object, so ``open`` is wrapped: for recovery in
-place as the interpreter starts, and otherwise once a script takes memory snapshots. The script gets the very object that it would get otherwise.
+Python has no list of open files, so they are taken from the file events: for recovery in place as the interpreter starts, and
+otherwise once a script takes memory snapshots.
 """
 
 from __future__ import annotations
 
 import _thread
-import builtins
 import contextlib
-import functools
-import io
 import os
-import sys
 from weakref import ref
 
 from .. import callers
-from ..imports import wrap
+from ..hooks.table import IN_PLACE, MEMORY, UNDO
 from ..in_place.shared_logs import SharedLogs
+from ..line import JOINS
+from . import events
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Any
+
+    from .events import Event, Subscription
 
 MAX_LOGS = 32
 """The number of most recently appended-to paths that are remembered."""
@@ -51,28 +51,66 @@ class OpenFiles:
         self.before_first_append: Callable[[str], None] = lambda path: None
         self.after_append: Callable[[Any, str], None] = lambda file, path: None
         self.moved: dict[str, str] = {}
-        """The real paths that a restart has made and removed, each with the one that is opened instead."""
+        """The real paths that a restart has made and removed, each with the one that ``follow_moved`` opens instead."""
         self._files: dict[int, tuple[ref[Any], str]] = {}
         self._main = _thread.get_ident()
+        self._diversion: Subscription | None = None
+        self._redirection: Subscription | None = None
 
     def install(self) -> None:
         global current
         current = self
-        builtins.open = io.open = _Recording(io.open, self)
+        events.subscribe(MEMORY, [events.WRITE], self._opens, self._has_opened)
+        self.divert_shared_logs()
+
+    def divert_shared_logs(self) -> None:
+        """Keep a replacement process from writing into the logs of survivors, until it has caught up."""
+
+        def divert(event: Event) -> None:
+            if self.shared.has_ended and self._diversion is not None:
+                self._diversion.cancel()
+            elif event.mode.strip("tb") in ("a", "w"):
+                with contextlib.suppress(OSError):  # ``open`` is about to refuse the path too
+                    event.instead = self.shared.divert(event.path, appends="a" in event.mode)
+
+        def restore_name(event: Event) -> None:
+            if type(event.instead) is int:
+                binary = getattr(event.result, "buffer", event.result)
+                getattr(binary, "raw", binary).name = os.fspath(event.given)
+
+        if JOINS in os.environ and self._diversion is None:
+            self._diversion = events.subscribe(
+                IN_PLACE, [events.WRITE], divert, restore_name, steers=True, is_first=True
+            )
+
+    def follow_moved(self) -> None:
+        """Lead the script's ``open`` from what is in ``moved`` to the path that it has now."""
+
+        def redirect(event: Event) -> None:
+            path = self.in_moved(event.path) if event.mode and self.moved else ""
+            if path and not _stays(path, self.moved):
+                event.instead = event.path = moved_path(path, self.moved)
+
+        if self._redirection is None:
+            self._redirection = events.subscribe(
+                UNDO, [events.READ, events.WRITE], redirect, steers=True, is_first=True
+            )
 
     def watch_gzip(self, gzip: Any) -> None:
         """Record the file objects that the ``gzip`` module layers on top of a file."""
+        kind = getattr(gzip, "GzipFile", None)
+        MEMORY.observe(kind, "__init__", after=lambda call: self.add(call.argument(0), "gzip"))
+        MEMORY.observe(gzip, "open", after=lambda call: self.add(call.result, "gzip"))
 
-        def construct(init: Callable[..., None], file: Any, /, *more: Any, **named: Any) -> None:
-            init(file, *more, **named)
-            self.add(file, "gzip")
+    def _opens(self, event: Event) -> None:
+        if "a" in event.mode:
+            self.appends_to(event.real)
 
-        def open_text(call: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-            self.add(file := call(*arguments, **named), "gzip")
-            return file
-
-        wrap(getattr(gzip, "GzipFile", None), "__init__", construct)
-        wrap(gzip, "open", open_text)
+    def _has_opened(self, event: Event) -> None:
+        if event.mode and "r" not in event.mode:
+            self.add(event.result, callers.nearest_module())
+            if "a" in event.mode:
+                self.after_append(event.result, event.real)
 
     def in_moved(self, given: Any) -> str:
         """Return the real path of ``given`` if it is in what has moved, and else "". Other names cost no I/O."""
@@ -118,39 +156,3 @@ def _stays(path: str, moved: Mapping[str, str]) -> bool:
     folder = os.path.dirname(path)
     is_left = path not in moved and folder not in moved and os.path.isdir(folder)
     return is_left or os.path.lexists(path)
-
-
-class _Recording:
-    """A recording replacement for ``open``. Like the built-in, it pickles by name and is never bound."""
-
-    def __init__(self, function: Callable[..., Any], record: OpenFiles) -> None:
-        functools.update_wrapper(self, function)
-        self.__module__ = "io"
-        self._function, self._record = function, record
-
-    def __reduce__(self) -> str:
-        return "open"
-
-    def __call__(self, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
-        record = self._record
-        if record.moved:
-            with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
-                if path := record.in_moved(file):
-                    file = file if _stays(path, record.moved) else moved_path(path, record.moved)
-        if not isinstance(mode, str) or "r" in mode or callers.is_unseen():
-            return self._function(file, mode, *more, **named)
-        scratch, appended = None, ""
-        with contextlib.suppress(Exception):  # a descriptor, or what open is about to refuse
-            if "a" in mode:
-                record.appends_to(appended := os.path.realpath(os.fsdecode(file)))
-            if mode.strip("tb") in ("a", "w"):
-                scratch = record.shared.divert(os.fsdecode(file), appends="a" in mode)
-        opened = self._function(file if scratch is None else scratch, mode, *more, **named)
-        if scratch is not None:
-            binary = getattr(opened, "buffer", opened)
-            getattr(binary, "raw", binary).name = os.fspath(file)
-        with contextlib.suppress(Exception):  # native code has no frame
-            record.add(opened, sys._getframe(1).f_globals.get("__name__", ""))
-        if appended:
-            record.after_append(opened, appended)
-        return opened

@@ -7,8 +7,9 @@ path is still there, so what is refused is tried again with that.
 from __future__ import annotations
 
 import errno
-import functools
 import os
+
+from ..hooks.table import MOUNTS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,35 +26,25 @@ def install() -> None:
     if not seen or not real:
         return
     for name in ("rename", "replace", "link"):
-        function = getattr(os, name)
-        retrying = _Retrying(function, seen, real)
-        for supported in (os.supports_dir_fd, os.supports_follow_symlinks):
-            if function in supported:
-                supported.add(retrying)
-        setattr(os, name, retrying)
+        MOUNTS.steer(os, name, _Retrying(seen, real).call)
 
 
 class _Retrying:
-    """A wrapper that retries a cross-device error with real paths. Like a built-in, it is never bound."""
+    """The second attempt, with real paths, of a call that has failed with a cross-device error."""
 
-    def __init__(self, function: Callable[..., None], seen: str, real: str) -> None:
-        functools.update_wrapper(self, function)
-        self.__module__ = "os"
-        self._function, self._seen, self._real = function, seen, real
+    def __init__(self, seen: str, real: str) -> None:
+        self._seen, self._real = seen, real
 
-    def __reduce__(self) -> str:
-        return self._function.__name__
-
-    def __call__(self, src: Any, dst: Any, **named: Any) -> None:
+    def call(self, function: Callable[..., None], /, src: Any, dst: Any, **named: Any) -> None:
         try:
-            return self._function(src, dst, **named)
+            return function(src, dst, **named)
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
         source = self._real_path(src, named.get("src_dir_fd"))
         target = self._real_path(dst, named.get("dst_dir_fd"))
         try:
-            return self._function(source, target, **named)
+            return function(source, target, **named)
         except OSError as error:
             error.filename, error.filename2 = os.fspath(src), os.fspath(dst)
             raise

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ..imports import wrap
+from ..hooks.table import SET_ASIDE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from typing import Any
 
-    from ..imports import Imports
+    from ..hooks.imports import Imports
+    from ..hooks.wrappers import Call
 
 MAX_PARSERS = 8
 _NAMES = (
@@ -26,7 +26,10 @@ class ResumeOption:
     def __init__(self, imports: Imports) -> None:
         self._parsers: list[Any] = []
         imports.after(
-            "argparse", lambda module: wrap(module.ArgumentParser, "parse_known_args", self._parse)
+            "argparse",
+            lambda module: SET_ASIDE.observe(
+                module.ArgumentParser, "parse_known_args", self._parses
+            ),
         )
 
     def advice(self, save: str) -> str:
@@ -53,7 +56,7 @@ class ResumeOption:
             "That is only an example: no such option was found in the script."
         )
 
-    def _parse(self, parse: Callable[..., Any], parser: Any, /, *more: Any, **named: Any) -> Any:
-        if len(self._parsers) < MAX_PARSERS and parser not in self._parsers:
+    def _parses(self, call: Call) -> None:
+        parser = call.argument(0)
+        if len(self._parsers) < MAX_PARSERS and all(parser is not known for known in self._parsers):
             self._parsers.append(parser)
-        return parse(parser, *more, **named)

@@ -10,24 +10,27 @@ import _thread
 import contextlib
 import os
 import queue
+import re
 import sys
 import threading
 import time
 
-from .. import callers
+from ..hooks.table import SAVES
+from . import events
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import FrameType
-    from typing import Any
+
+    from .events import Event
 
 MAX_KINDS, MAX_PATHS = 1024, 16
 POLL_S = 0.2
-# Audit events, with the argument that names what is written: https://docs.python.org/3/library/audit_events.html
-_EVENTS = {"open": 0, "os.mkdir": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1}
+_WRITES = (events.WRITE, events.SAVE, events.MKDIR, events.RENAME, events.LINK)
 _RUNNERS = ("threading", "concurrent.futures.thread", "multiprocessing.pool")
 _STATE = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp")
+_NAMES_STATE = re.compile("|".join(map(re.escape, _STATE)))
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
@@ -47,37 +50,33 @@ class SavingThreads:
     """A tracker of the saves in progress in all threads. The training thread must create it.
 
     Args:
-        tell: receives the paths of all saves in progress, before they are written.
+        tell: receives the paths of all saves in progress, before they are written. Without it, only saves of weights
+            are followed.
     """
 
-    def __init__(self, folder: str, tell: Callable[[list[str]], None]) -> None:
+    def __init__(self, folder: str, tell: Callable[[list[str]], None] | None) -> None:
         self._folder, self._tell = folder + os.sep, tell
         self._trainer = threading.get_ident()
         self._saves: dict[int, _Save] = {}
         self._following = threading.Lock()
         self.trainers_save: list[str] | None = None
         """The checkpoint files that the training thread wrote since ``end_trainers_save``; None if not tracked."""
+        events.subscribe(SAVES, _WRITES, self._on_event)
 
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in _EVENTS and (event != "open" or _rewrites(arguments[2])):
-                self.note(arguments[_EVENTS[event]])
-
-        sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
-
-    def note(self, path: Any) -> None:
-        """Record that the calling thread is about to write ``path``."""
-        thread = threading.get_ident()
-        if (thread == self._trainer and self.trainers_save is None) or callers.is_unseen():
+    def _on_event(self, event: Event) -> None:
+        is_trainer = _thread.get_ident() == self._trainer
+        if is_trainer and (self.trainers_save is None or not event.path.endswith(_STATE)):
             return
-        with contextlib.suppress(TypeError, ValueError, OSError):  # a descriptor, or a buffer
-            path = os.path.abspath(os.fsdecode(path))
-            if path.startswith(self._folder) and "/__pycache__" not in path:
-                if thread != self._trainer:
-                    self._note(thread, path[len(self._folder) :])
-                elif self.trainers_save is not None and path.endswith(_STATE):
-                    paths = [*self.trainers_save, path[len(self._folder) :]]
-                    self.trainers_save = paths[-MAX_PATHS:]
-                    self._tell_all()
+        if event.flags & os.O_APPEND or not (self._tell or _NAMES_STATE.search(event.path)):
+            return
+        path = os.path.normpath(event.path)
+        if path.startswith(self._folder) and "/__pycache__" not in path:
+            if is_trainer:
+                paths = [*(self.trainers_save or ()), path[len(self._folder) :]]
+                self.trainers_save = paths[-MAX_PATHS:]
+                self._tell_all()
+            else:
+                self._note(_thread.get_ident(), path[len(self._folder) :])
 
     def end_trainers_save(self, *, watches_on: bool) -> None:
         """Mark the training thread's save as complete, and track its next save if ``watches_on``.
@@ -99,7 +98,7 @@ class SavingThreads:
         if self._saves:
             self._look()
         paths = (path for save in list(self._saves.values()) for path in save.paths)
-        return any(suffix in path for path in paths for suffix in _STATE)
+        return any(map(_NAMES_STATE.search, paths))
 
     def _follow(self) -> None:
         """Poll until all saves have finished, which may happen while no step runs, as during an evaluation."""
@@ -145,12 +144,9 @@ class SavingThreads:
                 _thread.start_new_thread(self._follow, ())
 
     def _tell_all(self) -> None:
-        others = [path for save in list(self._saves.values()) for path in save.paths]
-        self._tell([*others, *(self.trainers_save or ())])
-
-
-def _rewrites(flags: int) -> bool:
-    return bool(flags & os.O_ACCMODE) and not flags & os.O_APPEND
+        if self._tell is not None:
+            others = [path for save in list(self._saves.values()) for path in save.paths]
+            self._tell([*others, *(self.trainers_save or ())])
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:

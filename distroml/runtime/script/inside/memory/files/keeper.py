@@ -258,6 +258,7 @@ class Files:
             moved_path(path, opened.moved): is_main for path, is_main in opened.appended.items()
         }
         if opened.moved:
+            opened.follow_moved()
             atexit.register(recorder.remove_links)
         with suppress(OSError):
             os.chdir(moved_path(directory, opened.moved))

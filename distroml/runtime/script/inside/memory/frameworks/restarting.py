@@ -15,7 +15,7 @@ from distroml.errors import DistroMLError
 from distroml.model.reports import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place import steps
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.memory.frameworks import parts
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.training import Training, begin, report
@@ -42,7 +42,7 @@ class FromMemory:
         """The number of step boundaries passed across all restarts, and of decisions since the last one."""
         self._snapshot_top = 0
         self._is_steered = self._is_due = self._has_ended = False
-        wrap(torch.autograd, "backward", self._backward)
+        MEMORY.steer(torch.autograd, "backward", self._backward)
         register_optimizer_step_post_hook(self._updated)
 
     @property

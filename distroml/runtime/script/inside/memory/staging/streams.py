@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 
 Events = dict[torch.device, torch.Event]
 
@@ -93,7 +93,7 @@ def before_captures(finish: Callable[[], None]) -> None:
         capture(*arguments, **named)
 
     for graph in _graph_classes():
-        wrap(graph, "capture_begin", begin)
+        MEMORY.steer(graph, "capture_begin", begin)
 
 
 def _graph_classes() -> list[type]:

@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.memory.state import discovery
 from distroml.runtime.script.inside.memory.state.epoch_numbers import EpochNumbers
 from distroml.runtime.script.inside.shared.edits import edit
@@ -236,7 +236,7 @@ def watch_iterators() -> None:
         _open.add(iterator)
         return batch
 
-    wrap(torch_compat.LoaderIterator, "__next__", next_batch)
+    MEMORY.steer(torch_compat.LoaderIterator, "__next__", next_batch)
 
 
 @contextmanager

@@ -62,7 +62,7 @@ def code_digest() -> str:
 def end_setup(state: State) -> None:
     """Note the hyperparameters that the script has given its optimizers, before any other state is loaded."""
     if (sources := log.sources()) is not None:
-        sources.is_setting_up = False
+        sources.end_setup()
         for path, group, key in _hyperparameters(state.optimizers):
             if path not in settings.noted:
                 settings.note(path, group[key])

@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from typing import Any, cast
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.snapshots.loaders import parts_of
 from distroml.runtime.script.inside.shared.variables.frames import script_frames, values_in
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
@@ -132,7 +132,7 @@ def _history_of(part: object) -> _History:
 def _observe(kind: Any) -> None:
     if type(inspect.getattr_static(kind, _SET_EPOCH, None)) is FunctionType:
         with suppress(TypeError):  # the class may be immutable
-            wrap(kind, _SET_EPOCH, _set_epoch)
+            MEMORY.steer(kind, _SET_EPOCH, _set_epoch)
 
 
 def _set_epoch(plain: Callable[..., Any], part: object, /, *arguments: Any, **named: Any) -> Any:

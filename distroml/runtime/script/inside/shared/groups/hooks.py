@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.groups import tables
 from distroml.runtime.script.inside.shared.groups.plain import PlainGroups
 from distroml.runtime.script.inside.shared.groups.wrapper import GroupWrapper, Names
@@ -87,10 +87,10 @@ def install(make: Callable[[NewGroup], Made]) -> None:
         size, rank, members, backend, store, name, *more = arguments
         return make(NewGroup(function, size, rank, members, backend, store, name, (*more,), named))
 
-    wrap(distributed_c10d, torch_compat.NEW_GROUP, new_group)
+    MEMORY.steer(distributed_c10d, torch_compat.NEW_GROUP, new_group)
     if torch_compat.set_timeout is not None:
-        wrap(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
-    wrap(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
+        MEMORY.steer(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
+    MEMORY.steer(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
     c10d.batch_isend_irecv = distributed_c10d.batch_isend_irecv
 
 

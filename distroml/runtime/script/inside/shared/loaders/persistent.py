@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.loaders.batches import (
     Batches,
     has_persistent_workers,
@@ -42,7 +42,7 @@ def install() -> None:
         check(loader)
 
     # Every loader's constructor ends with this call, including TorchData's, which skips ``DataLoader.__init__``.
-    wrap(DataLoader, "check_worker_number_rationality", note)
+    MEMORY.steer(DataLoader, "check_worker_number_rationality", note)
 
 
 class PersistentLoaders:

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.loaders.batches import (
     Batches,
 )
@@ -109,7 +109,7 @@ def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
         batches = _batches_of(loader)
         return plain(loader) if batches is None else batches.iterate()
 
-    wrap(kind, "__iter__", iterate)
+    MEMORY.steer(kind, "__iter__", iterate)
     return own
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.loaders.batches import NotRepeatable
 from distroml.runtime.script.inside.shared.loaders.inputs import (
     Generators,
@@ -78,7 +78,7 @@ def _patch_fetcher() -> None:
             else worker.restore(load, task.state)
         )
 
-    wrap(MapFetcher, "fetch", fetch)
+    MEMORY.steer(MapFetcher, "fetch", fetch)
 
 
 class _Worker:

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import REHEARSAL
 from distroml.runtime.script.inside.shared import mentions
 from distroml.runtime.script.inside.shared.groups import hooks as group_hooks
 from distroml.runtime.script.inside.shared.groups.hooks import Made, NewGroup
@@ -55,10 +55,10 @@ def _is_wanted() -> bool:
 def _install() -> None:
     recorded.replay_if_rehearsing()
     group_hooks.install(_new_group)
-    wrap(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
+    REHEARSAL.steer(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
     setattr(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
-    wrap(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
-    wrap(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
+    REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
+    REHEARSAL.steer(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
     torch_compat.compile_as_group(DetachableGroup)
 
 

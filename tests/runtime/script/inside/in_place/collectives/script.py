@@ -25,7 +25,7 @@ from distroml.runtime.script.inside.in_place.collectives.operation import Kind
 from distroml.runtime.script.inside.in_place.hooks import gradients
 from distroml.runtime.script.inside.in_place.recovery import plan
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 from tests.runtime.script.inside.in_place.traps import hidden_draws, trap

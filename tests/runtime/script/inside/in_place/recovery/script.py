@@ -20,7 +20,7 @@ from distroml.runtime.script.inside.in_place.collectives import device_rounds
 from distroml.runtime.script.inside.in_place.hooks import placement
 from distroml.runtime.script.inside.in_place.recovery import gpus, plan
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from tests.runtime.script.inside.in_place.traps import trap
 

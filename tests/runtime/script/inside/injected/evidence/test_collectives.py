@@ -67,7 +67,8 @@ def test_the_recorder_is_switched_on_unless_the_user_has_chosen(monkeypatch, cho
 def test_switching_it_on_keeps_no_later_import_from_being_preloaded(tmp_path):
     script = """if True:
         import sys
-        from distroml.runtime.script.inside.injected import callers, imports
+        from distroml.runtime.script.inside.injected import callers
+        from distroml.runtime.script.inside.injected.hooks import imports
         from distroml.runtime.script.inside.injected.evidence import collectives
         callers.is_user = lambda: True
         sys.meta_path.insert(0, imports.Imports(sys.argv[1]))

@@ -14,7 +14,7 @@ import networkx
 import pytest
 import torch
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 from distroml.runtime.script.inside.shared.variables.carried import NotCarried
 from tests.runtime.script.inside.shared.variables.conftest import ROOM_BYTES, Run
 

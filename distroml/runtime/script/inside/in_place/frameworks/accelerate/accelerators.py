@@ -21,7 +21,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     guarded,
     install_hooks,
 )
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.probing import Need, why_unfit
 
 _ACCELERATOR = "accelerate.accelerator:Accelerator"
@@ -35,7 +35,7 @@ def install() -> None:
         Need(f"{_ACCELERATOR}.save_state", ("output_dir",)): support.save_state,
         Need(f"{_ACCELERATOR}.log"): support.log,
     }
-    wrap(resolve_name(_ACCELERATOR), "__init__", support.construct)
+    IN_PLACE.steer(resolve_name(_ACCELERATOR), "__init__", support.construct)
     epochs.follow = support.follow
     support.unfit = why_unfit([*hooks, *LOADERS])
     if not support.unfit:

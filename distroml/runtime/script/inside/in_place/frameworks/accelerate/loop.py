@@ -22,7 +22,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     guarded,
 )
 from distroml.runtime.script.inside.in_place.frameworks.shared.saves import held_back
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared import counting
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
@@ -67,7 +67,7 @@ class Loop:
             models, optimizers, own={"loop": self._own}, shared=left, wrappers=accelerator._models
         )
         for need in LOADERS:
-            wrap(*need.place(), self._iterate)
+            IN_PLACE.steer(*need.place(), self._iterate)
         innermost(optimizers[0]).register_step_post_hook(self._count_step)
 
     def __len__(self) -> int:

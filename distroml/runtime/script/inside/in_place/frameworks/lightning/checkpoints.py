@@ -16,7 +16,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     Call,
     Hook,
 )
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.patching import replaced
 from distroml.runtime.script.inside.shared.probing import Need
 
@@ -69,12 +69,14 @@ def _set_up(call: Call) -> None:
     with ExitStack() as stack:
         for callback in call["trainer"].callbacks:
             if is_a(callback, "SaveConfigCallback") and steps.is_resuming():
-                wrap(callback.parser, "save", overwriting)
+                IN_PLACE.steer(callback.parser, "save", overwriting)
                 stack.callback(vars(callback.parser).pop, "save", None)
                 if steps.restarts_from_memory():  # all ranks skip the broadcast
                     stack.enter_context(replaced(callback, "overwrite", True))
                 else:
-                    wrap(callback, "setup", partial(_finding_no_config, callback, call["trainer"]))
+                    IN_PLACE.steer(
+                        callback, "setup", partial(_finding_no_config, callback, call["trainer"])
+                    )
                     stack.callback(vars(callback).pop, "setup", None)
         call()
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from distroml.runtime.script.inside.in_place import steps
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.probing import Need, release_of
 
 _MISMATCHES = (AttributeError, ImportError, LookupError, TypeError, ValueError)
@@ -65,7 +65,7 @@ Hook = Callable[[Call], Any]
 def install_hooks(hooks: Mapping[Need, Hook]) -> None:
     """Wrap each function with its hook. Check with ``why_unfit`` first that the functions exist."""
     for need, hook in hooks.items():
-        wrap(*need.place(), functools.partial(_run, need.target, hook))
+        IN_PLACE.steer(*need.place(), functools.partial(_run, need.target, hook))
 
 
 def fall_back_in(target: str, reason: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 
 
 @contextmanager
@@ -20,8 +20,8 @@ def held_back(*methods: tuple[type, str]) -> Iterator[None]:
     """
     replaced = [(owner, name, getattr(owner, name)) for owner, name in (*methods, (torch, "save"))]
     for owner, name in methods:
-        wrap(owner, name, lambda *arguments, **named: None)
-    wrap(torch, "save", _save_to_memory_only)
+        IN_PLACE.steer(owner, name, lambda *arguments, **named: None)
+    IN_PLACE.steer(torch, "save", _save_to_memory_only)
     try:
         yield
     finally:

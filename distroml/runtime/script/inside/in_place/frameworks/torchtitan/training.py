@@ -13,7 +13,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     guarded,
     install_hooks,
 )
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.loaders import witness
 from distroml.runtime.script.inside.shared.probing import Need
 from distroml.runtime.script.inside.shared.variables.carried import Variables
@@ -38,7 +38,7 @@ def _meet(call: Call) -> None:
     if frame is not None:
         steps.restart_from_memory("torchtitan")
         trainer = frame.f_locals["self"]
-        wrap(trainer, "train", _Training(trainer).train)
+        IN_PLACE.steer(trainer, "train", _Training(trainer).train)
     call()
 
 
@@ -76,9 +76,9 @@ class _Training:
             loader = getattr(validator, "validation_dataloader", None)
             own["validation"] = Variables(lambda: {"validation": getattr(loader, "dataset", None)})
         self._state = steps.State(trainer.model_parts, [*trainer.optimizers], own=own)
-        wrap(trainer.checkpointer, "load", self._load)
-        wrap(trainer, "should_continue_training", self._should_continue)
-        wrap(trainer, "batch_generator", self._batches)
+        IN_PLACE.steer(trainer.checkpointer, "load", self._load)
+        IN_PLACE.steer(trainer, "should_continue_training", self._should_continue)
+        IN_PLACE.steer(trainer, "batch_generator", self._batches)
 
     def _batches(
         self, generate: Callable[..., Iterator[Any]], /, *arguments: Any, **named: Any

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from types import FrameType, TracebackType
     from typing import Any
 
-    from ...imports import Imports
+    from ...hooks.imports import Imports
     from ...line import Line
     from .stopwatch import Stopwatch
 

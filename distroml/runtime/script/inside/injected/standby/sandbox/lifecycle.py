@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any, NoReturn
 
-    from ...imports import Imports
+    from ...hooks.imports import Imports
     from .descriptors import Descriptor
 
 

@@ -7,7 +7,7 @@ import os
 import sys
 
 from ... import callers
-from ...imports import Builtin
+from ...hooks.wrappers import Builtin
 from .places import Places
 from .shadow import Marks, Shadow
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
 
-    from ...imports import Imports
+    from ...hooks.imports import Imports
 
     Function = Callable[..., Any]
 

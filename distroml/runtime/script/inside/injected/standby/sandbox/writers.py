@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from ...imports import Imports
+    from ...hooks.imports import Imports
     from .files import Files
     from .stay import Stay
 

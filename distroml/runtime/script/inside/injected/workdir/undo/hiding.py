@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from ...imports import Builtin
+from ...hooks.wrappers import Builtin
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

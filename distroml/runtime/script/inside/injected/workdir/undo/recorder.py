@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from ...imports import Imports
+    from ...hooks.imports import Imports
 
 MAX_CHANGES = 10_000
 """The changes per process and interval, beyond which none is recorded."""

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 
 from distroml.runtime.script.inside import in_place
-from distroml.runtime.script.inside.injected.imports import wrap
+from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
 
 
 def _change_first(install: Callable[[], None]) -> None:

@@ -21,7 +21,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.runtime.script.inside.injected.evidence.watching import watch, weights
-from distroml.runtime.script.inside.injected.imports import Imports
+from distroml.runtime.script.inside.injected.hooks.imports import Imports
 
 STEPS, BAD = 30, 10
 

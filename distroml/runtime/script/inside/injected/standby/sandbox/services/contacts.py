@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from ....imports import Imports
+    from ....hooks.imports import Imports
     from ..stay import Stay
 
     Function = Callable[..., Any]

@@ -11,7 +11,7 @@ import sys
 import threading
 
 from .... import callers
-from ....imports import wrap
+from ....hooks.wrappers import wrap
 from ..descriptors import STANDARD, descriptors
 from ..places import SHARED_MEMORY
 from ..threads import other_frames
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from ....imports import Imports
+    from ....hooks.imports import Imports
     from ..descriptors import Descriptor
     from ..stay import Stay
 

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 
-from ..imports import wrap
+from ...hooks.table import SAVES
 from .joint_checkpoints import SHARD_SUFFIX, JointCheckpoints
 
 TYPE_CHECKING = False
@@ -15,9 +15,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
-    from ..imports import Imports
-    from ..line import Line
-    from .boundaries import Boundaries
+    from ...hooks.imports import Imports
+    from ...hooks.wrappers import Call
+    from ...line import Line
+    from ..boundaries import Boundaries
 
 PACKAGE = "torch.distributed.checkpoint"
 _STEPPING = (
@@ -56,19 +57,21 @@ class CheckpointCalls:
 
     def watch(self, imports: Imports) -> None:
         def watch_saver(module: Any) -> None:
-            wrap(module, "save", self._save)
-            wrap(module, "save_state_dict", self._save)
-            wrap(module, "async_save", self._async_save)
+            SAVES.steer(module, "save", self._save)
+            SAVES.steer(module, "save_state_dict", self._save)
+            SAVES.steer(module, "async_save", self._async_save)
 
         def watch_files(module: Any) -> None:
-            wrap(module.FileSystemReader, "read_metadata", self._read_metadata)
+            SAVES.observe(module.FileSystemReader, "read_metadata", after=self._has_read_metadata)
             if not self._boundaries.external:
-                wrap(getattr(module, "FileSystem", None), "create_stream", self._create_stream)
+                SAVES.steer(
+                    getattr(module, "FileSystem", None), "create_stream", self._create_stream
+                )
                 self._joint.watch_files()
 
         def watch_state(module: Any) -> None:
             for name in _STEPPING:
-                wrap(module, name, self._call)
+                SAVES.steer(module, name, self._call)
 
         imports.after(f"{PACKAGE}.state_dict_saver", watch_saver)
         imports.after(f"{PACKAGE}.filesystem", watch_files)
@@ -172,12 +175,8 @@ class CheckpointCalls:
             if own is not None:
                 writer.write_data = own
 
-    def _read_metadata(
-        self, read: Callable[..., Any], reader: Any, /, *more: Any, **named: Any
-    ) -> Any:
-        metadata = read(reader, *more, **named)
-        self._tell("Loaded", str(reader.path))
-        return metadata
+    def _has_read_metadata(self, call: Call) -> None:
+        self._tell("Loaded", str(call.argument(0).path))
 
     @contextlib.contextmanager
     def _create_stream(

@@ -10,17 +10,19 @@ import glob
 import io
 import os
 import shutil
-import sys
 
-from .. import callers
-from .other_nodes import BUFFER_BYTES, Nodes, connected
+from ... import callers
+from ...hooks.table import SAVES
+from .. import events
+from ..other_nodes import BUFFER_BYTES, Nodes, connected
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from typing import Any
 
-    from .other_nodes import RemoteFile
+    from ..events import Event
+    from ..other_nodes import RemoteFile
 
 MAX_REMEMBERED = 1024
 SHARD_SUFFIX = ".distcp"
@@ -43,19 +45,17 @@ class JointCheckpoints:
 
     def watch_files(self) -> None:
         """Follow renames of checkpoints, and reads of shards that bypass torch's reader."""
+        kinds = events.READ, events.RENAME, events.COPY_TREE
+        events.subscribe(SAVES, kinds, self._on_event, steers=True, in_sandbox=True)
 
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event == "open":
-                if str(arguments[0]).endswith(SHARD_SUFFIX) and not arguments[2] & os.O_ACCMODE:
-                    self._download_missing(arguments[0])
-            elif (
-                event in ("os.rename", "shutil.copytree")
-                and self._saved
-                and not callers.is_unseen()
-            ):
-                self._gather(arguments[0])
-
-        sys.addaudithook(on_event)
+    def _on_event(self, event: Event) -> None:
+        try:
+            if event.kind == events.READ and event.path.endswith(SHARD_SUFFIX):
+                self._download_missing(event.path)
+            elif event.source and self._saved and not callers.is_sandboxed:
+                self._gather(event.source)
+        except OSError as error:  # or the script would go on with a part of its checkpoint
+            event.error = error
 
     def relative(self, given: Any) -> str | None:
         """Return the path ``given`` relative to the working directory, or None if it is outside or not a local path."""

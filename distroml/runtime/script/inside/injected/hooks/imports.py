@@ -8,15 +8,15 @@ import is recorded with the state of those settings.
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import importlib
 import importlib.util
-import operator
 import os
 import sys
 
-from . import callers
+from .. import callers
+from . import table
+from .features import STEERS, is_from_signal_handler, say
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,10 +32,6 @@ _VISIBLE_GPUS = (
     "ZE_AFFINITY_MASK",
 )
 """The variables that a driver reads once, as soon as any module asks it about GPUs."""
-_CAPABILITIES = (
-    *(os.supports_fd, os.supports_dir_fd),
-    *(os.supports_follow_symlinks, os.supports_effective_ids),
-)
 _IS_RUNNING = "_initializing"
 """The attribute of a module's spec that Python sets while it runs the module, and clears afterwards."""
 
@@ -48,7 +44,7 @@ class Imports:
     """
 
     def __init__(self, notes: str) -> None:
-        self._hooks: dict[str, list[Callable[[Any], None]]] = {}
+        self._hooks: dict[str, list[Callable[[Any], object]]] = {}
         self._finding: set[str] = set()
         self._noted: set[str] = set()
         self._tried: set[str] = set()
@@ -57,16 +53,24 @@ class Imports:
         self._pid = os.getpid()
         with contextlib.suppress(OSError):
             self._notes = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            os.putenv = functools.partial(self._put_variable, os.putenv)
+            table.STANDBY.observe(os, "putenv", after=self._count_variable)
 
-    def after(self, name: str, hook: Callable[[Any], None]) -> None:
+    def install(self, position: int = 0) -> None:
+        """Enter ``sys.meta_path``, from where this sees each import."""
+        if table.IMPORTS.is_on:
+            sys.meta_path.insert(position, self)
+            table.IMPORTS.note("sys.meta_path", STEERS)
+
+    def after(self, name: str, hook: Callable[[Any], object]) -> None:
         """Call ``hook`` with module ``name`` as soon as it has been executed, or now if it already has."""
+        if not table.IMPORTS.is_on:
+            return
         if name not in sys.modules:
             self._hooks.setdefault(name, []).append(hook)
         elif getattr(spec := getattr(sys.modules[name], "__spec__", None), _IS_RUNNING, False):
             _call_when_run(spec, hook)
         else:
-            hook(sys.modules[name])
+            _run(hook, sys.modules[name])
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name in self._finding:
@@ -153,15 +157,14 @@ class Imports:
             with contextlib.suppress(OSError, UnicodeError):
                 os.write(self._notes, f"{name} {self._stage(name)}\n".encode())
 
-    def _put_variable(self, put: Callable[..., None], name: object, value: object) -> None:
-        put(name, value)
+    def _count_variable(self, _: object) -> None:
         self._variables_set += callers.is_user()
 
 
 class _Hooked:
     """A loader proxy that runs hooks after the module has been executed."""
 
-    def __init__(self, spec: ModuleSpec, hooks: list[Callable[[Any], None]]) -> None:
+    def __init__(self, spec: ModuleSpec, hooks: list[Callable[[Any], object]]) -> None:
         self._spec, self._hooks = spec, hooks
         self._loader: Any = spec.loader
 
@@ -173,10 +176,21 @@ class _Hooked:
         with without_collections():
             self._loader.exec_module(module)
         for hook in self._hooks:
-            hook(module)
+            _run(hook, module)
 
 
-def _call_when_run(spec: Any, hook: Callable[[Any], None]) -> None:
+def _run(hook: Callable[[Any], object], module: Any) -> None:
+    """Call a hook on a module. Another version of a library may break the hook, but that must not fail its import."""
+    try:
+        hook(module)
+    except Exception as error:
+        if is_from_signal_handler(error.__traceback__):
+            raise
+        name = getattr(module, "__name__", module)
+        say(f"a hook on {name} could not be installed ({type(error).__name__}: {error})")
+
+
+def _call_when_run(spec: Any, hook: Callable[[Any], object]) -> None:
     """Call ``hook`` at the end of an import that has already begun, and whose loader can therefore not be replaced."""
     plain: Any = type(spec)
 
@@ -186,7 +200,7 @@ def _call_when_run(spec: Any, hook: Callable[[Any], None]) -> None:
             self.__class__ = plain
         plain.__setattr__(self, name, value)
         if has_ended and self.name in sys.modules:  # a module that failed is gone
-            hook(sys.modules[self.name])
+            _run(hook, sys.modules[self.name])
 
     spec.__class__ = type("WatchedSpec", (plain,), {"__setattr__": set_attribute})
 
@@ -213,44 +227,3 @@ def awaited_by(thread: int | None) -> str | None:
         return None
     lock = frame.f_locals.get("self") if frame.f_code.co_name == "acquire" else None
     return getattr(lock, "name", None)
-
-
-def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
-    """Replace the function ``owner.name`` with a call of ``around(original, *arguments)``, if it exists."""
-    function = getattr(owner, name, None)
-    if function is None:
-        return
-
-    @functools.wraps(function)
-    def wrapped(*arguments: Any, **named: Any) -> Any:
-        return around(function, *arguments, **named)
-
-    setattr(owner, name, wrapped)
-
-
-class Builtin:
-    """A replacement that calls ``around(function, *arguments)``. Like a built-in, it pickles by name and is never bound."""
-
-    def __init__(
-        self, function: Callable[..., Any], around: Callable[..., Any], module: str = "os"
-    ) -> None:
-        functools.update_wrapper(self, function)
-        self.__module__ = module
-        self._function, self._around = function, around
-        for supported in _CAPABILITIES:
-            if function in supported:
-                supported.add(self)
-
-    def __reduce__(self) -> Any:
-        name = self._function.__name__
-        present = getattr(sys.modules[self.__module__], name, self)
-        # A script may have bound this replacement before it was removed.
-        return name if present is self else (operator.getitem, ((present,), 0))
-
-    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
-        return self._around(self._function, *arguments, **named)
-
-    def retire(self) -> None:
-        """Remove this replacement from the sets in which ``os`` lists what its functions support."""
-        for supported in _CAPABILITIES:
-            supported.discard(self)

@@ -1,0 +1,174 @@
+"""The table of all hooks in a script's process, by feature. ``docs/reference/hooks.md`` is made from it.
+
+A target is a function of a module, a method of a class, or a place where a library takes callbacks.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from .features import Feature
+
+FEATURES: dict[str, Feature] = {}
+"""All features by name, each after those that it needs."""
+# DistroML's recovery imports this file under the package's real name, and must get the features of the same process.
+_INJECTED = getattr(sys.modules.get("_distroml_inside.hooks.table"), "FEATURES", {})
+
+
+def _feature(name: str, purpose: str, **row: str) -> Feature:
+    FEATURES[name] = _INJECTED.get(name) or Feature(name, purpose, **row)
+    return FEATURES[name]
+
+
+IMPORTS = _feature(
+    "imports",
+    "Installs the other hooks when a library is imported, and pauses garbage collection meanwhile.",
+    steers="sys.meta_path",
+)
+FILES = _feature(
+    "files",
+    "Shows the other features what the script does to files, and lets them hold back or divert that.",
+    needs="imports",
+    steers="""
+        builtins.open io.open os.open os.truncate os.remove os.unlink os.rename os.replace os.mkdir os.rmdir os.link
+        os.symlink os.listdir os.scandir os.system shutil.rmtree shutil.copytree Popen.__init__
+        torch.serialization.save torch.serialization.load RecursiveScriptModule.save safetensors.*.save_file
+        safetensors.*.load_file h5py._hl.files.make_fid
+    """,
+)
+STEPS = _feature(
+    "steps",
+    "Counts optimizer steps, which show progress, pauses and the cost of a failure.",
+    needs="imports",
+    observes="optimizer-step",
+)
+RENDEZVOUS = _feature(
+    "rendezvous",
+    "Leads a script that names its own port to the run's store, and lets a nested launcher share the run's ranks.",
+    needs="imports",
+    observes="TrlParser.set_defaults_with_config",
+    steers="""
+        torch.distributed.distributed_c10d.init_process_group torch.distributed.rendezvous._create_c10d_store
+        torch.distributed.launcher.api.launch_agent State.initialize
+    """,
+)
+OUTPUT = _feature(
+    "output",
+    "Copies what a rank prints into the run's log, from which tracebacks and printed metrics are read.",
+    observes="sys.stdout sys.stderr os.write",
+    steers="libc-stderr",
+)
+ERRORS = _feature(
+    "errors",
+    "Tells which rank failed first and on which line, also after a crash in native code.",
+    needs="imports",
+    observes="""
+        sys.exit os._exit threading._shutdown torch.distributed.distributed_c10d.destroy_process_group crash-signals
+    """,
+    steers="""
+        faulthandler.enable faulthandler.is_enabled faulthandler.disable
+        torch.utils.data._utils.signal_handling._set_worker_signal_handlers
+    """,
+)
+STACKS = _feature(
+    "stacks",
+    "Answers requests for stacks and collectives, which explain a hang.",
+    observes="stack-signals",
+)
+WATCH = _feature(
+    "watch",
+    "Warns of a loss or weights that are not finite, and of a slow rank.",
+    needs="steps",
+    observes="""
+        torch.autograd._make_grads _SingleProcessDataLoaderIter._next_data _MultiProcessingDataLoaderIter._next_data
+        DistributedDataParallel._distributed_broadcast_coalesced Work.wait Future.wait
+    """,
+)
+EDITS = _feature(
+    "edits",
+    "Notes the code and configuration that the script has read, so that a restart can name later edits.",
+    needs="files",
+    observes="file-events io.open_code",
+    steers="SourceFileLoader.get_code",
+)
+SAVES = _feature(
+    "saves",
+    "Recognizes the script's saves, and gathers a distributed checkpoint from the nodes of a cluster.",
+    needs="files steps",
+    observes="file-events FileSystemReader.read_metadata",
+    steers="""
+        file-events FileSystem.create_stream torch.distributed.checkpoint.state_dict_saver.save
+        torch.distributed.checkpoint.state_dict_saver.save_state_dict
+        torch.distributed.checkpoint.state_dict_saver.async_save torch.distributed.checkpoint.state_dict.*_state_dict
+    """,
+)
+SET_ASIDE = _feature(
+    "set-aside",
+    "Keeps the saves that a restarted script is about to overwrite without having read them.",
+    needs="saves",
+    observes="ArgumentParser.parse_known_args",
+    steers="file-events",
+)
+COMPILE_CACHE = _feature(
+    "compile-cache",
+    "Carries what `torch.compile` has built to a host that takes over.",
+    needs="files",
+    observes="file-events ExtensionFileLoader.create_module CDLL.__init__",
+)
+MOUNTS = _feature(
+    "mounts",
+    "Lets renames and hard links cross the mount of a cluster job's working directory.",
+    steers="os.rename os.replace os.link",
+)
+STANDBY = _feature(
+    "standby",
+    "Holds a standby process before its first side effect, and records the imports that it may run early.",
+    needs="rendezvous saves",
+    observes="os.putenv",
+    steers="file-events",
+)
+MEMORY = _feature(
+    "memory",
+    "Takes and restores the memory snapshots of marked loops, `--in-place` and `--state-dir`.",
+    needs="rendezvous saves",
+    observes="""
+        file-events optimizer-step gradient-hooks GzipFile.__init__ gzip.open torch.autograd.backward
+    """,
+    steers="""
+        file-events optimizer-step stop-signals *.__iter__ *.set_epoch DataLoader._index_sampler
+        DataLoader.check_worker_number_rationality _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch
+        *Graph.capture_begin torch.autograd.backward builtins.enumerate sys.stdout accelerate.data_loader.broadcast
+        torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.*set*_timeout
+        torch.distributed.*batch_isend_irecv
+    """,
+)
+UNDO = _feature(
+    "undo",
+    "Takes the run's own files back to the memory snapshot from which it resumes.",
+    needs="memory",
+    steers="file-events os.listdir os.scandir",
+)
+REHEARSAL = _feature(
+    "rehearsal",
+    "Lets a standby process run the setup and the first steps without effects, and survivors keep their processes.",
+    needs="standby memory",
+    steers="""
+        file-events optimizer-step torch.distributed._broadcast_coalesced DistributedDataParallel.register_comm_hook
+        DistributedDataParallel._register_builtin_comm_hook
+    """,
+)
+IN_PLACE = _feature(
+    "in-place",
+    "Lets survivors wait for a replacement, and takes that through Trainer, Lightning, Accelerate or torchtitan.",
+    needs="memory",
+    observes="optimizer-step",
+    steers="""
+        file-events optimizer-step gradient-hooks
+    """,
+)
+DRILL = _feature(
+    "drill",
+    "Records the steps that `distroml drill` compares, and kills a rank at the chosen one.",
+    needs="steps",
+    steers="optimizer-step torch.autograd.backward Optimizer.add_param_group",
+)

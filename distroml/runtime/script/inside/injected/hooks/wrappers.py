@@ -1,0 +1,120 @@
+"""Replacements of functions that pass for the originals: they have their names, and pickle as they do."""
+
+from __future__ import annotations
+
+import functools
+import operator
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    Function = Callable[..., Any]
+
+_CAPABILITIES = (
+    *(os.supports_fd, os.supports_dir_fd),
+    *(os.supports_follow_symlinks, os.supports_effective_ids),
+)
+
+
+def wrapper_of(owner: Any, function: Function, around: Function) -> Function:
+    """Return a replacement for a function of ``owner`` that calls ``around(function, *arguments)``."""
+    if isinstance(function, (Builtin, type(len))) and isinstance(owner, type(sys)):
+        return Builtin(function, around, owner.__name__)
+
+    @functools.wraps(function)
+    def wrapped(*arguments: Any, **named: Any) -> Any:
+        return around(function, *arguments, **named)
+
+    return wrapped
+
+
+def wrap(owner: Any, name: str, around: Function) -> None:
+    """Replace the function ``owner.name`` with a call of ``around(original, *arguments)``, if it exists."""
+    if (function := getattr(owner, name, None)) is not None:
+        setattr(owner, name, wrapper_of(owner, function, around))
+
+
+class Builtin:
+    """A replacement that calls ``around(function, *arguments)``. Like a built-in, it pickles by name and is never bound."""
+
+    def __init__(self, function: Function, around: Function, module: str = "os") -> None:
+        functools.update_wrapper(self, function, updated=())
+        self.__module__ = module
+        self._function, self._around = function, around
+        for supported in _CAPABILITIES:
+            if function in supported:
+                supported.add(self)
+
+    def __repr__(self) -> str:
+        return repr(self._function)
+
+    def __reduce__(self) -> Any:
+        name = self._function.__name__
+        present = getattr(sys.modules[self.__module__], name, self)
+        # A script may have bound this replacement before it was removed.
+        return name if present is self else (operator.getitem, ((present,), 0))
+
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        try:
+            return self._around(self._function, *arguments, **named)
+        except BaseException as error:
+            # Leave this frame out of the traceback. A helper function may be gone while the interpreter ends.
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
+
+    def retire(self) -> None:
+        """Remove this replacement from the sets in which ``os`` lists what its functions support."""
+        for supported in _CAPABILITIES:
+            supported.discard(self)
+
+
+class Call:
+    """One call of an observed function. Its observers must not change the arguments or the result."""
+
+    __slots__ = ("arguments", "named", "result")
+
+    def __init__(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        self.arguments, self.named = arguments, named
+        self.result: Any = None
+
+    def argument(self, position: int, *names: str) -> Any:
+        """Return the argument that has this position or one of these names, or None."""
+        if position < len(self.arguments):
+            return self.arguments[position]
+        return next((self.named[name] for name in names if name in self.named), None)
+
+
+def observer_of(owner: Any, function: Function, before: Function, after: Function) -> Function:
+    """Return a replacement that shows each call to ``before``, and to ``after`` if it returns. It is in no traceback."""
+    is_finalizing = sys.is_finalizing
+
+    def observed(*arguments: Any, **named: Any) -> Any:
+        try:
+            if is_finalizing():  # the observers' modules may be gone
+                return function(*arguments, **named)
+            before(call := Call(arguments, named))
+            call.result = function(*arguments, **named)
+            after(call)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
+        return call.result
+
+    if isinstance(function, (Builtin, type(len))) and isinstance(owner, type(sys)):
+        return _ObservedBuiltin(function, observed, owner.__name__)
+    return functools.wraps(function)(observed)
+
+
+class _ObservedBuiltin(Builtin):
+    """A ``Builtin`` whose ``around`` already knows the function."""
+
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        try:
+            return self._around(*arguments, **named)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
