@@ -140,7 +140,7 @@ test-packages:
 test-deploy: $(FRAMEWORKS_STAMP) stacks deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
 	@$(BIN)/python -m pytest tests/deployments $(ARGS)
 
-test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, silent faults, pools, and distroml-run
+test-chaos: $(FRAMEWORKS_STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, silent faults, pools, distroml-run, and files
 	@$(BIN)/python -m pytest tests/chaos/test_runs.py --capture=no $(ARGS)
 
 check: lint check-types check-dashboard ## the next three targets
@@ -178,7 +178,7 @@ sim: $(STAMP) ## SEEDS random fault schedules on simulated clusters, in virtual 
 soak: $(STAMP) ## SCHEDULES random faults on real nodes; ARGS='--seed S' plays from that seed on
 	@$(BIN)/python -m tests.soak --schedules $(SCHEDULES) $(ARGS)
 
-chaos: $(STAMP) network-tools ## real nodes under faults: ARGS='run --seed 7 --duration 120', 'soak --hours 2', 'mutants'
+chaos: $(FRAMEWORKS_STAMP) network-tools ## real nodes under faults: ARGS='run --seed 7 --duration 120', 'soak --hours 2', 'mutants'
 	@$(BIN)/python -m chaos $(or $(ARGS),run)
 
 golden: $(STAMP) ## play the protocol scripts; ARGS=--rewrite writes what happens into them
@@ -317,7 +317,7 @@ $(DOCS_STAMP): $(STAMP)
 
 # Neither the demo nor the quick tests need these, or wait for them.
 $(FRAMEWORKS_STAMP): $(STAMP) | $(DOCS_STAMP)
-	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, TRL, Sentence Transformers, Lightning, Polars) ..."
+	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, TRL, Sentence Transformers, Lightning, Polars, h5py, LMDB) ..."
 	@$(INSTALL) -e '.[frameworks]'
 	@touch $@
 

@@ -19,8 +19,10 @@ from pathlib import Path
 
 import msgspec
 
-from chaos import machine, mutants, run, schedule
+from chaos import leftovers, machine, mutants, run, schedule
 from chaos.cluster import CannotStart
+from chaos.files import plans as files_plans
+from chaos.files import runs as files_runs
 from chaos.kinds import BY_NAME, Family, Kind, Need, UnknownFault, chosen, possible
 from chaos.launcher import folders as launcher_folders
 from chaos.launcher import mutants as launcher_mutants
@@ -40,7 +42,7 @@ SOAK_RUN_S = 90.0
 MAX_HOURS = 24 * 14
 SHOWN_VIOLATIONS = 20
 FRESH = "fresh"
-LAUNCHER_JOBS, MAX_SCHEDULES = 4, 10_000
+LAUNCHER_JOBS, FILES_JOBS, MAX_SCHEDULES = 4, 3, 10_000
 _UNUSABLE = (
     CannotStart,
     NetworkUnusable,
@@ -110,6 +112,15 @@ def _parser() -> argparse.ArgumentParser:
     _keep(launcher)
     launcher.set_defaults(do=_launcher)
 
+    files = commands.add_parser("files", help="scripts that write files in many ways, with standby processes and kills")  # fmt: skip
+    files.add_argument("--seed", type=_seeds, default=FRESH, help=f"of script and kills, or several, such as 7,{FRESH} (default: a fresh one, printed)")  # fmt: skip
+    files.add_argument("--count", type=_count, default=1, metavar="N", help="scripts from each seed on (default: 1)")  # fmt: skip
+    files.add_argument("--jobs", type=_jobs, default=FILES_JOBS, metavar="N", help=f"scripts side by side (default: {FILES_JOBS})")  # fmt: skip
+    files.add_argument("--programs", type=Path, default=files_runs.PROGRAMS, metavar="DIR", help="folder with distroml-run and torchrun, as of another release (default: this Python's)")  # fmt: skip
+    files.add_argument("--list", action="store_true", help="only print the plans")
+    _keep(files)
+    files.set_defaults(do=_files)
+
     listing = commands.add_parser("list-faults", help="all kinds of faults, and what they need")
     listing.set_defaults(do=_list_faults)
 
@@ -177,7 +188,23 @@ def _launcher(args: argparse.Namespace) -> int:
     return _play_launchers(schedules, args.keep, args.jobs, args.torchrun)
 
 
+def _files(args: argparse.Namespace) -> int:
+    plans = [files_plans.draw(first + offset) for first in args.seed for offset in range(args.count)]  # fmt: skip
+    if args.list:
+        print(*(f"seed {plan.seed}: {plan}" for plan in plans), sep="\n")
+        return HELD
+    if not machine.can_mount():
+        print("left out: tight disks, and failures with files outside of the working directory, since only root can mount file systems", file=sys.stderr)  # fmt: skip
+        plans = [plan.without_mounts() for plan in plans]
+    folders = {_folder(args.keep, f"files-{plan.seed}"): plan for plan in plans}
+    return _play_files(folders, args.keep, args.jobs, args.programs.absolute())
+
+
 def _replay(args: argparse.Namespace) -> int:
+    if (args.folder / files_runs.PLAN).exists():
+        script = files_runs.read_plan(args.folder)
+        folder = args.keep or _folder(None, f"files-{script.seed}-again")
+        return _play_files({folder: script}, args.keep)
     if (args.folder / launcher_folders.SCHEDULE).exists():
         again = launcher_folders.read_schedule(args.folder)
         folder = args.keep or _folder(None, f"launcher-{again.seed}-again")
@@ -209,6 +236,9 @@ def _trained(kinds: Sequence[Kind]) -> tuple[str, ...]:
 
 
 def _judge(args: argparse.Namespace) -> int:
+    if (args.folder / files_runs.PLAN).exists():
+        print(of_files := files_runs.judge(args.folder))
+        return _status_of([of_files])
     if (args.folder / launcher_folders.SCHEDULE).exists():
         print(verdict := launcher_runs.judge(args.folder))
         return _status_of([verdict])
@@ -357,7 +387,20 @@ def _play_launchers(
     return _status_of(verdicts)
 
 
-def _status_of(verdicts: Sequence[launcher_runs.Verdict | None]) -> int:
+def _play_files(
+    plans: Mapping[Path, files_plans.Plan],
+    keep: Path | None,
+    jobs: int = 1,
+    programs: Path = files_runs.PROGRAMS,
+) -> int:
+    """Run the scripts of plans in their folders, print the results and return the exit status."""
+    asyncio.run(leftovers.remove_of_dead_harnesses())
+    verdicts = files_runs.run_all(plans, jobs=jobs, programs=programs, keeps_all=keep is not None)
+    print(files_runs.summary(verdicts))
+    return _status_of(verdicts)
+
+
+def _status_of(verdicts: Sequence[launcher_runs.Verdict | files_runs.Verdict | None]) -> int:
     if any(verdict and verdict.is_broken for verdict in verdicts):
         return BROKEN
     return HELD if all(verdict and not verdict.violations for verdict in verdicts) else NOTHING

@@ -39,7 +39,7 @@ async def look(*, namespaces: bool = True, scripts: bool = True) -> Machine:
         lacks[Need.NAMESPACES] = lacks[Need.DELAYS] = missing
     elif no_delays:
         lacks[Need.DELAYS] = no_delays
-    if not _can_mount():
+    if not can_mount():
         lacks[Need.DISKS] = "file systems can be mounted by root only, and not in every container"
     if no_objects := missing_for_objects():
         lacks[Need.OBJECTS] = no_objects
@@ -48,7 +48,8 @@ async def look(*, namespaces: bool = True, scripts: bool = True) -> Machine:
     return Machine(frozenset(set(Need) - lacks.keys()), lacks)
 
 
-def _can_mount() -> bool:
+def can_mount() -> bool:
+    """Return whether this process may mount a tmpfs."""
     with tempfile.TemporaryDirectory(prefix="chaos-") as scratch:
         disk = storage.Disk(f"chaos-{own_mark()}-probe", Path(scratch, "probe"), 1)
         disk.make()

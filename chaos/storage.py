@@ -73,9 +73,14 @@ def unmount(mark: str) -> list[Path]:
     """Detach all mounts with this mark, even busy ones, and return their paths."""
     paths = [path for _, path in _mounted(mark)]
     for path in paths:
-        if _libc.umount2(os.fsencode(path), MNT_DETACH) and ctypes.get_errno() != errno.EINVAL:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(path))
+        detach(path)
     return paths
+
+
+def detach(path: Path) -> None:
+    """Detach the mount at ``path``, if there is one."""
+    if _libc.umount2(os.fsencode(path), MNT_DETACH) and ctypes.get_errno() != errno.EINVAL:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(path))
 
 
 def _mounted(mark: str) -> list[tuple[str, Path]]:

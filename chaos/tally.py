@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -82,3 +82,12 @@ def quantile(ordered: Sequence[float], part: float) -> float:
 def _listed(counts: dict[str, int]) -> str:
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
     return ", ".join(f"{name} {count}" for name, count in ordered)
+
+
+def tallied(groups: Mapping[str, Sequence[str]]) -> str:
+    """Return a line for each group that is not empty, which counts its names."""
+    return "\n".join(
+        f"{title}: " + ", ".join(f"{count} {name}" for name, count in Counter(names).most_common())
+        for title, names in groups.items()
+        if names
+    )

@@ -6,13 +6,11 @@ import asyncio
 import shutil
 import sys
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
 
-import distroml
 from chaos import leftovers, network
 from chaos.launcher import checkers, folders
 from chaos.launcher.records import Started, Struck, finishers, only, starts
@@ -20,7 +18,8 @@ from chaos.launcher.schedule import OURS, TORCHRUN, Schedule
 from chaos.processes import ROOT
 from chaos.records import Violation
 from chaos.run import Invalid
-from chaos.under_test.edits import Edit, edited
+from chaos.tally import tallied
+from chaos.under_test.edits import Edit, copy_edited
 
 
 class Verdict(Struct, frozen=True):
@@ -80,7 +79,7 @@ async def run(
     await leftovers.remove_of_dead_harnesses()
     folders.write_schedule(folder, schedule)
     if edits:
-        _copy_product(folder / folders.PRODUCT, edits)
+        copy_edited(folder / folders.PRODUCT, edits)
     try:
         await _play(folder, OURS)
     finally:
@@ -133,11 +132,7 @@ def summary(verdicts: Sequence[Verdict | None]) -> str:
         "excused": [excuse for run in runs for excuse in checkers.excuses(run)],
         "violations": [found.checker for verdict in verdicts if verdict for found in verdict.violations],
     }  # fmt: skip
-    return "\n".join(
-        f"{title}: " + ", ".join(f"{count} {name}" for name, count in Counter(names).most_common())
-        for title, names in tallies.items()
-        if names
-    )
+    return tallied(tallies)
 
 
 def _rough_length_s(schedule: Schedule) -> int:
@@ -168,11 +163,3 @@ async def _play(folder: Path, program: str) -> None:
     if process.returncode:
         last_line = log.read_text().strip(" +-\n").rpartition("\n")[2].strip(" |")
         raise Invalid(f"{last_line}; see {log}")
-
-
-def _copy_product(target: Path, edits: Sequence[Edit]) -> None:
-    """Copy the package with the edits applied. An import hook would not reach all of a launcher's processes."""
-    shutil.copytree(Path(distroml.__file__).parent, target / "distroml")
-    for edit in edits:
-        path = target.joinpath(*edit.module.split(".")).with_suffix(".py")
-        path.write_text(edited(path.read_text(), [edit]))

@@ -9,6 +9,7 @@ import importlib.abc
 import importlib.machinery
 import importlib.util
 import os
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -50,7 +51,15 @@ def edited(source: str, edits: Sequence[Edit]) -> str:
 def check(edits: Sequence[Edit]) -> None:
     """Raise ``Stale`` unless all edits match the current source."""
     for module in {edit.module for edit in edits}:
-        edited(_source_of(module), [edit for edit in edits if edit.module == module])
+        edited(_path_of(module).read_text(), [edit for edit in edits if edit.module == module])
+
+
+def copy_edited(target: Path, edits: Sequence[Edit]) -> None:
+    """Copy the package into ``target`` with the edits applied. An import hook would not reach all of a launcher's processes."""
+    shutil.copytree(_path_of("distroml").parent, target / "distroml")
+    for edit in edits:
+        path = target.joinpath(*edit.module.split(".")).with_suffix(".py")
+        path.write_text(edited(path.read_text(), [edit]))
 
 
 def install(edits: Sequence[Edit]) -> None:
@@ -70,11 +79,11 @@ def install_if_asked() -> None:
         install(msgspec.json.decode(encoded, type=tuple[Edit, ...]))
 
 
-def _source_of(module: str) -> str:
+def _path_of(module: str) -> Path:
     spec = importlib.util.find_spec(module)
     if spec is None or spec.origin is None:
         raise Stale(f"there is no module {module}")
-    return Path(spec.origin).read_text()
+    return Path(spec.origin)
 
 
 class _Finder(importlib.abc.MetaPathFinder):

@@ -1,0 +1,149 @@
+"""Runs plans side by side, each under ``distroml-run`` and, if it has no failure, under torchrun."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from chaos.files import checkers, play, site
+from chaos.files.catalog import WRITERS
+from chaos.files.plans import Plan
+from chaos.files.records import Readied, Record, Struck
+from chaos.launcher.schedule import OURS, TORCHRUN
+from chaos.records import Violation
+from chaos.run import Invalid
+from chaos.tally import tallied
+from chaos.under_test.edits import Edit, copy_edited
+
+PLAN, HISTORY = "files.json", "history.jsonl"
+PROGRAMS = Path(sys.executable).parent
+LIBRARIES = ("accelerate", "h5py", "lmdb", "pyarrow")
+SHOWN_VIOLATIONS = 6
+_SEEN = {"warm rehearsals": "are warm", "ended rehearsals": "no standby process rehearses", "resumes from memory": "comes from memory"}  # fmt: skip
+"""What the summary counts, by the terminal's words. No verdict depends on them."""
+
+
+class Verdict(Struct, frozen=True):
+    """A judged run."""
+
+    plan: Plan
+    violations: Sequence[Violation]
+    seen: Sequence[str]
+    """What has happened in it, for the summary."""
+
+    @property
+    def is_broken(self) -> bool:
+        return any(violation.checker != checkers.COUNTS for violation in self.violations)
+
+    @property
+    def word(self) -> str:
+        return "FAILED" if self.is_broken else "INCONCLUSIVE" if self.violations else "passed"
+
+    def __str__(self) -> str:
+        lines = [f"VIOLATION {found.checker}: {found.what}" for found in self.violations]
+        if (more := len(lines) - SHOWN_VIOLATIONS) > 0:
+            lines[SHOWN_VIOLATIONS:] = [f"and {more} more"]
+        return "\n  ".join([f"{self.word}, {self.plan}", *lines])
+
+
+def read_plan(folder: Path) -> Plan:
+    return msgspec.json.decode((folder / PLAN).read_bytes(), type=Plan)
+
+
+def judge(folder: Path) -> Verdict:
+    """Judge the histories in a run's folder."""
+
+    def history_of(launcher: str) -> list[Record]:
+        return msgspec.json.Decoder(Record).decode_lines((folder / launcher / HISTORY).read_bytes())
+
+    plan = read_plan(folder)
+    run = checkers.Run(plan, history_of(OURS), None if plan.kills else history_of(TORCHRUN))
+    seen = [name for name, words in _SEEN.items() if words in run.terminal]
+    seen += ["waits for standby processes" for _ in run.all(Readied)]
+    seen += ["kills in a save" if s.kill.series else "signals" if s.kill.ends_run else "kills between steps" for s in run.all(Struck)]  # fmt: skip
+    seen += ["tight disks"] * bool(plan.tight_mib) + ["comparisons with torchrun"] * (not plan.kills)  # fmt: skip
+    return Verdict(plan, checkers.judge(run), seen)
+
+
+def run(
+    plan: Plan,
+    folder: Path,
+    *,
+    programs: Path = PROGRAMS,
+    edits: Sequence[Edit] = (),
+    ending: threading.Event | None = None,
+) -> Verdict:
+    """Play a plan in a new folder, and judge it.
+
+    Args:
+        programs: the folder with ``distroml-run`` and torchrun.
+        edits: a mutant's changes to the product.
+        ending: interrupts the run when it is set.
+
+    Raises:
+        Invalid: this machine lacks something that the run needs.
+    """
+    if missing := [name for name in LIBRARIES if not find_spec(name)]:
+        raise Invalid(f"the scripts need {', '.join(missing)}; install the extra 'frameworks'")
+    folder.mkdir(parents=True, exist_ok=True)
+    folder = folder.resolve()
+    with (folder / PLAN).open("xb") as file:
+        file.write(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
+    site.install_package(plan, folder / play.PACKAGES)
+    if edits:
+        copy_edited(folder / play.PRODUCT, edits)
+    try:
+        for launcher in [OURS] if plan.kills else [OURS, TORCHRUN]:
+            history = play.Play(plan, programs / launcher, folder, ending or threading.Event()).run()  # fmt: skip
+            (folder / launcher / HISTORY).write_bytes(msgspec.json.Encoder().encode_lines(history))
+    finally:
+        shutil.rmtree(folder / play.PRODUCT, ignore_errors=True)
+    return judge(folder)
+
+
+def run_all(
+    plans: Mapping[Path, Plan], *, jobs: int, programs: Path, keeps_all: bool
+) -> list[Verdict]:
+    """Run plans in their folders, and print each verdict as it comes."""
+    ending = threading.Event()
+
+    def run_and_tell(folder: Path) -> Verdict:
+        began_s = time.monotonic()
+        verdict = run(plans[folder], folder, programs=programs, ending=ending)
+        text = f"seed {verdict.plan.seed}, {time.monotonic() - began_s:.0f} s: {verdict}\n"
+        if verdict.violations or keeps_all:
+            text += f"  see {folder}\n"
+        else:
+            shutil.rmtree(folder)
+        print(text, end="", flush=True)
+        return verdict
+
+    with ThreadPoolExecutor(jobs) as pool:
+        try:
+            return list(pool.map(run_and_tell, plans))
+        finally:
+            ending.set()
+
+
+def summary(verdicts: Sequence[Verdict]) -> str:
+    """Count the verdicts, and what happened in their runs."""
+    plans = [verdict.plan for verdict in verdicts]
+    writers = [output.writer for plan in plans for output in plan.outputs]
+    writers += [series.writer for plan in plans for series in plan.series]
+    tallies: dict[str, Sequence[str]] = {
+        "seeds": [verdict.word.lower() for verdict in verdicts],
+        "loops": [plan.loop for plan in plans],
+        "writers": [WRITERS[name].library for name in writers],
+        "seen": [what for verdict in verdicts for what in verdict.seen],
+        "seeds with violations": [name for verdict in verdicts for name in {found.checker for found in verdict.violations}],
+    }  # fmt: skip
+    return tallied(tallies)
