@@ -19,6 +19,7 @@ from distroml.errors import Unavailable
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
 from distroml.launcher.console import FAILED_EXIT, say, tell
+from distroml.launcher.private_node.directory import note_success
 from distroml.launcher.private_node.handle import PrivateNode
 from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.ranks.logs import Logs
@@ -86,6 +87,8 @@ class Run:
         job, number, outcome = None, signal.SIGTERM, "was interrupted"
         try:
             job = self._watch(self._submit())
+            if job["status"] == "COMPLETED":
+                note_success(self._host.directory)
         except Signalled as received:
             number, outcome = received.number, f"was ended by {received.number.name}"
             say(f"received {number.name}, and passes it on to the ranks")
@@ -97,6 +100,8 @@ class Run:
                     self._await_spares(number)
         except Ended as end:
             number = end.number
+            if end.exit_code == 0:
+                note_success(self._host.directory)
             raise
         except RendezvousRestart:
             number = signal.SIGKILL  # a final save could overwrite that of hosts that continued

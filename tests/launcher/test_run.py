@@ -89,7 +89,7 @@ def test_two_launchers_with_one_master_port_do_not_collide(launch, port):
 
 @pytest.mark.slow
 def test_a_script_outlives_a_crash_of_the_node(launch):
-    run = launch("script.py", HAS_A_DAEMON)
+    run = launch("script.py", "say('ready'); wait_for('end')")
     run.prints("ready")
     _, node, *_ = descendants_of(run.process.pid)
     os.kill(node, signal.SIGKILL)

@@ -13,7 +13,7 @@ from typing import Final
 
 from distroml.common.files import try_lock
 from distroml.common.host.disk.reserve import FULL
-from distroml.common.host.marked_processes import kill_marked
+from distroml.common.host.marked_processes import finished_starts, kill_marked
 from distroml.runtime.script.inside.injected.line import LAUNCHER
 from distroml.runtime.script.inside.injected.workdir.undo import segments
 
@@ -26,6 +26,7 @@ LEAST_BYTES, LEAST_INODES = 4 * 2**20, 64
 OTHER_PARENTS: Final = ("/tmp", "/var/tmp", "/dev/shm")
 TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.01
+_SUCCEEDED: Final = "succeeded"
 
 
 def make(wanted: str = "") -> tuple[Path, int]:
@@ -116,10 +117,21 @@ def _room_bytes(parent: str) -> int:
     return 0 if is_full(Path(parent)) else min(shutil.disk_usage(parent).free, ENOUGH_BYTES)
 
 
+def note_success(directory: Path) -> None:
+    """Record that the run has succeeded, so that the processes which its ranks have left running outlive it."""
+    with contextlib.suppress(OSError):
+        (directory / _SUCCEEDED).touch()
+
+
+def spared_starts(directory: Path) -> list[str]:
+    """Return the starts of scripts whose processes outlive the run. There are none unless it has succeeded."""
+    return finished_starts(directory) if (directory / _SUCCEEDED).exists() else []
+
+
 def remove(directory: Path) -> None:
-    """Kill the processes that were started for a directory, and delete it, also if it has moved."""
-    began_s, waited_s = time.monotonic(), 0.0
-    while kill_marked(directory, LAUNCHER, waited_s) and waited_s < TIMEOUT_S:
+    """Kill the processes that were started for a directory and are not spared, and delete it, also if it has moved."""
+    began_s, waited_s, spared = time.monotonic(), 0.0, spared_starts(directory)
+    while kill_marked(directory, LAUNCHER, waited_s, spared) and waited_s < TIMEOUT_S:
         time.sleep(POLL_S)
         waited_s = time.monotonic() - began_s
     with contextlib.suppress(OSError):

@@ -132,7 +132,7 @@ class PrivateNode:
             raise Unavailable(f"this host's node has ended: {log_tail or 'it was killed'}")
 
     def close(self) -> None:
-        """Kill the node, its workers and their scripts, and remove the directory."""
+        """Kill the node, its workers and their scripts, and remove the directory. See ``directory.note_success``."""
         with self._log, self._port, contextlib.ExitStack() as stack:
             stack.callback(os.close, self._lock)
             stack.callback(self.keeper.close)

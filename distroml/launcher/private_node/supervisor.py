@@ -53,9 +53,12 @@ def main(private: Path) -> None:
                 if not _keep_running(json.loads(line), launcher):
                     break
     finally:
-        with contextlib.suppress(KillFailed):
-            end_all()
+        # Our own processes all have the variable LAUNCHER, by which ``remove`` finds them. A script's may lack it.
+        if not directory.spared_starts(private):
+            with contextlib.suppress(KillFailed):
+                end_all()
         directory.remove(private)
+        _reap()
 
 
 def _keep_running(arguments: list[str], launcher: BinaryIO) -> bool:

@@ -18,6 +18,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.runtime.script.worker.processes.launcher_link import (
     SOCKET,
     Ending,
+    Finished,
     Greeting,
     Request,
     Started,
@@ -120,6 +121,10 @@ class RankServer:
                         worker.sendall(encode(self._logs.open(start)))
                     case Started(pid):
                         self._add(pid)
+                        worker.sendall(encode(None))
+                    case Finished(pid):
+                        with self._lock:
+                            self._pids.discard(pid)
                         worker.sendall(encode(None))
                     case Warns(text):
                         with self._warning_lock:

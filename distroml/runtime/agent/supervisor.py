@@ -292,8 +292,9 @@ class Supervisor:
         for run_id in shares.keys() & jobs.keys() if local_node.gpus else ():
             self._confinement.allow_gpus(jobs[run_id], access)
         for run_id, share in shares.items():  # before anything is spawned on their slots
+            continues = run_id in jobs and not jobs[run_id].terminal
             for worker in share.retired:
-                self._exits.retire((run_id, worker))
+                self._exits.retire((run_id, worker), run_continues=continues)
         for run_id, share in shares.items():
             for worker in share.aborted:
                 self._workers[run_id, worker].abort()

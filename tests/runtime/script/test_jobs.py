@@ -120,6 +120,17 @@ async def test_ranks_find_what_torchrun_would_tell_them(job):
     assert "never called init_process_group" in ended["reason"]
 
 
+async def test_what_a_finished_script_has_left_running_is_killed_and_the_log_says_so(job):
+    source = """
+        import subprocess
+        print("child", subprocess.Popen(["sleep", "170"], start_new_session=True).pid)
+    """
+    await job.submit(source)
+    await job.ended("COMPLETED")
+    await job.lines("distroml: the processes that the script has left running are killed", 1)
+    assert is_gone(*await job.lines("child ", 1))
+
+
 @pytest.mark.parametrize(("number", "kind"), [(signal.SIGKILL, "exit"), (signal.SIGSTOP, "hang")])
 async def test_the_standby_processes_take_over(job, number, kind):
     await job.submit(WAITS_AT_FIRST, 2)

@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from distroml.common.host.process_tree import descendants_of
 from distroml.errors import InvalidSpec
 from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.reports import WorkerPhase
@@ -73,13 +74,20 @@ class Exits:
 
     # --- ended by the agent ---
 
-    def retire(self, worker: WorkerId) -> None:
-        """Kill a worker that is not needed any more, or remove its record if it is gone."""
+    def retire(self, worker: WorkerId, *, run_continues: bool = False) -> None:
+        """Kill a worker that is not needed any more, or remove its record if it is gone.
+
+        If the run continues, what a finished script has left running is killed first, while it is still below its worker.
+        """
         local = self._workers[worker]
         if not local.alive:
             del self._workers[worker]
             self._changed()
             return
+        if run_continues and local.killable and local.fact.outcome is not None and local.group:
+            for pid in descendants_of(local.group):
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, signal.SIGKILL)
         # A worker without a pid is killed later: the supervisor converges when the pid arrives.
         self.kill(local)
 

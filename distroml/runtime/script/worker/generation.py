@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -633,9 +634,11 @@ class Membership:
         manager.folder.pause()
         self._poll(observer, final=True)
         self.status.report_finishing()
+        # Asked first, while the standby processes can still be told from the script's.
+        leaves_processes = not stopped and manager.has_left_processes()
         manager.standby.dismiss("the script had ended")
         manager.standby.rehearsal.forget()
-        self._kill()
+        self._end(manager.leave_running if leaves_processes else manager.kill)
         asked_ns = asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
         chose_the_moment = exit_code is not None and exit_code >= 0
         manager.folder.finish(
@@ -661,9 +664,12 @@ class Membership:
         return False
 
     def _kill(self) -> None:
+        self._end(self._manager.kill)
+
+    def _end(self, end_script: Callable[[], None]) -> None:
         if self._observer is not None:
             self._observer.end()
-        self._manager.kill()
+        end_script()
         self._relay.forget()
 
     def _outcome(self, *, stopped: bool) -> WorkerOutcome:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.common.backoff import Backoff
 from distroml.common.host.isolation.user_directory import remove_tree
-from distroml.common.host.marked_processes import LAUNCHER, kill_marked
+from distroml.common.host.marked_processes import LAUNCHER, finished_starts, kill_marked
 from distroml.common.tasks import cancel_all
 from distroml.consensus.accounting.inventory import recorded_runs
 from distroml.consensus.handlers.folders import MAX_SET_ASIDE
@@ -370,7 +370,9 @@ class FolderService:
         return awaited is not None and folder.has_commit(self._node, *awaited)
 
     def _vacate(self, run_dir: Path) -> None:
-        kill_marked(run_dir)  # processes that left their worker's process group
+        # Only the launcher knows whether what a finished rank has left running may stay.
+        finished = finished_starts(Path(os.environ[LAUNCHER])) if LAUNCHER in os.environ else []
+        kill_marked(run_dir, but_for=finished)  # processes that left their worker's process group
         if self._handover is not None:
             self._handover.clear(run_dir.name)
         else:  # isolated runs have no containers, and could name another run's

@@ -6,6 +6,7 @@ never interleave.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # unlike signal, it is loaded already
 import json
 import os
 
@@ -46,6 +47,11 @@ SILENCE = "silence"
 """The file in that directory that is touched while another host with ranks is silent."""
 LEAVING = "leaving"
 """The file in that directory that exists while the launcher holds SIGTERM back, until spares are warm."""
+FINISHED = "finished-"
+"""The prefix of a file in that directory for each start of a script that has succeeded and left processes running.
+
+The name of the start's ``DIRECTORY`` follows.
+"""
 ENDPOINT_PORT = "DISTROML_ENDPOINT_PORT"
 """The variable with the rendezvous port of ``distroml-run``, if torchrun would have its store there."""
 RUN_ID = "DISTROML_RUN_ID"
@@ -113,6 +119,14 @@ def is_under_torchrun() -> bool:
     return os.environ.get("TORCHELASTIC_RUN_ID") != original_id
 
 
+def is_left_running(directory: str) -> bool:
+    """Return whether the rank whose ``DIRECTORY`` this process has inherited has finished under ``distroml-run``."""
+    if LAUNCHER not in os.environ:
+        return False
+    finished = os.path.join(os.environ[LAUNCHER], FINISHED + os.path.basename(directory))
+    return os.path.exists(finished) or not os.path.isdir(directory)
+
+
 class Line:
     """The script's end of the pipe to its worker. Without a reader, messages are silently dropped."""
 
@@ -130,6 +144,18 @@ class Line:
         """Send one of the messages of ``progress.pipe``."""
         if self._pipe is not None and not (kind in _OF_STEPS and self.is_dry()):
             try:
+                if _signal.getsignal(_signal.SIGPIPE) != _signal.SIG_IGN:
+                    _check_reader(self._pipe)
                 os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
             except OSError:
                 self._pipe = None
+
+
+def _check_reader(pipe: int) -> None:
+    """Raise ``BrokenPipeError`` if nobody reads a pipe. A write would signal a process that has outlived its rank."""
+    import select
+
+    errors = select.poll()
+    errors.register(pipe, 0)
+    if errors.poll(0):
+        raise BrokenPipeError

@@ -40,6 +40,7 @@ from .line import (
     RESTART,
     SANDBOX,
     Line,
+    is_left_running,
     is_under_torchrun,
 )
 from .workdir import events, renames
@@ -90,6 +91,8 @@ def install() -> None:
     directory = os.environ.get(DIRECTORY)
     if not directory:
         return
+    if GATE not in os.environ and SANDBOX not in os.environ and is_left_running(directory):
+        return  # no worker listens, and no recovery will need what the hooks record
     for name in switches.turned_off(os.environ.get(switches.VARIABLE, "")):
         table.FEATURES[name].is_on = False
     if table.STACKS.is_on:

@@ -12,7 +12,8 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -20,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.common.decoders import convert
-from distroml.runtime.script.inside.injected.line import LAUNCHER
+from distroml.runtime.script.inside.injected.line import FINISHED, LAUNCHER
 from distroml.runtime.script.worker.processes.descendants import end_all
 from distroml.runtime.script.worker.processes.torchrun_env import of_role
 
@@ -91,13 +92,19 @@ class Ending(Struct, frozen=True, tag=True):
     pid: int
 
 
+class Finished(Struct, frozen=True, tag=True):
+    """A notification that a script has succeeded, so that the rest of its process group is not the launcher's to end."""
+
+    pid: int
+
+
 class Warns(Struct, frozen=True, tag=True):
     """A warning about a script for the terminal. The launcher prints each kind once, whichever ranks repeat it."""
 
     text: str
 
 
-Request = Starting | Started | Ending | Warns
+Request = Starting | Started | Ending | Finished | Warns
 
 
 def encode(message: object) -> bytes:
@@ -113,6 +120,7 @@ class LauncherLink:
     """A worker's connection to ``distroml-run``. Use it only on the main thread."""
 
     def __init__(self, directory: str) -> None:
+        self._directory = directory
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.connect(os.path.join(directory, SOCKET))
         self.streams = tuple(socket.recv_fds(self._socket, 1, 3)[1])
@@ -148,6 +156,21 @@ class LauncherLink:
 
     def started(self, pid: int) -> None:
         self._ask(Started(pid), type(None))
+
+    @contextlib.contextmanager
+    def leaving_alone(self, pid: int, start: str) -> Iterator[None]:
+        """Keep the launcher from ending what a finished script has left running, unless the run fails.
+
+        Args:
+            start: the name of the script's directory.
+
+        Raises:
+            OSError: that cannot be recorded.
+        """
+        (record := Path(self._directory, FINISHED + start)).touch()
+        self._ask(Finished(pid), type(None))
+        yield
+        record.unlink(missing_ok=True)
 
     def warn(self, text: str) -> None:
         self._ask(Warns(text), type(None))

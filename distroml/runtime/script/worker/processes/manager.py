@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import shlex
@@ -10,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from distroml.common.host.process_tree import cleaner_of
+from distroml.common.host.process_tree import cleaner_of, state_of
 from distroml.runtime.accelerators.interfaces import interface_of, nccl_defaults, with_defaults
 from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
@@ -84,6 +85,8 @@ class ProcessManager:
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
         self.standby = StandbySlot(self._root, wanted=plan.spec.standby)
+        self._until_killed = contextlib.ExitStack()
+        """What is held as long as processes of the last script may run."""
         self.program: Program | None = None
         """The current script process. It outlives generations with ``distroml.elastic`` or recovery in place."""
 
@@ -271,13 +274,47 @@ class ProcessManager:
         self.await_shutdown()
         exit_code = self.program.exit_code() if self.program is not None else None
         end_all(but_for=self.standby.pids)
+        self._forget_program(exit_code)
+        self._until_killed.close()
+
+    def has_left_processes(self) -> bool:
+        """Return whether the script has exited with 0 while other processes of it still run."""
+        if self.program is None or self.program.exit_code() != 0:
+            return False
+        pids = descendants(self.standby.pids)
+        return any(state_of(pid) not in ("", "Z") and not cleaner_of(pid) for pid in pids)
+
+    def leave_running(self) -> None:
+        """Finish with a script that has succeeded, and leave its other processes alive as torchrun does.
+
+        If another rank fails, they are killed with this worker, and the next generation waits for that. On a cluster they
+        are killed at once, because the slot goes to another job and the folder is about to be stored.
+
+        Raises:
+            KillFailed: as for ``kill``.
+        """
+        program, launcher = self.program, self.launcher
+        if program is not None and launcher is not None and not self.await_shutdown():
+            start = program.generation_lock.directory.name
+            try:
+                self._until_killed.enter_context(launcher.leaving_alone(program.pid, start))
+            except OSError as error:
+                launcher.warn(f"what the script has left running is killed: {error}")
+            else:
+                self._forget_program(0)
+                return
+        say("distroml: the processes that the script has left running are killed")
+        self.kill()
+
+    def _forget_program(self, exit_code: int | None) -> None:
         program, self.program, self._terminated_all = self.program, None, False
         self._votes = None
         if program is not None:
             if self._kept_saves is not None:
                 self._kept_saves.end(program.pipe, has_failed=exit_code != 0)
             self.earlier_code = program.code or self.earlier_code
-            program.close()
+            program.hang_up()
+            self._until_killed.callback(program.generation_lock.end)
             if not program.has_caught_up:
                 self._originals.put_back()
 

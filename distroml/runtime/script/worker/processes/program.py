@@ -379,11 +379,15 @@ class Program:
 
     def close(self) -> None:
         """Close the pipes and remove the program directory, once its processes are gone."""
+        self.hang_up()
+        self.generation_lock.end()
+
+    def hang_up(self) -> None:
+        """Close the pipes, so that no process of the script waits for this worker to read."""
         if self._gate is not None:
             os.close(self._gate)
         os.close(self._orders)
         self.pipe.close()
-        self.generation_lock.end()
 
     def _note_import(self, file: Imported) -> None:
         if (first := self.code.get(file.name)) is None:
