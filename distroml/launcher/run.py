@@ -91,13 +91,14 @@ class Run:
                 note_success(self._host.directory)
         except Signalled as received:
             number, outcome = received.number, f"was ended by {received.number.name}"
+            self._ranks.hold(number)  # at once, since a scheduler may have signalled the ranks too
             say(f"received {number.name}, and passes it on to the ranks")
             with contextlib.suppress(Signalled):
                 self._teller.note_signal(self._client)
             with contextlib.suppress(Signalled):
                 self._cluster.signalled(number)
                 if number == signal.SIGTERM:
-                    self._await_spares(number)
+                    self._await_spares()
         except Ended as end:
             number = end.number
             if end.exit_code == 0:
@@ -173,13 +174,12 @@ class Run:
                 urgent_until_s = time.monotonic() + URGENT_S
         return job
 
-    def _await_spares(self, number: signal.Signals) -> None:
+    def _await_spares(self) -> None:
         """Let this host's ranks train on while spares rehearse as them. Another signal ends the wait."""
         limit_s = GRACE_SHARE * options.shutdown_timeout_s(self._line)
         if self._state is not None:
             limit_s = min(limit_s, self._state.slack_s)
         ends_s, pids = time.monotonic() + limit_s, self._ranks.running()
-        self._ranks.hold(number)  # a scheduler may have signalled the ranks too
         if not (limit_s > 0 and pids and self._cluster.awaits_spares(self._client)):
             return
         say(
