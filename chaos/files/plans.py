@@ -144,8 +144,9 @@ class Plan(Struct, frozen=True, kw_only=True):
     visits_failures: bool = False
     """Whether it also writes just before each kill, and throughout each recovery."""
     kills: tuple[Kill, ...] = ()
-    has_volume: bool = True
-    """Whether the volume is a file system of its own."""
+    has_mounts: bool = True
+    is_volume_apart: bool = False
+    """Whether the volume is on another file system than the working directory."""
 
     @property
     def tight_mib(self) -> int:
@@ -175,7 +176,13 @@ class Plan(Struct, frozen=True, kw_only=True):
         series = [
             replace(series, place=moved.get(series.place, series.place)) for series in self.series
         ]
-        return replace(self, outputs=tuple(outputs), series=tuple(series), has_volume=False)
+        return replace(
+            self,
+            outputs=tuple(outputs),
+            series=tuple(series),
+            has_mounts=False,
+            is_volume_apart=False,
+        )
 
     def __str__(self) -> str:
         traits = {
@@ -218,6 +225,7 @@ def draw(seed: int) -> Plan:
         resumes=resumes,
         visits=tuple(sorted(rng.sample(range(1, STEPS), rng.randint(3, 12)))),
         visits_failures=rng.random() < 0.7,
+        is_volume_apart=seed % 2 == 1,
     )
     return replace(plan, kills=_kills(rng, plan)) if has_failures else plan
 

@@ -21,23 +21,22 @@ from chaos.run import Invalid
 
 SCRIPT = "train.py"
 MAX_TEXT_BYTES = 2**16
-VOLUME_MIB = 512
+ROOMY_MIB = 512
 _MODULES = Path(__file__).with_name("scripts")
 
 
 @contextlib.contextmanager
 def made(plan: Plan, site: Path, kept: Path) -> Iterator[None]:
-    """Lay out a site as the script expects to find it, and afterwards move it to ``kept``.
+    """Lay out a site as the script expects to find it, and afterwards copy it to ``kept``.
 
     Raises:
         Invalid: a disk cannot be mounted.
     """
-    sizes = {Place.VOLUME: VOLUME_MIB * plan.has_volume, Place.TIGHT: plan.tight_mib}
     with contextlib.ExitStack() as stack:
-        site.mkdir()
-        stack.callback(_move, site, kept)
-        for place in filter(sizes.get, sizes):
-            stack.enter_context(_mounted(site / place, sizes[place], kept / place))
+        # DistroML may keep files in any folder above theirs, up to the top of their file system.
+        stack.enter_context(_disk(site, ROOMY_MIB * plan.has_mounts))
+        stack.enter_context(_disk(site / Place.VOLUME, ROOMY_MIB * plan.is_volume_apart))
+        stack.enter_context(_disk(site / Place.TIGHT, plan.tight_mib))
         for place in (Place.OUT, Place.LINKED):
             (site / place).mkdir(parents=True)
         (site / Place.WORK / "linked").symlink_to(f"../{Place.LINKED}")
@@ -45,27 +44,25 @@ def made(plan: Plan, site: Path, kept: Path) -> Iterator[None]:
         (site / Place.WORK / SCRIPT).write_text(composer.script(plan))
         _lay_out_inputs(plan, site)
         yield
+        shutil.copytree(site, kept, symlinks=True)
 
 
 @contextlib.contextmanager
-def _mounted(path: Path, size_mib: int, kept: Path) -> Iterator[None]:
+def _disk(path: Path, size_mib: int) -> Iterator[None]:
+    """Provide a folder, which is a file system of its own unless the size is 0."""
     disk = storage.Disk(f"chaos-{own_mark()}-{path.name}", path, size_mib)
-    disk.make()
-    if not disk.own:
-        raise Invalid(f"no file system can be mounted at {path}")
+    if size_mib:
+        disk.make()
+    else:
+        path.mkdir()
     try:
+        if size_mib and not disk.own:
+            raise Invalid(f"no file system can be mounted at {path}")
         yield
-        shutil.copytree(path, kept, symlinks=True)
     finally:
-        storage.detach(path)
-        path.rmdir()
-
-
-def _move(site: Path, kept: Path) -> None:
-    kept.mkdir(exist_ok=True)
-    for path in site.iterdir():
-        path.rename(kept / path.name)
-    site.rmdir()
+        if disk.own:
+            storage.detach(path)
+        shutil.rmtree(path)
 
 
 def install_package(plan: Plan, packages: Path) -> None:
