@@ -133,6 +133,7 @@ async def slow_link(bench: Bench[Scale]) -> list[Row]:
 
 OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
+    "defaults": recoveries.with_defaults,
     "trainer": partial(recoveries.killed_rank, recoveries.TRAINER),
     "ddp": partial(recoveries.killed_rank, recoveries.DDP),
     "fsdp2": partial(recoveries.killed_rank, recoveries.FSDP2),

@@ -14,6 +14,8 @@ class Scale(Struct, frozen=True, kw_only=True):
     rounds: int
     kills: int
     """The number of faults from which warm standby processes recover."""
+    killed_after: int
+    """The step after which a loop with every default loses a rank."""
     layers: int
     """How many of the pretrained model's layers are trained."""
     steps: int
@@ -25,10 +27,20 @@ class Scale(Struct, frozen=True, kw_only=True):
 FULL = Scale(
     rounds=3,
     kills=5,
+    killed_after=18,
     layers=ALL_LAYERS,
     steps=7,
     kill_every_s=120,
     link_width=link.FULL_WIDTH,
     link_steps=3,
 )
-QUICK = Scale(rounds=1, kills=1, layers=4, steps=3, kill_every_s=30, link_width=768, link_steps=3)
+QUICK = Scale(
+    rounds=1,
+    kills=1,
+    killed_after=6,
+    layers=4,
+    steps=3,
+    kill_every_s=30,
+    link_width=768,
+    link_steps=3,
+)

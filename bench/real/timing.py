@@ -50,6 +50,11 @@ class Run:
         """Whether one process has been rank 0 throughout."""
         return len({stamp.pid for stamp in stamps_in(self.stamps) if stamp.rank == 0}) == 1
 
+    def repeated_steps(self) -> int:
+        """Return how many steps the rank that gets killed has completed more than once."""
+        steps = [stamp.step for stamp in stamps_in(self.stamps) if stamp.rank == VICTIM_RANK]
+        return len(steps) - len(set(steps))
+
     def pause_file(self, pid: int) -> Path:
         """Return the file during whose existence a process of ``programs`` waits at the end of its step."""
         return Path(f"{self.stamps}-pause-{pid}")
