@@ -63,6 +63,8 @@ Beyond torchrun:
   --set-aside             rename a save that a failure left incomplete
   --hang-limit TIME       restart after this long without a step or output, such as 10m
   --no-standby            keep no standby processes
+  --list-hooks            print the hooks that DistroML has put into the first local rank
+  --hooks-off FEATURES    turn off those of the listed features, as in watch,undo, or all
   --dashboard-port PORT   on 127.0.0.1 (default: a free one)
   --key-file FILE         the key that all hosts share (default: $DISTROML_RUN_KEY, or
                           under srun one in your home directory)

@@ -15,6 +15,7 @@ from distroml.cli.durations import parse_duration
 from distroml.errors import InvalidSpec
 from distroml.launcher.console import PROGRAM
 from distroml.launcher.started_by.torchrun import VARIABLE as OPT_IN
+from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.torchrun import Line
 from distroml.spec.scripts import rehearsal_delay_s
@@ -47,7 +48,24 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
     for dest in ("state_every", "accept_changes", "requeue"):
         if line.extra.get(dest) and "state_dir" not in line.given:
             raise InvalidSpec(f"{line.given[dest]} has no effect without --state-dir.")
+    _check_hooks(line)
     return line
+
+
+def hooks_off(line: Line) -> list[str]:
+    """Return the features whose hooks the command line turns off, including those that need them."""
+    return switches.turned_off(line.extra.get("hooks_off", ""))
+
+
+def _check_hooks(line: Line) -> None:
+    if problem := switches.problem(line.extra.get("hooks_off", "")):
+        raise InvalidSpec(f"{line.given['hooks_off']} {problem}.")
+    for dest, feature in ("in_place", table.IN_PLACE), ("state_dir", table.MEMORY):
+        if line.extra.get(dest) and feature.name in hooks_off(line):
+            raise InvalidSpec(
+                f"{line.given[dest]} needs the hooks '{feature.name}', which {line.given['hooks_off']} turns off; "
+                "leave out one of the two."
+            )
 
 
 def _limits(line: Line) -> dict[str, tuple[bool, str]]:
@@ -77,11 +95,17 @@ def without_effect(line: Line, environ: Mapping[str, str]) -> list[str]:
 
 
 def unprotected(line: Line) -> list[str]:
-    """Return a notice if the command line turns recovery off, as copied launch lines often do by accident."""
-    if "max_restarts" not in line.given or line.max_restarts > 0:
-        return []
-    option = line.given["max_restarts"]
-    return [f"{option} 0 turns recovery off; without it, the run survives lost ranks and hosts"]
+    """Return a notice for each option that turns protection off, as copied launch lines often do by accident."""
+    notices = []
+    if "max_restarts" in line.given and line.max_restarts <= 0:
+        option = line.given["max_restarts"]
+        notices.append(
+            f"{option} 0 turns recovery off; without it, the run survives lost ranks and hosts"
+        )
+    if off := hooks_off(line):
+        features = "all hooks" if len(off) == len(table.FEATURES) else f"the hooks {', '.join(off)}"
+        notices.append(f"{line.given['hooks_off']} turns off {features}")
+    return notices
 
 
 def check_program(line: Line) -> None:

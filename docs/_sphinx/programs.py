@@ -1,4 +1,4 @@
-"""The references of commands, job fields and node settings, from the sources of their help."""
+"""The references of commands, job fields, hooks and node settings, from their sources."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from distroml.cli.commands.specdoc import _fields, _options
 from distroml.cli.main import app
 from distroml.launcher.help_text import HELP
 from distroml.node.config.settings import build_parser
+from distroml.runtime.script.inside.injected.hooks.table import FEATURES
 from docs._sphinx.markdown import code, docstring, escaped, table
 
 
@@ -32,6 +33,16 @@ def job_fields() -> Iterator[str]:
     for heading, rows in sections.items():
         yield f"## {heading}"
         yield table(("field", "type", "default", "range", "meaning"), rows)
+
+
+def hooks() -> Iterator[str]:
+    """Yield a section for each feature of the table of hooks."""
+    for name, feature in FEATURES.items():
+        needs = " and ".join(map(code, feature.needs))
+        yield f"### {name}"
+        yield feature.purpose + (needs and f" It needs {needs}.")
+        rows = ((role, ", ".join(map(code, targets))) for role, targets in feature.targets.items())
+        yield table(("role", "targets"), [row for row in rows if row[1]])
 
 
 def launcher() -> Iterator[str]:

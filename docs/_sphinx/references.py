@@ -12,12 +12,13 @@ from sphinx.application import Sphinx
 from sphinx.util.typing import ExtensionMetadata
 
 from docs._sphinx.endpoints import endpoints
-from docs._sphinx.programs import commands, job_fields, launcher, node_settings
+from docs._sphinx.programs import commands, hooks, job_fields, launcher, node_settings
 from docs._sphinx.python import python
 
 REFERENCES: dict[str, Callable[[], Iterator[str]]] = {
     "commands": commands,
     "endpoints": endpoints,
+    "hooks": hooks,
     "job-fields": job_fields,
     "launcher": launcher,
     "node-settings": node_settings,

@@ -35,6 +35,9 @@ def test_the_help_has_every_option_of_the_installed_torchrun():
         "--start-method fork --run-path",
         "--print-completion zsh",
         "--hang-limit soon",
+        "--hooks-off watch,everything",
+        "--in-place --hooks-off saves",
+        "--state-dir state --hooks-off all",
         "--nproc-per-node 0",
     ],
 )

@@ -15,7 +15,14 @@ from distroml.launcher.cluster import KEY_VARIABLE, Cluster, Host
 from distroml.launcher.signals import WARNINGS
 from distroml.launcher.started_by import torchrun
 from distroml.runtime.accelerators.interfaces import with_defaults
-from distroml.runtime.script.inside.injected.line import ENDPOINT_PORT, IN_PLACE, LAUNCHER, RUN_ID
+from distroml.runtime.script.inside.injected.hooks import switches
+from distroml.runtime.script.inside.injected.line import (
+    ENDPOINT_PORT,
+    IN_PLACE,
+    LAUNCHER,
+    LIST_HOOKS,
+    RUN_ID,
+)
 from distroml.runtime.script.inside.memory.kept import wire
 from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
@@ -45,6 +52,10 @@ def greeting_for(
         common[wire.SOCKET_VARIABLE] = str(host.directory / wire.SOCKET)
     if options.is_alone_in_place(line, host.ranks):
         common[IN_PLACE] = "1"
+    if "hooks_off" in line.given:
+        common[switches.VARIABLE] = line.extra["hooks_off"]
+    if line.extra.get("list_hooks"):
+        common[LIST_HOOKS] = "1"
     if port := _endpoint_port(line):
         common[ENDPOINT_PORT] = str(port)
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to

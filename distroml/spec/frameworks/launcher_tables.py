@@ -78,6 +78,8 @@ _TORCHRUN: Final = _COMMON | _options(
 _DISTROML_RUN: Final = _TORCHRUN | _options(
     ("--in-place", Effect.SETTING, "in_place"),
     ("--no-standby", Effect.SETTING, "no_standby"),
+    ("--list-hooks", Effect.VARIABLE, "DISTROML_LIST_HOOKS"),
+    ("--hooks-off=", Effect.VARIABLE, "DISTROML_HOOKS_OFF"),
     ("--on-restart=", Effect.SETTING, "on_restart"),
     ("--hang-limit= --spares=", Effect.REFUSED, "give it to 'distroml submit'"),
     (

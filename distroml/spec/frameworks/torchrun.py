@@ -245,6 +245,8 @@ OWN_OPTIONS: Final = (
     Option("set-aside"),
     Option("hang-limit", str),
     Option("no-standby"),
+    Option("list-hooks"),
+    Option("hooks-off", str),
     Option("dashboard-port", _port, f"a port from 0 to {MAX_PORT}"),
     Option("key-file", str),
     Option("insecure"),
@@ -254,8 +256,9 @@ OWN_OPTIONS: Final = (
 _OTHER_VARIABLES: Final = {
     "log_line_prefix_template": "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE",
     "shutdown_timeout": "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
+    "hooks_off": "DISTROML_HOOKS_OFF",
 }
-"""The fallback variables that torchrun reads if neither the option nor its ``PET_*`` variable is set."""
+"""The fallback variables that are read if neither the option nor its ``PET_*`` variable is set."""
 
 
 def read(

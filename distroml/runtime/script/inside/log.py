@@ -130,9 +130,9 @@ def loop_ended() -> None:
         rank.loop_ended()
 
 
-def is_rank() -> bool:
-    """Return whether this process is a rank of a job."""
-    return this_rank() is not None
+def takes_snapshots() -> bool:
+    """Return whether this process is a rank of a job, and has the hooks for memory snapshots."""
+    return (rank := this_rank()) is not None and rank.takes_snapshots
 
 
 def steps_of(optimizers: Iterable[object]) -> int:
@@ -142,14 +142,15 @@ def steps_of(optimizers: Iterable[object]) -> int:
 
 
 def begins_loop() -> bool:
-    """Announce a loop that restarts from memory, and return whether this process is a rank of a job."""
-    if (rank := this_rank()) is not None:
-        rank.begins_loop()
-    return rank is not None
+    """Announce a loop that restarts from memory, and return whether this process ``takes_snapshots``."""
+    if (rank := this_rank()) is None or not rank.takes_snapshots:
+        return False
+    rank.begins_loop()
+    return True
 
 
 def undo_log(generation: int) -> Recorder | None:
-    """Return the recorder of this rank's changes to files, or None outside of a job."""
+    """Return the recorder of this rank's changes to files, or None if it has none."""
     return None if (rank := this_rank()) is None else rank.undo_log(generation)
 
 

@@ -21,7 +21,7 @@ MAX_RECORDING_BYTES = 64 * 2**20
 
 def is_wanted() -> bool:
     """Return whether this rank's worker would let a standby process rehearse."""
-    return line.REHEARSES in os.environ and log.is_rank()
+    return line.REHEARSES in os.environ and log.takes_snapshots()
 
 
 def offer(recording: bytes) -> None:

@@ -259,9 +259,7 @@ class Membership:
         offers, script_join = self._survival.decide(offers)
         server = offers[join.nodes.index(self._context.plan.node)].files if join.nodes else ""
         place = Handover(server=server, role=role, local_rank=script_join.local_rank)
-        self._publisher = (
-            Publisher(run, join.rank, place) if self._context.plan.spec.standby else None
-        )
+        self._publisher = Publisher(run, join.rank, place) if self._manager.wants_standby else None
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
         recovers_in_place = self._survival.in_place and self._has_survivors

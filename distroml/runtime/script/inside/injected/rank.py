@@ -95,6 +95,8 @@ def install() -> None:
         return  # no worker listens, and no recovery will need what the hooks record
     for name in switches.turned_off(os.environ.get(switches.VARIABLE, "")):
         table.FEATURES[name].is_on = False
+    if GATE in os.environ and not table.STANDBY.is_on:
+        os._exit(1)  # the worker could not see the setting; nothing would hold the script back
     if table.STACKS.is_on:
         stacks.install(directory)
         atexit.register(stacks.leave_last_dump, directory)
@@ -196,6 +198,10 @@ class Rank:
         return self._sandbox is not None and self._sandbox.is_active
 
     @property
+    def takes_snapshots(self) -> bool:
+        return table.MEMORY.is_on
+
+    @property
     def sandbox(self) -> Sandbox:
         if self._sandbox is None:
             from .standby.sandbox import Sandbox
@@ -260,7 +266,8 @@ class Rank:
 
     def watch(self, imports: Imports, directory: str) -> None:
         """Install the hooks of the features that are on, or arrange for that when their libraries are imported."""
-        if os.environ.pop(LIST_HOOKS, "") == "1":  # the script's own children are no ranks
+        # Removed, since the script's own children are no ranks.
+        if os.environ.pop(LIST_HOOKS, "").lower() in ("1", "true"):
             self._list_hooks()
         if table.WATCH.is_on:
             imports.after("torch", functools.partial(self._watch_training, imports))

@@ -36,7 +36,7 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
     if hasattr(type(first), "__index__") and not getattr(first, "ndim", 0):
         numbers = range(first) if stop is None else range(first, stop)
         # A restart must know before the first epoch. If a call is missed, ``batches`` says that the epochs are not marked.
-        if every is not None or objects or (log.is_rank() and mentions.calls("batches")):
+        if every is not None or objects or (log.takes_snapshots() and mentions.calls("batches")):
             return Marked(numbers, Options("epochs", every, objects))
         follow = accelerate.follow
         return numbers if follow is None else follow(numbers, sys._getframe(1))

@@ -21,6 +21,8 @@ from distroml.errors import DistroMLError
 from distroml.model.reports import GIVES_WAY
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.loops import sites, starting
 from distroml.runtime.script.inside.loops.data import passes
 from distroml.runtime.script.inside.loops.data.cursor import END
@@ -166,6 +168,7 @@ class Nest:
 
         if site.statement is None:
             for tensor in self._objects.computed_tensors():
+                MEMORY.note("gradient-hooks", STEERS)
                 tensor.register_hook(reached)
         return habits
 

@@ -15,7 +15,7 @@ from distroml.runtime.training.state.values.variables import kinds, user_code
 
 
 def announce(options: Options) -> bool:
-    """Tell the worker that the script restarts from memory, and return whether this process is a rank of a job."""
+    """Tell the worker that the script restarts from memory, and return whether this process takes snapshots."""
     if not log.begins_loop():
         return False
     if line.IN_PLACE in os.environ:

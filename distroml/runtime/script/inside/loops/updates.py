@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 
 
@@ -16,6 +17,7 @@ class Updates:
 
     def __init__(self) -> None:
         self.count, self._has_optimizer, self._is_wrapped = 0, False, False
+        MEMORY.note("optimizer-step", STEERS)
         register_optimizer_step_post_hook(torch.compiler.disable(self._stepped))
 
     def expect(self, *, has_optimizer: bool) -> None:

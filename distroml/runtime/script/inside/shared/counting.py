@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import builtins
 import gc
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from types import GeneratorType
 from typing import Any
+
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 
 MAX_NESTING = 8
 
@@ -30,15 +31,9 @@ class _Enumerate(enumerate[Any]):
         return index + self.ahead, item
 
 
-@contextmanager
-def enumerate_counts_skipped() -> Iterator[None]:
+def enumerate_counts_skipped() -> AbstractContextManager[None]:
     """Make every ``enumerate`` created in the block count skipped batches."""
-    plain = builtins.enumerate
-    setattr(builtins, "enumerate", _Enumerate)  # noqa: B010
-    try:
-        yield
-    finally:
-        setattr(builtins, "enumerate", plain)  # noqa: B010
+    return MEMORY.replaced(builtins, "enumerate", _Enumerate)
 
 
 def iterators_that_wait(package: str, iterator_id: int = 0) -> set[str]:

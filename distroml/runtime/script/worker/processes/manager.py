@@ -12,12 +12,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from distroml.common.host.process_tree import cleaner_of, state_of
+from distroml.errors import InvalidSpec
 from distroml.runtime.accelerators.interfaces import interface_of, nccl_defaults, with_defaults
 from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
 from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
 from distroml.runtime.script.inside.memory.kept.wire import SOCKET_VARIABLE
@@ -84,11 +86,22 @@ class ProcessManager:
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
-        self.standby = StandbySlot(self._root, wanted=plan.spec.standby)
         self._until_killed = contextlib.ExitStack()
         """What is held as long as processes of the last script may run."""
+        self._hooks_off = self._hooks_setting()
+        self.wants_standby = plan.spec.standby and self._is_on(table.STANDBY.name)
+        self.standby = StandbySlot(self._root, wanted=self.wants_standby)
         self.program: Program | None = None
         """The current script process. It outlives generations with ``distroml.elastic`` or recovery in place."""
+
+    def _hooks_setting(self) -> str:
+        """Return the value of ``DISTROML_HOOKS_OFF`` that the script will get."""
+        if self.launcher is not None:
+            return self.launcher.greeting.ranks[0].variables.get(switches.VARIABLE, "")
+        return (os.environ | variables_of(self._plan.spec.env)).get(switches.VARIABLE, "")
+
+    def _is_on(self, feature: str) -> bool:
+        return feature not in switches.turned_off(self._hooks_off)
 
     def install(self, check: Callable[[], None]) -> None:
         """Fetch the job's secrets and install its packages, once. ``check`` may raise to abort.
@@ -98,6 +111,8 @@ class ProcessManager:
         """
         if self._python or self.launcher is not None:
             return
+        if problem := switches.problem(self._hooks_off):
+            raise InvalidSpec(f"{switches.VARIABLE} {problem}.", field=f"env.{switches.VARIABLE}")
         plan = self._plan
         job_variables = variables_of(plan.spec.env) | secrets_of(plan)
         stack = stack_for(plan, self._link, check)
@@ -351,7 +366,8 @@ class ProcessManager:
         environment = launch.environment
         # A drill would take the steps of a rehearsal for the script's.
         if (
-            self._plan.spec.standby
+            self.wants_standby
+            and self._is_on(table.REHEARSAL.name)
             and rehearsal_delay_s(environment) < math.inf
             and line.DRILL not in environment
         ):

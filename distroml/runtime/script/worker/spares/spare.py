@@ -118,7 +118,7 @@ class Spare:
     def _follow(self, order: Rehearse | None) -> Readiness:
         """Bring the standby processes in line with the agent's order."""
         manager, standby = self._manager, self._manager.standby
-        if order is None or not self._context.plan.spec.standby:
+        if order is None or not manager.wants_standby:
             self._order = order
             return Readiness.COLD
         if order is not self._order:

@@ -38,7 +38,7 @@ def install() -> None:
     for name, around in hooks.items():
         IN_PLACE.steer(distributed_c10d, name, around)
         if hasattr(c10d, name):
-            setattr(c10d, name, getattr(distributed_c10d, name))
+            IN_PLACE.replace(c10d, name, getattr(distributed_c10d, name))
     IN_PLACE.steer(device_mesh, "split_group", _derive_group)  # it has imported the original
 
 

@@ -25,6 +25,8 @@ from distroml.runtime.script.inside.in_place.hooks.group import (
 )
 from distroml.runtime.script.inside.in_place.hooks.placement import choose_gpu, why_through_host
 from distroml.runtime.script.inside.in_place.session import session
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.snapshots.digests import checksum_of
 from distroml.runtime.training.communication.device import CPU, has_room
 
@@ -78,6 +80,7 @@ class GradientGroup(WaitingGroup):
         if self._fits_buckets and self._size_bytes > MAX_COPIED_BYTES:
             for parameter in parameters:
                 hook = partial(self._before_gradient, parameter)
+                IN_PLACE.note("gradient-hooks", STEERS)
                 get_gradient_edge(parameter).node.register_prehook(hook)
 
     def expect_backward(self) -> None:

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 OBSERVES, STEERS = "observes", "steers"
 """The roles of hooks. One that observes has no effect on the script, and one that steers may change what a call does."""
-MAX_INSTALLED = 1024
 MAX_ERROR_CHARACTERS = 200
 _INHERITED = object()
 
@@ -43,8 +42,8 @@ class Feature:
         """Whether the user has left the feature on. This is settled before the first hook is installed."""
         self.failure = ""
         """The error with which an observer has failed. The feature's observers are not called after one."""
-        self.installed: dict[object, tuple[str, str]] = {}
-        """The role and the target of each hook that is in place."""
+        self.installed: dict[tuple[str, str], int] = {}
+        """The number of hooks that are in place, by role and target."""
 
     def observe(
         self,
@@ -103,12 +102,13 @@ class Feature:
 
     def note(self, target: str, role: str = OBSERVES) -> Callable[[], None]:
         """List a hook that the caller installs by other means, and return a function that takes it off the list."""
-        key = object()
-        if len(self.installed) < MAX_INSTALLED:
-            self.installed[key] = role, target
+        hook, is_listed = (role, target), [True]
+        self.installed[hook] = self.installed.get(hook, 0) + 1
 
         def forget() -> None:
-            self.installed.pop(key, None)
+            if is_listed:
+                is_listed.clear()
+                self.installed[hook] -= 1
 
         return forget
 

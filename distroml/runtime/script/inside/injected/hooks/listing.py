@@ -20,8 +20,8 @@ def active() -> list[Row]:
     return [
         (name, role, target)
         for name, feature in FEATURES.items()
-        for role, target in sorted(set(feature.installed.copy().values()))
-        if role == STEERS or not feature.failure
+        for (role, target), count in sorted(feature.installed.copy().items())
+        if count and (role == STEERS or not feature.failure)
     ]
 
 

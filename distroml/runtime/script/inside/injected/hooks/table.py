@@ -131,14 +131,13 @@ MEMORY = _feature(
     "memory",
     "Takes and restores the memory snapshots of marked loops, `--in-place` and `--state-dir`.",
     needs="rendezvous saves",
-    observes="""
-        file-events optimizer-step gradient-hooks GzipFile.__init__ gzip.open torch.autograd.backward
-    """,
+    observes="file-events GzipFile.__init__ gzip.open",
     steers="""
-        file-events optimizer-step stop-signals *.__iter__ *.set_epoch DataLoader._index_sampler
-        DataLoader.check_worker_number_rationality _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch
-        *Graph.capture_begin torch.autograd.backward builtins.enumerate sys.stdout accelerate.data_loader.broadcast
-        torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.*set*_timeout
+        optimizer-step gradient-hooks stop-signals builtins.enumerate sys.stdout torch.autograd.backward
+        *.__iter__ *.set_epoch DataLoader._index_sampler DataLoader.check_worker_number_rationality
+        _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin
+        accelerate.data_loader.broadcast DataLoaderDispatcher.slice_fn DataLoaderDispatcher._fetch_batches
+        torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.distributed_c10d.*_timeout
         torch.distributed.*batch_isend_irecv
     """,
 )
@@ -161,9 +160,32 @@ IN_PLACE = _feature(
     "in-place",
     "Lets survivors wait for a replacement, and takes that through Trainer, Lightning, Accelerate or torchtitan.",
     needs="memory",
-    observes="optimizer-step",
     steers="""
-        file-events optimizer-step gradient-hooks
+        file-events optimizer-step gradient-hooks torch.save
+        torch.distributed.*init_process_group torch.distributed.*split_group torch.distributed.*shrink_group
+        torch.distributed.*gather_object torch.distributed.*_object_list
+        DistributedDataParallel.__init__ DistributedDataParallel._ddp_init_helper DistributedDataParallel.no_sync
+        DistributedDataParallel._set_static_graph DistributedDataParallel.register_comm_hook
+        DistributedDataParallel._register_builtin_comm_hook Reducer.prepare_for_backward Join.__enter__
+
+        TrainingArguments.__post_init__ Trainer.train Trainer._inner_training_loop Trainer._init_training_state
+        Trainer._prepare_for_training Trainer._run_epoch Trainer.get_batch_samples Trainer.evaluation_loop
+        Trainer._load_rng_state Trainer._load_best_model Trainer._finalize_training Trainer._save* TrainerState.save_to_json
+        *rotate_checkpoints transformers.trainer.skip_first_batches CallbackHandler.on_train_begin
+        CallbackHandler.on_epoch_begin CallbackHandler.on_train_end
+
+        Trainer.__init__ Trainer._run Trainer._run_sanity_check Trainer._Trainer__setup_profiler *Trainer.save_checkpoint
+        *.trainer.call._call_setup_hook _CheckpointConnector.resume_start
+        _CheckpointConnector._restore_modules_and_callbacks _FitLoop.setup_data _FitLoop.on_advance_start _FitLoop.on_run_end
+        _EvaluationLoop.setup_data _TrainingEpochLoop.advance _DataFetcher.__iter__ ModelCheckpoint.file_exists
+        _ExperimentWriter._check_log_dir_exists _ExperimentWriter._rewrite_with_new_header _ExperimentWriter.save
+        *Parser.save *Callback.setup *Strategy.broadcast Fabric.__init__
+
+        Accelerator.__init__ Accelerator.backward Accelerator.log Accelerator.save* DataLoaderShard.__iter__
+        DataLoaderDispatcher.__iter__
+
+        torchtitan.distributed.utils.init_distributed *Trainer.train *Trainer.should_continue_training
+        *Trainer.batch_generator CheckpointManager.load
     """,
 )
 DRILL = _feature(

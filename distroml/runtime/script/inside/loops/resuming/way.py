@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.loops.data.cursor import END, Place
 from distroml.runtime.script.inside.loops.loop import Loop, Position, SavedLoop
 from distroml.runtime.script.inside.loops.sites import Site
@@ -162,10 +163,8 @@ class _Mutable:
 @contextmanager
 def _muted() -> Iterator[None]:
     """Drop what wrappers print about items that the lost process has printed already."""
-    sys.stdout = stream = _Mutable(sys.stdout)
-    try:
-        yield
-    finally:
-        stream.is_muted = False
-        if sys.stdout is stream:
-            sys.stdout = stream.stream
+    with MEMORY.replaced(sys, "stdout", stream := _Mutable(sys.stdout)):
+        try:
+            yield
+        finally:
+            stream.is_muted = False

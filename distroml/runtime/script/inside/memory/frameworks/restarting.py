@@ -15,6 +15,7 @@ from distroml.errors import DistroMLError
 from distroml.model.reports import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.in_place import steps
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.memory.frameworks import parts
 from distroml.runtime.script.inside.memory.network.peers import Peers
@@ -43,6 +44,7 @@ class FromMemory:
         self._snapshot_top = 0
         self._is_steered = self._is_due = self._has_ended = False
         MEMORY.steer(torch.autograd, "backward", self._backward)
+        MEMORY.note("optimizer-step", STEERS)
         register_optimizer_step_post_hook(self._updated)
 
     @property

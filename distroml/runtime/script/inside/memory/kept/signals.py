@@ -19,6 +19,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.training import torch_compat
 
 HELD: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -66,6 +68,7 @@ class Signals:
             if not (is_ours or present in (None, signal.SIG_IGN) or number in self._native):
                 holder = present if isinstance(present, _Holder) else _Holder(self, present)
                 holder.signals = self  # it may be from before a recovery in place
+                MEMORY.note("stop-signals", STEERS)
                 signal.signal(number, holder)
                 self._holders[number] = holder
         self._is_holding = True

@@ -12,6 +12,8 @@ from weakref import WeakSet
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.training import torch_compat
 
 fixed: WeakSet[DistributedDataParallel] = WeakSet()
@@ -29,6 +31,8 @@ class Buckets:
         self._order: dict[int, None] = {}
         self._is_settled = False
         regroups = not (wrapper.find_unused_parameters or wrapper.static_graph or wrapper in fixed)
+        if regroups:
+            MEMORY.note("gradient-hooks", STEERS)
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(partial(self._note, index))
             for index, parameter in enumerate(self._parameters if regroups else ())

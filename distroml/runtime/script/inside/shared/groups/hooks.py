@@ -91,7 +91,7 @@ def install(make: Callable[[NewGroup], Made]) -> None:
     if torch_compat.set_timeout is not None:
         MEMORY.steer(distributed_c10d, torch_compat.set_timeout.__name__, _set_timeout)
     MEMORY.steer(distributed_c10d, "batch_isend_irecv", _batch_isend_irecv)
-    c10d.batch_isend_irecv = distributed_c10d.batch_isend_irecv
+    MEMORY.replace(c10d, "batch_isend_irecv", distributed_c10d.batch_isend_irecv)
 
 
 def _set_timeout(

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.loaders.tracking import (
     track,
     why_not_trackable,
@@ -106,9 +107,9 @@ class PreparedEpoch:
 
         self.batches.resume(saved, held)
         with (
-            replaced(module, "broadcast", lambda batch, **_: dummy),
-            replaced(loader, "slice_fn", lambda batch, *_, **__: batch),
-            replaced(loader, "_fetch_batches", fetch),
+            MEMORY.replaced(module, "broadcast", lambda batch, **_: dummy),
+            MEMORY.replaced(loader, "slice_fn", lambda batch, *_, **__: batch),
+            MEMORY.replaced(loader, "_fetch_batches", fetch),
         ):
             next(self.iterator)
 

@@ -123,4 +123,4 @@ def _patch_sampler() -> None:
             return Sampler(batches, plain(loader))
         return plain(loader)
 
-    setattr(DataLoader, INDEX_SAMPLER, property(index_sampler))
+    MEMORY.replace(DataLoader, INDEX_SAMPLER, property(index_sampler))

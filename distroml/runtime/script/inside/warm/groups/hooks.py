@@ -56,7 +56,7 @@ def _install() -> None:
     recorded.replay_if_rehearsing()
     group_hooks.install(_new_group)
     REHEARSAL.steer(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
-    setattr(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
+    REHEARSAL.replace(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
     REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
     REHEARSAL.steer(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
     torch_compat.compile_as_group(DetachableGroup)

@@ -69,15 +69,12 @@ def _set_up(call: Call) -> None:
     with ExitStack() as stack:
         for callback in call["trainer"].callbacks:
             if is_a(callback, "SaveConfigCallback") and steps.is_resuming():
-                IN_PLACE.steer(callback.parser, "save", overwriting)
-                stack.callback(vars(callback.parser).pop, "save", None)
+                stack.callback(IN_PLACE.steer(callback.parser, "save", overwriting))
                 if steps.restarts_from_memory():  # all ranks skip the broadcast
                     stack.enter_context(replaced(callback, "overwrite", True))
                 else:
-                    IN_PLACE.steer(
-                        callback, "setup", partial(_finding_no_config, callback, call["trainer"])
-                    )
-                    stack.callback(vars(callback).pop, "setup", None)
+                    set_up = partial(_finding_no_config, callback, call["trainer"])
+                    stack.callback(IN_PLACE.steer(callback, "setup", set_up))
         call()
 
 
@@ -91,7 +88,7 @@ def _finding_no_config(
         is_existence = value is True and not callback.already_saved
         return broadcast(False if is_existence else value, *more, **options)
 
-    with replaced(trainer.strategy, "broadcast", denying):
+    with IN_PLACE.replaced(trainer.strategy, "broadcast", denying):
         set_up(*arguments, **named)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -18,15 +18,11 @@ def held_back(*methods: tuple[type, str]) -> Iterator[None]:
 
     The lost process has already written those files.
     """
-    replaced = [(owner, name, getattr(owner, name)) for owner, name in (*methods, (torch, "save"))]
-    for owner, name in methods:
-        IN_PLACE.steer(owner, name, lambda *arguments, **named: None)
-    IN_PLACE.steer(torch, "save", _save_to_memory_only)
-    try:
+    with ExitStack() as hooks:
+        for owner, name in methods:
+            hooks.callback(IN_PLACE.steer(owner, name, lambda *arguments, **named: None))
+        hooks.callback(IN_PLACE.steer(torch, "save", _save_to_memory_only))
         yield
-    finally:
-        for holder, name, function in replaced:
-            setattr(holder, name, function)
 
 
 def _save_to_memory_only(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from distroml.runtime.script.inside.in_place import steps
-from distroml.runtime.script.inside.shared.patching import replaced
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.probing import Need
 
 _WRITERS = (
@@ -89,8 +89,8 @@ def repeating(trainer: Any) -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         for writer in _WRITERS:
-            stack.enter_context(replaced(*writer.place(), unless_finished(writer.find())))
-        stack.enter_context(replaced(*rotation.place(), rotate))
+            stack.enter_context(IN_PLACE.replaced(*writer.place(), unless_finished(writer.find())))
+        stack.enter_context(IN_PLACE.replaced(*rotation.place(), rotate))
         yield
     if is_gone and args.should_save and steps.is_replaying():
         # A subclass with a _save of its own, as in Sentence Transformers, has just made it again.
