@@ -72,8 +72,12 @@ class Sources:
         if os.path.isfile(script := sys.argv[0]) and not script.startswith("-"):
             # From 3.9 on, Python makes the script's path absolute, but does not normalize it.
             self._runs(os.path.join(os.getcwd(), script) if sys.version_info >= (3, 9) else script)
-        self._reading = events.subscribe(EDITS, [events.READ], self._reads, in_sandbox=True)
-        events.subscribe(EDITS, [events.WRITE, events.RENAME], self._writes, in_sandbox=True)
+        self._reading = events.subscribe(
+            EDITS, [events.READ], self._reads, in_sandbox=True, samples=True
+        )
+        events.subscribe(
+            EDITS, [events.WRITE, events.RENAME], self._writes, in_sandbox=True, samples=True
+        )
         EDITS.observe(io, "open_code", self._opens_code)
         EDITS.steer(SourceFileLoader, "get_code", self._get_code)
 

@@ -49,11 +49,12 @@ def watch(directory: str, is_fenced: Callable[[], bool], codecache: Any) -> None
         lambda: is_fenced() or codecache.config.force_disable_caches,
     )
 
-    def on_event(event: Event) -> None:
+    def on_event(event: Event) -> object:
         if event.kind == events.COMMAND:
             cache.on_use(USES, probed_by(event.given))
-        else:
-            cache.on_use(_USES[event.kind], event.given)
+            return None
+        is_in_cache = cache.on_use(_USES[event.kind], event.given)
+        return None if is_in_cache else events.SKIP_ALIKE
 
     def loads_module(call: Call) -> None:
         cache.on_use(LOADS, call.argument(1, "spec").origin)
@@ -100,15 +101,16 @@ class Cache:
         self._filled: tuple[str, int, int] | None = None
         """The cache folder, and the rank and the size of the list from which it was last filled."""
 
-    def on_use(self, use: str, path: object) -> None:
-        """Note that the script does one of ``USES``, ``WRITES``, ``LOADS`` and ``LOOKS`` to a path, which may be anywhere."""
+    def on_use(self, use: str, path: object) -> bool:
+        """Note that the script does one of ``USES``, ``WRITES``, ``LOADS`` and ``LOOKS`` to a path. Return whether that is in the cache."""
         root = os.environ.get(ROOT)
         if not isinstance(path, str) or root is None or callers.is_own_work():
-            return
-        if path.startswith((root, self._headers)) and not self._is_off():
+            return False
+        if (is_inside := path.startswith((root, self._headers))) and not self._is_off():
             # A full disk or a missing list costs only a compilation.
             with contextlib.suppress(OSError, KeyError), callers.Unseen():
                 self._on_use(use, path, root.rstrip(os.sep))
+        return is_inside
 
     def _on_use(self, use: str, path: str, root: str) -> None:
         if use == LOOKS:

@@ -9,7 +9,7 @@ import time
 
 from .. import line
 from ..hooks.table import SAVES
-from . import external
+from . import events, external
 from .external.journal import Journal
 
 TYPE_CHECKING = False
@@ -71,6 +71,7 @@ class Boundaries:
         """Record an optimizer step, which shows that this thread is not saving, and pause if the worker asks."""
         if self._journal is not None:
             SAVES.safely(self._journal.end_save)
+        events.end_skipping()
         if self._written_ns:
             _await_tick(self._written_ns)
             self._written_ns = 0
@@ -94,6 +95,7 @@ class Boundaries:
 
     def declare(self) -> None:
         """Declare a save complete, and wait until the worker has recorded the files."""
+        events.end_skipping()
         if self._journal is not None:
             SAVES.safely(self._journal.end_save)
         fields = self._own_fields()

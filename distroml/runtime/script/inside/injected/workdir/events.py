@@ -7,6 +7,9 @@ the event: it may give the call another function or another first argument, or r
 Native code is not seen, apart from the savers and loaders in ``_CALLS``, and neither are imports or ``io.FileIO``. So a
 policy must never conclude from the lack of an event that a file is unchanged. DistroML's own work, in a ``callers.Unseen``
 block, makes no events.
+
+An event costs about as much as writing a small file. So calls that differ only in their numbers, such as those that write
+``samples/1.png`` and ``samples/2.png``, are sampled once there have been many, if all of their policies allow that.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import functools
 import io
 import os
 import sys
+import time
 
 from .. import callers
 from ..hooks import table
@@ -46,6 +50,13 @@ COMMAND = "command"
 """A program is started. ``given`` is its shell line or its words, and the path is the folder in which it runs."""
 CHANGES = (WRITE, SAVE, TRUNCATE, REMOVE, RENAME, LINK, MKDIR, RMDIR, REMOVE_TREE, COMMAND)
 KINDS = (READ, LOAD, LIST, COPY_TREE, *CHANGES)
+
+SKIP_ALIKE = "skip alike"
+"""What a policy returns before a call if it can do without the calls like it that follow within ``SKIPPING_S``."""
+MIN_ALIKE, MAX_SHAPES = 32, 256
+"""The number of calls of one shape from which they may be sampled, and the limit on the shapes that are counted."""
+SKIPPING_S = 0.005
+_NUMERALS = b"0123456789abcdef"
 
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 """The flags of ``os.open`` with which a file may change."""
@@ -104,9 +115,11 @@ class Subscription:
         before: Policy | None,
         after: Policy | None,
         failed: Policy | None,
+        *,
         in_sandbox: bool,
+        samples: bool,
     ) -> None:
-        self.feature, self.in_sandbox = feature, in_sandbox
+        self.feature, self.in_sandbox, self.samples = feature, in_sandbox, samples
         self.before, self.after, self.failed = before, after, failed
         self.is_active = True
         self.forget: Callable[[], None] = lambda: None
@@ -123,6 +136,10 @@ class Subscription:
 
 _policies: dict[str, tuple[Subscription, ...]] = dict.fromkeys(KINDS, ())
 _listing_hooks: list[Callable[[], None]] = []
+_counts: dict[bytes, int] = {}
+_skipped_until_s: dict[bytes, float] = {}
+end_skipping = _skipped_until_s.clear
+"""Make an event of the next call of each shape. A rank calls this after each step."""
 
 
 def subscribe(
@@ -135,6 +152,7 @@ def subscribe(
     steers: bool = False,
     is_first: bool = False,
     in_sandbox: bool = False,
+    samples: bool = False,
 ) -> Subscription:
     """Show a policy the events of some kinds, unless its feature is off. It sees those of its own calls too.
 
@@ -146,11 +164,15 @@ def subscribe(
         failed: is called if it has raised an error.
         is_first: the policy comes before all present ones.
         in_sandbox: the policy also gets the events whose effects a sandbox holds back.
+        samples: the policy counts as if it always returned ``SKIP_ALIKE``.
     """
-    subscription = Subscription(feature, before, after, failed, in_sandbox)
+    subscription = Subscription(
+        feature, before, after, failed, in_sandbox=in_sandbox, samples=samples
+    )
     if not feature.is_on:
         return subscription
     _hook_python()
+    end_skipping()
     subscription.forget = feature.note("file-events", STEERS if steers else OBSERVES)
     for kind in kinds:
         others = _policies[kind]
@@ -375,15 +397,23 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
             decoder, since the script's ``__fspath__`` may have an effect.
     """
     is_finalizing, own_thread, unseen = sys.is_finalizing, _thread.get_ident, callers.unseen
-    are_plain = frozenset((str, int)).issuperset
+    are_plain, now_s = frozenset((str, int)).issuperset, time.monotonic
+    may_sample, skipped_until_s = decode not in (_opens_descriptor, _runs_shell), _skipped_until_s
 
     def call(*arguments: Any, **named: Any) -> Any:
         try:
             # While the interpreter ends, this module's names may be gone.
             if is_finalizing() or own_thread() in unseen:
                 return function(*arguments, **named)
-            if takes_paths and not are_plain(map(type, arguments)):
+            is_plain, shape = takes_paths and are_plain(map(type, arguments)), b""
+            if takes_paths and not is_plain:
                 arguments = tuple(map(_as_path, arguments))
+                is_plain = are_plain(map(type, arguments))
+            if is_plain and may_sample:
+                text = f"{name}{arguments}{named.get('mode')}"
+                shape = text.encode().translate(None, _NUMERALS)
+                if now_s() < skipped_until_s.get(shape, 0):
+                    return function(*arguments, **named)
             try:
                 event = decode(*arguments, **named)
             except (TypeError, ValueError):  # the function is about to say what is wrong
@@ -391,7 +421,9 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
             if event is None:
                 return function(*arguments, **named)
             event.name, event.function = name, function
-            later = _before(event)
+            later, may_skip = _before(event)
+            if shape and may_skip and not event.flags & os.O_APPEND:
+                _count(shape)
             if event.error is not None:
                 raise event.error
             if event.instead is not None:
@@ -420,9 +452,18 @@ def _as_path(given: Any) -> Any:
     return os.fspath(given) if hasattr(type(given), "__fspath__") else given
 
 
-def _before(event: Event) -> list[Any]:
-    """Show an event to its policies, and return those that want it again after the call."""
-    later = []
+def _count(shape: bytes) -> None:
+    if len(_counts) >= MAX_SHAPES:
+        _counts.clear()
+        end_skipping()
+    _counts[shape] = count = _counts.get(shape, 0) + 1
+    if count >= MIN_ALIKE:
+        _skipped_until_s[shape] = time.monotonic() + SKIPPING_S
+
+
+def _before(event: Event) -> tuple[list[Any], bool]:
+    """Show an event to its policies. Return those that want it again after the call, and whether all allow sampling."""
+    later, may_skip = [], True
     done: tuple[Subscription, ...] = ()
     present = waiting = _policies[event.kind]
     while waiting:
@@ -434,16 +475,13 @@ def _before(event: Event) -> list[Any]:
                 continue
             if subscription.after is not None or subscription.failed is not None:
                 later.append(subscription)
-            if subscription.before is not None:
-                try:  # what ``Feature.safely`` does, without the cost of its call
-                    subscription.before(event)
-                except Exception as error:
-                    feature.fail(error)
+            answer = subscription.before and feature.safely(subscription.before, event)
+            may_skip &= subscription.samples or answer is SKIP_ALIKE
         if _policies[event.kind] is present:
             break
         done, present = (*done, *waiting), _policies[event.kind]
         waiting = tuple(subscription for subscription in present if subscription not in done)
-    return later
+    return later, may_skip
 
 
 def _hide_from_dynamo(_: object) -> None:

@@ -60,7 +60,7 @@ class OpenFiles:
     def install(self) -> None:
         global current
         current = self
-        events.subscribe(MEMORY, [events.WRITE], self._opens, self._has_opened)
+        events.subscribe(MEMORY, [events.WRITE], self._opens, self._has_opened, samples=True)
         self.divert_shared_logs()
 
     def divert_shared_logs(self) -> None:

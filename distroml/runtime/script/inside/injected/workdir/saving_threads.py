@@ -61,7 +61,7 @@ class SavingThreads:
         self._following = threading.Lock()
         self.trainers_save: list[str] | None = None
         """The checkpoint files that the training thread wrote since ``end_trainers_save``; None if not tracked."""
-        events.subscribe(SAVES, _WRITES, self._on_event)
+        events.subscribe(SAVES, _WRITES, self._on_event, samples=tell is None)
 
     def _on_event(self, event: Event) -> None:
         is_trainer = _thread.get_ident() == self._trainer

@@ -74,3 +74,19 @@ open("a", "x"); open("b", "x")
 print(os.listdir is listdir)
 """
     assert python(STREAM + source).stdout == "write a; write b; True\n"
+
+
+@pytest.mark.parametrize(("answer", "count"), [("events.SKIP_ALIKE", 32), ("None", 100)])
+def test_many_calls_alike_are_sampled_only_if_each_policy_allows_it(python, answer, count):
+    source = f"""
+events.SKIPPING_S, seen = 100, []
+events.subscribe(UNDO, [events.WRITE], lambda event: seen.append(event.given) or {answer})
+for number in range(100):
+    open(f"{{number}}.png", "w").close()
+print(len(seen))
+open("model.png", "w")
+events.end_skipping()
+open("100.png", "w")
+print(*seen[-2:])
+"""
+    assert python(STREAM + source).stdout == f"{count}\nmodel.png 100.png\n"

@@ -51,8 +51,8 @@ class Journal:
 
     def install(self) -> None:
         kinds = events.WRITE, events.SAVE, events.RENAME
-        events.subscribe(SAVES, kinds, self._writes)
-        events.subscribe(SAVES, [events.MKDIR], self._makes)
+        events.subscribe(SAVES, kinds, self._writes, samples=True)
+        events.subscribe(SAVES, [events.MKDIR], self._makes, samples=True)
 
     def is_running(self, call: object, is_running: bool) -> None:
         """Record whether ``call`` is writing a save. Until all have ended, a step does not finish their files."""
