@@ -117,6 +117,7 @@ def _parser() -> argparse.ArgumentParser:
     files.add_argument("--count", type=_count, default=1, metavar="N", help="scripts from each seed on (default: 1)")  # fmt: skip
     files.add_argument("--jobs", type=_jobs, default=FILES_JOBS, metavar="N", help=f"scripts side by side (default: {FILES_JOBS})")  # fmt: skip
     files.add_argument("--programs", type=Path, default=files_runs.PROGRAMS, metavar="DIR", help="folder with distroml-run and torchrun, as of another release (default: this Python's)")  # fmt: skip
+    files.add_argument("--torchrun", action=argparse.BooleanOptionalAction, help="play the failures under torchrun too, to show that a plain restart does no harm (default: those that break a promise)")  # fmt: skip
     files.add_argument("--list", action="store_true", help="only print the plans")
     _keep(files)
     files.set_defaults(do=_files)
@@ -197,7 +198,7 @@ def _files(args: argparse.Namespace) -> int:
         print("left out: tight disks, and failures with files outside of the working directory, since only root can mount file systems", file=sys.stderr)  # fmt: skip
         plans = [plan.without_mounts() for plan in plans]
     folders = {_folder(args.keep, f"files-{plan.seed}"): plan for plan in plans}
-    return _play_files(folders, args.keep, args.jobs, args.programs.absolute())
+    return _play_files(folders, args.keep, args.jobs, args.programs.absolute(), args.torchrun)
 
 
 def _replay(args: argparse.Namespace) -> int:
@@ -392,10 +393,13 @@ def _play_files(
     keep: Path | None,
     jobs: int = 1,
     programs: Path = files_runs.PROGRAMS,
+    torchrun: bool | None = None,
 ) -> int:
     """Run the scripts of plans in their folders, print the results and return the exit status."""
     asyncio.run(leftovers.remove_of_dead_harnesses())
-    verdicts = files_runs.run_all(plans, jobs=jobs, programs=programs, keeps_all=keep is not None)
+    verdicts = files_runs.run_all(
+        plans, jobs=jobs, programs=programs, torchrun=torchrun, keeps_all=keep is not None
+    )
     print(files_runs.summary(verdicts))
     return _status_of(verdicts)
 

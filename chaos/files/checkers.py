@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.files import catalog
 from chaos.files.plans import STEPS, Link, Loop, Output, Plan, Series
@@ -43,7 +44,7 @@ _E = TypeVar("_E", bound=Event)
 
 
 class Run(Struct, frozen=True):
-    """A plan with its history under ``distroml-run`` and, if it has no failure, under torchrun."""
+    """A plan with its history under ``distroml-run`` and, if it was played there too, under torchrun."""
 
     plan: Plan
     history: Sequence[Record]
@@ -88,7 +89,8 @@ def recoveries(run: Run) -> Iterator[Recovery]:
 
 def same_as_torchrun(run: Run) -> Iterator[str]:
     """Without a failure, the script's files equal torchrun's before each step, and the whole site does at the end."""
-    expected = {(r.when, r.step): r.files for r in run.torchrun or () if isinstance(r, Looked)}
+    reference = () if run.plan.kills else run.torchrun or ()
+    expected = {(r.when, r.step): r.files for r in reference if isinstance(r, Looked)}
     told: set[str] = set()
     for look in run.all(Looked):
         if (theirs := expected.get((look.when, look.step))) is None:
@@ -121,7 +123,8 @@ def finishes(run: Run) -> Iterator[str]:
     """The run ends with 0, as it does under torchrun with restarts."""
     for exited in run.all(Exited):
         if exited.code is None:
-            yield f"the run made no more progress {run.all(Looked)[-1]}"
+            looks = run.all(Looked)[:-1]
+            yield f"the run made no more progress; it was last seen {looks[-1] if looks else 'starting'}"
         elif exited.code:
             errors = [said.text for said in run.all(Said) if "Error" in said.text]
             yield f"the run ended with {exited.code}: {errors[0] if errors else 'see its terminal'}"
@@ -226,8 +229,6 @@ def space_bounded(run: Run) -> Iterator[str]:
 def counts(run: Run) -> Iterator[str]:
     """Everything that the plan calls for has happened. Otherwise the run proves too little to pass."""
     plan, struck = run.plan, [record.kill for record in run.all(Struck)]
-    if run.torchrun is not None and Exited(code=0) not in run.torchrun:
-        yield "the script fails under torchrun"
     if not run.end:
         return
     yield from (f"there was no {kill}" for kill in plan.kills if kill not in struck)
@@ -255,12 +256,14 @@ CHECKERS: dict[str, Callable[[Run], Iterator[str]]] = {
 
 
 def judge(run: Run) -> list[Violation]:
-    """Return what all checkers find. If the script fails under torchrun too, nothing can be said."""
-    is_sound = run.torchrun is None or Exited(code=0) in run.torchrun
+    """Return what all checkers find. If they find anything under torchrun, the plan is at fault, and nothing can be said."""
+    if run.torchrun is not None:
+        plain = replace(run.plan, loop=Loop.UNMARKED, awaits_standby=False)
+        if found := judge(Run(plain, run.torchrun)):
+            return [Violation(checker=COUNTS, what=f"even under torchrun, {found[0].what}")]
     return [
         Violation(checker=name, what=what)
         for name, checker in CHECKERS.items()
-        if is_sound or name == COUNTS
         for what in checker(run)
     ]
 

@@ -70,7 +70,7 @@ class Play:
         self._awaits_standby = plan.awaits_standby and launcher.name == OURS
         self._failure: Kill | None = None
         """The failure from which the script has not yet come back to a step."""
-        self._repeats = self._is_stopping = False
+        self._repeats = self._is_stopping = self._has_killed = False
         self._history: list[Record] = []
 
     def run(self) -> list[Record]:
@@ -88,6 +88,7 @@ class Play:
         return [*self._history, Exited(code=code)]
 
     def _launch(self) -> None:
+        self._has_killed = False
         plan, words = self._plan, ["--standalone", "--local-addr=127.0.0.1"]
         if self._launcher.name == OURS:
             words += ["--in-place"] * (plan.loop is Loop.IN_PLACE)
@@ -137,6 +138,8 @@ class Play:
                 self._is_stopping = False
                 self._fail(self._kills.pop(0))
                 self._launch()
+            elif code is not None and self._has_killed and self._launcher.name != OURS:
+                self._launch()  # with --max-restarts, Gloo may read the lost ranks' addresses, and hang
             elif code is not None:
                 return code
             else:
@@ -212,7 +215,7 @@ class Play:
     def _kill(self, pid: int) -> None:
         for process in marked(own_mark()):
             if process.pid == pid and process.node == str(self._own):
-                process.kill()
+                self._has_killed = process.kill()
                 ends_s = time.monotonic() + SILENCE_S
                 while process.alive and time.monotonic() < ends_s:
                     self._sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""Runs plans side by side, each under ``distroml-run`` and, if it has no failure, under torchrun."""
+"""Runs plans side by side, each under ``distroml-run`` and, where the verdict needs it, under torchrun."""
 
 from __future__ import annotations
 
@@ -66,11 +66,13 @@ def judge(folder: Path) -> Verdict:
         return msgspec.json.Decoder(Record).decode_lines((folder / launcher / HISTORY).read_bytes())
 
     plan = read_plan(folder)
-    run = checkers.Run(plan, history_of(OURS), None if plan.kills else history_of(TORCHRUN))
+    run = checkers.Run(
+        plan, history_of(OURS), history_of(TORCHRUN) if (folder / TORCHRUN).exists() else None
+    )
     seen = [name for name, words in _SEEN.items() if words in run.terminal]
     seen += ["waits for standby processes" for _ in run.all(Readied)]
     seen += ["kills in a save" if s.kill.series else "signals" if s.kill.ends_run else "kills between steps" for s in run.all(Struck)]  # fmt: skip
-    seen += ["tight disks"] * bool(plan.tight_mib) + ["comparisons with torchrun"] * (not plan.kills)  # fmt: skip
+    seen += ["tight disks"] * bool(plan.tight_mib) + ["plays under torchrun"] * bool(run.torchrun)  # fmt: skip
     return Verdict(plan, checkers.judge(run), seen)
 
 
@@ -79,6 +81,7 @@ def run(
     folder: Path,
     *,
     programs: Path = PROGRAMS,
+    torchrun: bool | None = None,
     edits: Sequence[Edit] = (),
     ending: threading.Event | None = None,
 ) -> Verdict:
@@ -86,6 +89,7 @@ def run(
 
     Args:
         programs: the folder with ``distroml-run`` and torchrun.
+        torchrun: whether torchrun plays a plan with failures too. By default, it does if we have broken a promise.
         edits: a mutant's changes to the product.
         ending: interrupts the run when it is set.
 
@@ -101,24 +105,29 @@ def run(
     site.install_package(plan, folder / play.PACKAGES)
     if edits:
         copy_edited(folder / play.PRODUCT, edits)
+
+    def play_under(launcher: str) -> None:
+        history = play.Play(plan, programs / launcher, folder, ending or threading.Event()).run()
+        (folder / launcher / HISTORY).write_bytes(msgspec.json.Encoder().encode_lines(history))
+
     try:
-        for launcher in [OURS] if plan.kills else [OURS, TORCHRUN]:
-            history = play.Play(plan, programs / launcher, folder, ending or threading.Event()).run()  # fmt: skip
-            (folder / launcher / HISTORY).write_bytes(msgspec.json.Encoder().encode_lines(history))
+        play_under(OURS)
     finally:
         shutil.rmtree(folder / play.PRODUCT, ignore_errors=True)
+    if not plan.kills or torchrun or (torchrun is None and judge(folder).is_broken):
+        play_under(TORCHRUN)
     return judge(folder)
 
 
 def run_all(
-    plans: Mapping[Path, Plan], *, jobs: int, programs: Path, keeps_all: bool
+    plans: Mapping[Path, Plan], *, jobs: int, programs: Path, torchrun: bool | None, keeps_all: bool
 ) -> list[Verdict]:
     """Run plans in their folders, and print each verdict as it comes."""
     ending = threading.Event()
 
     def run_and_tell(folder: Path) -> Verdict:
         began_s = time.monotonic()
-        verdict = run(plans[folder], folder, programs=programs, ending=ending)
+        verdict = run(plans[folder], folder, programs=programs, torchrun=torchrun, ending=ending)
         text = f"seed {verdict.plan.seed}, {time.monotonic() - began_s:.0f} s: {verdict}\n"
         if verdict.violations or keeps_all:
             text += f"  see {folder}\n"

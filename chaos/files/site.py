@@ -22,6 +22,8 @@ from chaos.run import Invalid
 SCRIPT = "train.py"
 MAX_TEXT_BYTES = 2**16
 ROOMY_MIB = 512
+_FASTER_STARTS = "import atexit, gc\ngc.set_threshold(200_000)\natexit.register(gc.freeze)\n"
+"""Most of a play's time goes into starting and ending Python with torch, and a quarter of that into collecting garbage."""
 _MODULES = Path(__file__).with_name("scripts")
 
 
@@ -67,6 +69,7 @@ def _disk(path: Path, size_mib: int) -> Iterator[None]:
 
 def install_package(plan: Plan, packages: Path) -> None:
     (packages / composer.PACKAGE).mkdir(parents=True)
+    (packages / "sitecustomize.py").write_text(_FASTER_STARTS)
     _copy_modules(packages / composer.PACKAGE)
     (packages / composer.PACKAGE / "__init__.py").write_text(composer.package(plan))
 

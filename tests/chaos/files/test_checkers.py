@@ -145,4 +145,10 @@ def test_a_run_without_failures_must_equal_torchruns() -> None:
 
 def test_a_script_that_fails_under_torchrun_proves_nothing() -> None:
     failed = [*history()[:-1], Exited(code=1)]
-    assert found(failed, CALM, failed) == "counts: the script fails under torchrun"
+    assert found(failed, CALM, failed).startswith("counts: even under torchrun, the run ended with")
+
+
+def test_harm_counts_only_if_a_plain_restart_does_none() -> None:
+    harmed = history(after=without(WHOLE, "work/shared.json"))
+    assert found(harmed, PLAN, history(after=WHOLE)).startswith("others_writes_kept")
+    assert found(harmed, PLAN, harmed).startswith("counts: even under torchrun")
