@@ -74,6 +74,8 @@ WRITERS = {
     )
 }
 FORMATS = tuple(name for name, writer in WRITERS.items() if writer.shape is Shape.FORMAT)
+USUAL = {name for name, writer in WRITERS.items() if writer.library == PYTHON} | {"with_numpy", "with_torch", "with_safetensors"}  # fmt: skip
+"""The writers that most training scripts get by with."""
 LOADABLE = ("as_pickle", "with_torch")
 """The formats from which a script can resume."""
 ROTATIONS = {"Overwritten": 1, "BackedUp": 2, "Remembered": 2, "Listed": 3, "Linked": 2, "HardLinked": 2}  # fmt: skip

@@ -95,7 +95,7 @@ def same_as_torchrun(run: Run) -> Iterator[str]:
     for look in run.all(Looked):
         if (theirs := expected.get((look.when, look.step))) is None:
             continue
-        ours = look.files if look.when is When.END else _visible(look.files)
+        ours = look.files if look.when is When.END else visible(look.files)
         for path in sorted((ours.keys() | theirs.keys()) - told):
             found, wanted = _described(ours, path), _described(theirs, path)
             if found != wanted and not (path.endswith(_VOLATILE) and path in ours.keys() & theirs):
@@ -108,7 +108,7 @@ def standby_changes_nothing(run: Run) -> Iterator[str]:
     looks = run.all(Looked)
     for index, look in enumerate(looks):
         if look.when is When.READY:
-            before, after = _visible(looks[index - 1].files), _visible(look.files)
+            before, after = visible(looks[index - 1].files), visible(look.files)
             for path in sorted(before.keys() | after.keys()):
                 if before.get(path) != after.get(path):
                     was, now = _described(before, path), _described(after, path)
@@ -215,12 +215,12 @@ def _lacks(output: Output, plan: Plan, files: Files) -> Iterator[str]:
 
 def space_bounded(run: Run) -> Iterator[str]:
     """The space that hidden files take stays within a few times that of the script's own, however many steps pass."""
-    own_bytes = max(_bytes(_visible(look.files)) for look in run.all(Looked))
+    own_bytes = max(_bytes(visible(look.files)) for look in run.all(Looked))
     failures = 0
     for record in run.history:
         failures += isinstance(record, Struck)
         if isinstance(record, Looked):
-            held_bytes = _bytes(record.files) - _bytes(_visible(record.files))
+            held_bytes = _bytes(record.files) - _bytes(visible(record.files))
             if held_bytes > (HELD_ROUNDS + KEPT_ROUNDS * failures) * own_bytes + SLACK_BYTES:
                 yield f"{record}, hidden files take {held_bytes} bytes, and the script's own never more than {own_bytes}"
                 return
@@ -275,7 +275,8 @@ def _hidden_name(path: str) -> str:
     return next((name for name in path.split("/") if name.startswith(".")), "")
 
 
-def _visible(files: Files) -> Files:
+def visible(files: Files) -> Files:
+    """Return the files of the script and the second program."""
     return {path: entry for path, entry in files.items() if not _hidden_name(path)}
 
 

@@ -211,6 +211,9 @@ def draw(seed: int) -> Plan:
     resumes = loop in (Loop.UNMARKED, Loop.BATCHES) and rng.random() < 0.6
     # A rehearsal ends at the first effect that cannot be diverted, and most writers have one.
     gets_warm = rehearses and rng.random() < (0.8 if has_failures else 0.3)
+    # A recovery may leave all files alone if it doubts one, so some scripts have only the usual writers.
+    is_usual = is_marked and has_failures and seed % 3 == 0
+    writers = [name for name in WRITERS if not is_usual or name in catalog.USUAL]
     plan = Plan(
         seed=seed,
         loop=loop,
@@ -220,8 +223,8 @@ def draw(seed: int) -> Plan:
         rehearses=rehearses,
         keeps_state=loop in (Loop.BATCHES, Loop.EPOCHS) and rng.random() < 0.15,
         awaits_standby=rehearses or not has_failures or rng.random() < 0.6,
-        outputs=_outputs(rng, gets_warm=gets_warm),
-        series=_series(rng, resumes=resumes, gets_warm=gets_warm),
+        outputs=_outputs(rng, writers, gets_warm=gets_warm),
+        series=_series(rng, writers, resumes=resumes, gets_warm=gets_warm),
         resumes=resumes,
         visits=tuple(sorted(rng.sample(range(1, STEPS), rng.randint(3, 12)))),
         visits_failures=rng.random() < 0.7,
@@ -235,11 +238,11 @@ def _steps(rng: random.Random, earliest: int, periods: tuple[int, ...]) -> tuple
     return tuple(range(earliest + rng.randrange(period), STEPS, period))
 
 
-def _outputs(rng: random.Random, *, gets_warm: bool) -> tuple[Output, ...]:
-    own = [name for name in WRITERS if name not in _SHARED]
+def _outputs(rng: random.Random, writers: list[str], *, gets_warm: bool) -> tuple[Output, ...]:
+    own = [name for name in writers if name not in _SHARED]
     log = rng.choice([name for name in own if WRITERS[name].appends] + ["append"])
     shared = [log, catalog.REQUESTS, rng.choice(catalog.SCORES), catalog.REPORTS, "as_text"]
-    chosen = [(name, False) for name in rng.sample(own, rng.randint(9, 15))]
+    chosen = [(name, False) for name in rng.sample(own, min(len(own), rng.randint(9, 15)))]
     chosen += [(name, True) for name in shared]
     rng.shuffle(chosen)
     outputs = [
@@ -274,12 +277,14 @@ def _output(
     return output
 
 
-def _series(rng: random.Random, *, resumes: bool, gets_warm: bool) -> tuple[Series, ...]:
-    drawn = []
+def _series(
+    rng: random.Random, writers: list[str], *, resumes: bool, gets_warm: bool
+) -> tuple[Series, ...]:
+    drawn, formats = [], [name for name in writers if name in catalog.FORMATS]
     for name in (*rng.sample(("best", "ema", "export", "state"), rng.randint(2, 4)), "checkpoint"):
         is_main = name == "checkpoint"
         usual = is_main or rng.random() < 0.3
-        writer = rng.choice(catalog.LOADABLE if usual else catalog.FORMATS)
+        writer = rng.choice(catalog.LOADABLE if usual else formats)
         rotation = rng.choice(list(catalog.ROTATIONS))
         tool = rng.choice((catalog.PYTHON,) * 4 + ("shell", "c"))
         is_late = gets_warm and (not usual or tool != catalog.PYTHON)

@@ -72,6 +72,7 @@ def judge(folder: Path) -> Verdict:
     seen = [name for name, words in _SEEN.items() if words in run.terminal]
     seen += ["waits for standby processes" for _ in run.all(Readied)]
     seen += ["kills in a save" if s.kill.series else "signals" if s.kill.ends_run else "kills between steps" for s in run.all(Struck)]  # fmt: skip
+    seen += ["recoveries that took files back" for r in checkers.recoveries(run) if checkers.visible(r.before.files).keys() - r.after.files.keys()]  # fmt: skip
     seen += ["tight disks"] * bool(plan.tight_mib) + ["plays under torchrun"] * bool(run.torchrun)  # fmt: skip
     return Verdict(plan, checkers.judge(run), seen)
 
