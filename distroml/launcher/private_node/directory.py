@@ -15,7 +15,7 @@ from distroml.common.files import try_lock
 from distroml.common.host.disk.reserve import FULL
 from distroml.common.host.marked_processes import finished_starts, kill_marked
 from distroml.runtime.script.inside.injected.line import LAUNCHER
-from distroml.runtime.script.inside.injected.workdir.undo import segments
+from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
 
 PREFIX: Final = "distroml-launcher-"
 MAX_PARENT_BYTES: Final = 40
@@ -140,7 +140,7 @@ def remove(directory: Path) -> None:
             link.unlink()
     if directory.name.startswith(PREFIX):
         for run in directory.glob("node/runs/*"):  # its undo log is in the user's folders
-            segments.Run(str(run)).discard()
+            rollback.end(segments.Run(str(run)))
         shutil.rmtree(directory, ignore_errors=True)
 
 

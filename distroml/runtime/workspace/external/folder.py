@@ -45,8 +45,8 @@ class ExternalFolder(WorkingDirectory):
         self._hosts: tuple[int, frozenset[str]] = 0, frozenset()
         """The last generation that this worker took part in, and its nodes."""
         self._presumes_save = False
-        self.undo_interrupted_save: Callable[[int, set[str], bool], None] = lambda *_: None
-        """A callback before a resume from memory. It gets the generation, the unfinished saves, and ``failed_at_start``."""
+        self.repair: Callable[[Restart, set[str]], None] = lambda *_: None
+        """A callback for the undo log while no script runs. It gets the real paths of the unfinished saves."""
         for directory in (self._run.files, self._run.journals, self._run.reads):
             directory.mkdir(parents=True, exist_ok=True)
         settings = {"folder": os.path.realpath(path), "originals": os.path.realpath(originals)}
@@ -81,10 +81,8 @@ class ExternalFolder(WorkingDirectory):
         if join.local_rank == 0:
             if not restart.survivors:  # survivors finish the save when they repeat its step
                 written = journals.read(self._run.journals)
-                if restart.is_from_memory:
-                    found = unfinished_saves(self.path, written)
-                    paths = {os.path.realpath(self.path / path) for path in found}
-                    self.undo_interrupted_save(join.generation, paths, restart.failed_at_start)
+                found = unfinished_saves(self.path, written)
+                self.repair(restart, {os.path.realpath(self.path / path) for path in found})
                 for path, why in unfinished_saves(self.path, written).items():
                     outcome = self._set_aside(path, join.generation)
                     say(f"distroml: {path} may be half written: {why}. {outcome}")

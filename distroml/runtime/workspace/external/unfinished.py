@@ -22,11 +22,11 @@ def unfinished_saves(folder: Path, written: Written) -> dict[str, str]:
     """
     truncated = [
         path
-        for path in written.files
+        for path, finished_ns in written.files.items()
         if not os.path.isabs(path)
         and names.suggests_state(path)
         and names.may_be_save(path)
-        and _is_truncated(folder / path)
+        and _is_truncated(folder / path, finished_ns)
     ]
     reasons = {}
     for path, is_first in written.directories.items():
@@ -45,12 +45,17 @@ def unfinished_saves(folder: Path, written: Written) -> dict[str, str]:
     return reasons | dict.fromkeys(loose, "it is truncated")
 
 
-def _is_truncated(path: Path) -> bool:
+def _is_truncated(path: Path, finished_ns: int) -> bool:
+    """Return whether a file is incomplete. If it has changed since the script finished it, another program is writing it."""
     with contextlib.suppress(OSError):
         if path.is_file() and not path.is_symlink():
             with path.open("rb") as file:
-                size_bytes = os.fstat(file.fileno()).st_size
-                return formats.is_complete(path.name, file.fileno(), size_bytes) is False
+                status = os.fstat(file.fileno())
+                is_own = finished_ns in (0, status.st_mtime_ns)
+                return (
+                    is_own
+                    and formats.is_complete(path.name, file.fileno(), status.st_size) is False
+                )
     return False
 
 

@@ -111,3 +111,36 @@ def test_a_newcomer_takes_back_nothing_that_others_do_meanwhile(folder) -> None:
     assert (folder / "log.txt").read_text() == "1\n2\n3\n"
     assert (folder / "results").read_text() == "a\nb\n"
     assert not (folder / "out/checkpoint-4/model.pt").exists()
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [
+        "open('results.json', 'w').write('own'); os.system('echo theirs > results.json')",
+        "os.remove('results.json'); os.system('echo theirs > results.json')",
+        "open('results.json', 'w').close(); os.system('echo theirs > results.json'); open('results.json', 'a').close()",
+    ],
+)
+def test_an_original_does_not_replace_what_another_has_written(folder, capfd, meanwhile) -> None:
+    (folder / "results.json").write_text("first")
+    os.utime(folder / "results.json", (1, 1))
+    join(folder, meanwhile, CATCHES_UP)
+    assert (folder / "results.json").read_text() == "theirs\n"
+    assert [path.read_text() for path in folder.glob(".set-aside/*/*/*")] == ["first"]
+    assert "does not put back results.json" in capfd.readouterr().err
+
+
+def test_what_an_original_replaces_is_set_aside_and_named(folder, capfd) -> None:
+    join(folder, "pathlib.Path('out/checkpoint-8/model.pt').write_text('untrained')", CATCHES_UP)
+    assert (folder / "out/checkpoint-8/model.pt").read_text() == "8"
+    assert [path.read_text() for path in folder.glob(".set-aside/**/*.pt")] == ["untrained"]
+    assert "set aside out/checkpoint-8/model.pt" in capfd.readouterr().err
+
+
+def test_a_file_that_another_program_is_rewriting_is_not_unfinished(folder) -> None:
+    with zipfile.ZipFile(folder / "whole.zip", "w") as archive:
+        archive.writestr("data", "1")
+    join(folder, CATCHES_UP, SAVES, "shutil.copy('whole.zip', 'last.pt'); step()")
+    os.truncate(folder / "last.pt", 9)
+    os.utime(folder / "last.pt", (1, 1))
+    assert not unfinished_saves(folder, journals.read(folder.parent / "keeping/journals"))

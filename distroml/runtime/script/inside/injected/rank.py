@@ -320,25 +320,28 @@ class Rank:
             self._record_changes(int(generation)).begin_setup()
         if self._resume_option is not None and RESTART in os.environ:
             self._guard_unread_saves(directory, self._resume_option)
+        if IN_PLACE in os.environ:
+            from .in_place.removals import Removals
+
+            Removals(directory, os.environ.get("RANK", "0")).install()
         if began_ns := os.environ.get(JOINS):
             from .in_place.originals import Guard, Originals
             from .workdir import open_files
+            from .workdir.undo.aside import Aside
+            from .workdir.undo.segments import Run
 
             folder, notes = (
                 os.path.realpath(os.path.join(directory, path)) for path in (FILES, ORIGINALS)
             )
             originals = Originals(folder, notes)
             if external := self._boundaries.external:
-                originals = Originals(external["folder"], external["originals"], lock=notes)
+                run = Run(os.path.join(directory, "..", ".."))
+                start = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")) + 1
+                aside = Aside(run, external["folder"], start, is_external=True)
+                originals = Originals(external["folder"], external["originals"], notes, aside)
             seen_as = self._boundaries.working_directory()
-            self._guard = Guard(
-                originals,
-                seen_as,
-                int(began_ns),
-                os.path.join(directory, CAUGHT_UP),
-                is_external=bool(external),
-            )
-            sys.addaudithook(self._guard.on_event)
+            over = os.path.join(directory, CAUGHT_UP)
+            self._guard = Guard(originals, seen_as, int(began_ns), over)
             if open_files.current is not None:
                 open_files.current.divert_shared_logs()
 
@@ -362,7 +365,7 @@ class Rank:
         self._recorder = Recorder(
             os.environ[DIRECTORY], folder, generation, is_external=is_external
         )
-        self._recorder.before_taking = self._keep_if_unread
+        self._recorder.changes.before_taking = self._keep_if_unread
         self._recorder.install(self._imports)
         return self._recorder
 
@@ -370,27 +373,15 @@ class Rank:
         if self._unread is not None:
             self._unread.removes(path)
 
-    def _opens_natively(self, event: Event) -> None:
-        assert self._unread is not None
-        try:
-            if event.is_save and event.flags & os.O_TRUNC:
-                self._unread.rewrites(event.path, is_save=True)
-            elif event.is_save or event.kind == events.LOAD:
-                self._unread.reads(event.path)
-        except OSError as error:
-            event.error = error
-
     def _guard_unread_saves(self, directory: str, option: ResumeOption) -> None:
         from .workdir.unread_saves import UnreadSaves
 
         folder, orders = self._boundaries.working_directory(), json.loads(os.environ[RESTART])
         self._unread = UnreadSaves(directory, folder, orders, self._line, option.advice)
-        kinds = events.READ, events.WRITE, events.LOAD
-        events.subscribe(table.SET_ASIDE, kinds, self._opens_natively, steers=True)
         if JOINS in os.environ or AMONG_SURVIVORS in os.environ:
             self._unread.resumes_from_memory()
             self._unread.is_paused = JOINS in os.environ  # what its setup changes is put back
-        sys.addaudithook(self._unread.on_event)
+        self._unread.install()
 
     def caught_up(self) -> None:
         if self._has_caught_up or IN_PLACE not in os.environ:
@@ -533,15 +524,6 @@ class Rank:
         if self.is_dry:
             event.function = functools.partial(self.sandbox.save, event.function)
             return
-        try:
-            if self._recorder is not None:
-                self._recorder.writes(event.path or None)
-            if self._unread is not None:
-                self._unread.rewrites(event.path or None, is_save=True)
-            if self._guard is not None:
-                self._guard.rewrites(event.path or None)
-        except OSError as error:
-            event.error = error
         self._note_save()  # also for a save into memory, which Lightning then writes by itself
 
     def _has_saved(self, event: Event) -> None:

@@ -174,6 +174,7 @@ class Training:
         recorder = log.undo_log(seat.generation)
         self._files = None if recorder is None else Files(recorder, self.agree)
         self._keeping = keeping.connect(seat, self._snapshots, self._peers)
+        self._keep_tallies()
         self.source = "memory"
         """Where the snapshot to resume from comes from, for messages."""
         self.is_from_store = False
@@ -418,6 +419,8 @@ class Training:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
         self._remove_hooks()
         self.verifier.end()
+        if self._files:
+            self._files.end()
         self._reports.ended()
         self._snapshots.copies.join()
         self._await_mirror()
@@ -462,6 +465,10 @@ class Training:
         """Print a line for all ranks."""
         if self.seat.rank == 0:
             say(f"distroml: {text}")
+
+    def _keep_tallies(self) -> None:
+        if self._files and self._keeping and os.path.isdir(place := self._keeping.terms.place):
+            self._files.keep_tallies_in(place)
 
     def _known_notes(self, label: Label | None) -> notes.Notes:
         """Return what the ranks of earlier generations have noted about a snapshot, on any node."""

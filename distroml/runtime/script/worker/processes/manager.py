@@ -21,7 +21,8 @@ from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
-from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
+from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
+from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.memory.kept.wire import SOCKET_VARIABLE
 from distroml.runtime.script.worker.memory.listener import socket_of
 from distroml.runtime.script.worker.processes import torchrun_env
@@ -78,11 +79,9 @@ class ProcessManager:
             self._kept_saves = KeptSaves(
                 self.folder.history, self.launcher.streams[2], plan.spec.on_restart
             )
-        lock = os.path.normpath(self._root / "any" / line.ORIGINALS)
-        self._originals = Originals(str(self.folder.path), str(self.folder.originals), lock)
-        self._undo_log = segments.Run(plan.run_dir)
+        self._undo_log, self._generation = segments.Run(plan.run_dir), 0
         if isinstance(self.folder, ExternalFolder):
-            self.folder.undo_interrupted_save = self._undo_interrupted_save
+            self.folder.repair = self._repair
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
@@ -126,10 +125,11 @@ class ProcessManager:
     def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
         """Wait for earlier generations' processes to exit, lock the GPU, and synchronize the working directory."""
         await_earlier_processes(self._root, join.generation, check)
+        self._generation = join.generation
         self._claim(check)
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
-        self._originals.put_back()
+        self._put_back_originals()
         self._undo_log.remove_links()
         self.folder.prepare(join, check, restart)
 
@@ -224,17 +224,37 @@ class ProcessManager:
 
     def discard_undo_log(self, rank: int) -> None:
         """Free the old versions of files that a rank has kept for a resume from memory."""
-        self._undo_log.discard(rank)
+        for sentence in rollback.end(self._undo_log, rank):
+            self._say(sentence)
 
-    def _undo_interrupted_save(
-        self, generation: int, unfinished: set[str], has_failed: bool
-    ) -> None:
-        folder = os.path.realpath(self.folder.path)
-        for root in {os.path.join(folder, self._undo_log.name), *self._undo_log.roots()}:
-            if segments.is_chosen(root, f"{generation}.prepare"):
-                for path in rollback.undo_interrupted_save(root, unfinished, has_failed=has_failed):
-                    shown = path.removeprefix(folder + os.sep)
-                    say(f"distroml: the interrupted save of {shown} is undone")
+    def _repair(self, restart: Restart, unfinished: set[str]) -> None:
+        """Finish an interrupted rollback, and before a resume from memory, undo an interrupted save."""
+        aside, run = self._aside(), self._undo_log
+        known = sorted({os.path.join(aside.folder, run.name), *run.roots()})
+        roots = [root for root in known if segments.is_chosen(root, f"{self._generation}.prepare")]
+        sentences = [warning for root in roots for warning in moves.finish(root)]
+        if restart.is_from_memory:
+            has_failed = restart.failed_at_start
+            sentences += rollback.undo_interrupted_save(
+                run, roots, aside, unfinished, has_failed=has_failed
+            )
+        for sentence in sentences:
+            self._say(sentence)
+
+    def _put_back_originals(self) -> None:
+        folder, lock = self.folder, os.path.normpath(self._root / "any" / line.ORIGINALS)
+        if os.path.isdir(folder.originals):
+            aside = self._aside() if isinstance(folder, ExternalFolder) else None
+            path = aside.folder if aside else str(folder.path)
+            Originals(path, str(folder.originals), lock, aside).put_back(self._say)
+
+    def _aside(self) -> Aside:
+        return Aside(
+            self._undo_log, os.path.realpath(self.folder.path), self._generation, is_external=True
+        )
+
+    def _say(self, sentence: str) -> None:
+        say(f"distroml: {sentence.replace(os.path.realpath(self.folder.path) + os.sep, '')}")
 
     def maintain_standby(self, activity: Activity) -> None:
         if self.program is not None and self.launch is not None:
@@ -331,7 +351,7 @@ class ProcessManager:
             program.hang_up()
             self._until_killed.callback(program.generation_lock.end)
             if not program.has_caught_up:
-                self._originals.put_back()
+                self._put_back_originals()
 
     def _terminate_all(self) -> None:
         self._terminated_all = True

@@ -54,6 +54,7 @@ def state_of(folder: Path) -> dict[Path, object]:
     return {
         path: (path.is_file() and path.read_text(), path.stat().st_mtime_ns)
         for path in folder.rglob("*")
+        if ".set-aside" not in path.parts
     }
 
 
@@ -95,3 +96,14 @@ def test_a_temporary_file_touches_no_other(folder: Path) -> None:
 def test_newcomers_added_files_and_changes_after_catching_up_are_kept(folder: Path) -> None:
     join(folder, "open('cache', 'w').close()", CATCHES_UP, "shutil.rmtree('out')")
     assert {path.name for path in folder.iterdir()} == {"cache", "log.txt"}
+
+
+def test_a_newcomer_may_once_remove_the_saves_that_the_lost_process_had_removed(
+    folder: Path,
+) -> None:
+    removes = "os.remove('out/checkpoint-8/model.pt'); shutil.rmtree('out/checkpoint-4')"
+    join(folder, CATCHES_UP, removes, "os._exit(0)")
+    join(folder, CATCHES_UP, removes)
+    for fails in (f"{removes}; {removes}", "os.remove('out/another.pt')"):
+        with pytest.raises(subprocess.CalledProcessError):
+            join(folder, CATCHES_UP, fails)

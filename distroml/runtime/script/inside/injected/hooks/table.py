@@ -145,7 +145,8 @@ UNDO = _feature(
     "undo",
     "Takes the run's own files back to the memory snapshot from which it resumes.",
     needs="memory",
-    steers="file-events os.listdir os.scandir",
+    observes="os.close",
+    steers="file-events os.listdir os.scandir shutil.copystat",
 )
 REHEARSAL = _feature(
     "rehearsal",

@@ -8,29 +8,32 @@ backups are on disk and shared by the node, so the worker can restore them if th
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
-import glob
-import itertools
+import functools
 import json
 import os
-import re
-import shlex
 import shutil
 import stat
-import threading
+import time
+
+from .. import callers, line
+from ..hooks.features import say
+from ..hooks.table import IN_PLACE
+from ..workdir import events, save_files
+from ..workdir.undo import segments, verdicts, versions, watches
+from ..workdir.undo.segments import REMOVED, WRITTEN, Change, Segment
+from ..workdir.undo.versions import stamp_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
+    from collections.abc import Callable, Iterator, Sequence
 
-_LINKED_EVENTS = {"os.remove": ((0, 1),), "os.rmdir": ((0, 1),), "os.rename": ((0, 2), (1, 3))}
-"""Audit events that leave file contents intact, with the argument indices of each (path, dir_fd) pair."""
-_COMMAND_EVENTS = {"os.system": 0, "subprocess.Popen": 1}
-_REMOVES = re.compile(r"\b(rm|mv)\b")
-MAX_COPIED_BYTES = 64 * 2**20
-"""The largest file that is copied where no hard link to it can be made."""
+    from ..workdir.events import Event
+    from ..workdir.undo.aside import Aside
+    from ..workdir.undo.segments import Entry
+    from ..workdir.undo.versions import Stamp
+
+_REWRITING = (events.WRITE, events.SAVE, events.TRUNCATE)
 
 
 class Originals:
@@ -40,9 +43,11 @@ class Originals:
         folder: the real path of the working directory; hard links cannot cross its mount.
         notes: the backup directory, on the same mount. It exists only while there are backups.
         lock: the path of the lock file without its suffix; by default that of ``notes``.
+        aside: for a folder that others may write, where a file goes back only if it is provably the newcomer's.
     """
 
-    def __init__(self, folder: str, notes: str, lock: str = "") -> None:
+    def __init__(self, folder: str, notes: str, lock: str = "", aside: Aside | None = None) -> None:
+        self.aside = aside
         self.folder, self._notes, self._lock = folder, notes, f"{lock or notes}.lock"
         self._files, self._directories = (
             os.path.join(notes, "files"),
@@ -63,22 +68,75 @@ class Originals:
                 self._note_directory(os.path.dirname(path))
                 self._note(path, before_ns, is_rewritten)
 
-    def put_back(self) -> list[str]:
-        """Restore all backups and return their paths. This is safe to interrupt and repeat."""
+    def record(
+        self, path: str, kind: int, after: Stamp | None = None
+    ) -> Callable[[str, Stamp | None], None] | None:
+        """Record a change of a file that has a backup, where a proof is needed. Return a function for reports about it."""
+        if self.aside is None or not os.path.lexists(os.path.join(self._files, path)):
+            return None
+        segment, at_ns = (
+            Segment(self._notes, 0, segments.SETUP, "0", 0, os.getpid()),
+            time.time_ns(),
+        )
+        segment.create()
+        before = stamp_of(os.path.join(self.folder, path))
+        segment.add(Change(at_ns, kind, path, before, "", after, 0, 0, False, False))
+        return functools.partial(segment.report, at_ns)
+
+    def put_back(self, say: Callable[[str], object] = say) -> list[str]:
+        """Restore the backups and return their paths. This is safe to interrupt and repeat.
+
+        Args:
+            say: gets a sentence about what stays or is set aside.
+        """
         if not os.path.isdir(self._notes):
             return []
         with self._locked():
             times_ns = self._directory_times()
             for path in times_ns:
                 os.makedirs(os.path.join(self.folder, path), exist_ok=True)
-            paths = list(_below(self._files))
-            for path in paths:
-                _put_back(os.path.join(self._files, path), os.path.join(self.folder, path))
+            found = segments.segments_in(self._notes)
+            histories = verdicts.histories(
+                entry for segment in found for entry in segment.entries()
+            )
+            paths = [
+                path
+                for path in list(_below(self._files))
+                if self._put_back(path, histories.get(path, []), say)
+            ]
             for path, modified_ns in times_ns.items():  # these distinguish old saves from new ones
                 with contextlib.suppress(PermissionError):  # only its owner may
                     os.utime(os.path.join(self.folder, path), ns=(modified_ns, modified_ns))
             shutil.rmtree(self._notes, ignore_errors=True)
+        for sentence in self.aside.news() if self.aside else ():
+            say(sentence)
         return paths
+
+    def _put_back(self, path: str, history: Sequence[Entry], say: Callable[[str], object]) -> bool:
+        """Restore one backup, and return whether that was allowed. An existing file keeps its inode."""
+        original, target = os.path.join(self._files, path), os.path.join(self.folder, path)
+        old, now = stamp_of(original), stamp_of(target)
+        if versions.is_same(old, now):
+            return True
+        is_plain = bool(old and now and old.kind == now.kind == versions.FILE)
+        if self.aside is not None and now is not None:
+            kept = ["", *self.aside.copies_of(target)]
+            is_begun = is_plain and any(versions.is_mix(target, original, copy) for copy in kept)
+            doubt = (
+                verdicts.doubt_about(history, 0, now, is_half=False)
+                if history
+                else verdicts.UNPROVEN
+            )
+            if doubt and not is_begun:
+                self.aside.keep(original, target)
+                say(f"the recovery does not put back {path}, since it {doubt}")
+                return False
+            if not (is_begun or versions.is_contained(target, original)):
+                versions.keep(
+                    target, self.aside.reserve(target), is_rewritten=is_plain, max_bytes=now.size
+                )
+        versions.put_back(original, target, keeps_inode=is_plain)
+        return True
 
     def _note(self, path: str, before_ns: int, is_rewritten: bool) -> None:
         source, target = os.path.join(self.folder, path), os.path.join(self._files, path)
@@ -96,19 +154,11 @@ class Originals:
         is_due = status.st_mtime_ns < before_ns and not os.path.lexists(target)
         os.makedirs(os.path.dirname(target), exist_ok=True)
         if is_rewritten and is_plain and (is_due or is_linked):
-            self._copy(source, target)
+            versions.copy(source, target)
         elif is_due and (is_plain or stat.S_ISLNK(status.st_mode)):
-            try:
-                os.link(source, target, follow_symlinks=False)
-            except OSError:  # an external folder may span mounts, or have no hard links
-                if status.st_size > MAX_COPIED_BYTES:
-                    raise
-                self._copy(source, target)
-
-    def _copy(self, source: str, target: str) -> None:
-        partial = os.path.join(self._notes, "partial")
-        shutil.copy2(source, partial, follow_symlinks=False)
-        os.replace(partial, target)
+            versions.keep(source, target)
+        if is_due:
+            self.record(path, REMOVED)  # the history begins with the backup, and the file may go
 
     def _note_directory(self, path: str) -> None:
         modified_ns = os.stat(os.path.join(self.folder, path)).st_mtime_ns
@@ -132,128 +182,112 @@ class Originals:
 
 
 class Guard:
-    """An audit hook that backs up files before this process changes them, until ``end`` is called.
+    """The policy that backs up files before this process changes them, until ``end`` is called.
 
     Args:
         seen_as: the working directory's path as the script sees it.
         began_ns: the newcomer's start time. Files modified since then are its own.
         over: a marker file that ``end`` creates, to stop the guards of the script's other processes.
-        is_external: the folder may be huge and have other writers, so only files that the script names and destroys are
-            backed up.
     """
 
-    def __init__(
-        self, originals: Originals, seen_as: str, began_ns: int, over: str, *, is_external: bool
-    ) -> None:
+    def __init__(self, originals: Originals, seen_as: str, began_ns: int, over: str) -> None:
         self._originals, self._began_ns, self._over = originals, began_ns, over
         self._tops = (os.path.realpath(seen_as), originals.folder)
-        self._own = threading.local()
-        self._is_external, self._is_over = is_external, False
-
-    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Back up the files that the operation of a Python audit event is about to change.
-
-        The events are listed at https://docs.python.org/3/library/audit_events.html
-        """
-        if self._is_over:
-            return
-        if self._is_external and event == "open" and arguments[2] & os.O_APPEND:
-            return  # restoring a copy would discard what others append in the meantime
-        if event == "os.truncate" or (event == "open" and arguments[2] & os.O_ACCMODE):
-            self.rewrites(arguments[0])
-        elif event in _LINKED_EVENTS:
-            for place, directory in _LINKED_EVENTS[event]:
-                self._note(arguments[place], arguments[directory], is_rewritten=False)
-        elif _may_remove(event, arguments):
-            paths = removed_by_command(event, arguments) if self._is_external else [self._tops[0]]
-            for path in paths:
-                self._note(path, None, is_rewritten=False)
-
-    def rewrites(self, path: Any) -> None:
-        """Back up a file that is about to be opened for writing."""
-        if not self._is_over:
-            self._note(path, None, is_rewritten=True)
+        self._is_external = originals.aside is not None
+        """Whether the folder may be huge and have other writers. Only what the script names and destroys is backed up then."""
+        self._reports: dict[str, Callable[[str, Stamp | None], None]] = {}
+        kinds = set(events.CHANGES) - {events.MKDIR, events.REMOVE_TREE}
+        self._subscription = events.subscribe(
+            IN_PLACE, kinds, self._before, self._after, steers=True
+        )
 
     def end(self) -> None:
-        """Restore all backups, and move this process's write offsets to the ends of the restored files."""
-        self._is_over = True
-        with open(self._over, "ab"):
-            pass
-        paths = set(self._originals.put_back())
-        for name in os.listdir("/proc/self/fd") if paths else ():
+        """Restore the backups, and move this process's write offsets to the ends of the restored files."""
+        self._subscription.cancel()
+        with callers.Unseen():
+            with open(self._over, "ab"):
+                pass
+            writers = dict(self._writers())
+            for descriptor, path in writers.items():
+                if path in self._reports and (stamp := watches.stamp_if_at_end(descriptor)):
+                    with contextlib.suppress(OSError):
+                        self._reports[path](watches.LEFT, stamp)
+            paths = set(self._originals.put_back())
+        for descriptor in (descriptor for descriptor, path in writers.items() if path in paths):
             with contextlib.suppress(OSError):
-                is_writer = fcntl.fcntl(int(name), fcntl.F_GETFL) & os.O_ACCMODE
-                if is_writer and self._within(os.readlink(f"/proc/self/fd/{name}")) in paths:
-                    os.lseek(int(name), 0, os.SEEK_END)
+                os.lseek(descriptor, 0, os.SEEK_END)
 
-    def _note(self, target: Any, directory: int | None, *, is_rewritten: bool) -> None:
-        if getattr(self._own, "is_noting", False) or not isinstance(
-            target, (str, bytes, os.PathLike)
+    def _writers(self) -> Iterator[tuple[int, str]]:
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
+            with contextlib.suppress(OSError):
+                is_writer = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+                if is_writer and (path := self._within(os.readlink(f"/proc/self/fd/{descriptor}"))):
+                    yield descriptor, path
+
+    def _before(self, event: Event) -> None:
+        """Back up what an operation is about to change. If that is impossible, refuse it, which is better than the loss."""
+        if not event.path or type(event.instead) is int:
+            return
+        if os.path.exists(self._over) or line.is_left_running(os.path.dirname(self._over)):
+            self._subscription.cancel()
+            return
+        try:
+            with callers.Unseen():
+                self._back_up(event)
+        except OSError as error:
+            event.error = error
+
+    def _back_up(self, event: Event) -> None:
+        kind = event.kind
+        if kind == events.COMMAND:
+            if save_files.may_remove(event):
+                for path in save_files.removed_by(event) if self._is_external else [self._tops[0]]:
+                    self._note(save_files.unfollowed(path), is_rewritten=False)
+            return
+        path = self._changed_by(event)
+        if kind in _REWRITING:
+            # Restoring a copy would discard what others append in the meantime.
+            is_spared = self._is_external and event.flags & os.O_APPEND
+            if not is_spared and (kind == events.TRUNCATE or event.flags & os.O_ACCMODE):
+                self._note(path, is_rewritten=True)
+        elif kind != events.LINK:
+            for changed in filter(None, (save_files.unfollowed(event.source), path)):
+                self._note(changed, is_rewritten=False)
+        inner = None if kind in (events.REMOVE, events.RMDIR) else self._within(path)
+        if inner and (report := self._originals.record(inner, WRITTEN)):
+            self._reports[inner] = report
+
+    def _after(self, event: Event) -> None:
+        if (
+            not self._reports
+            or event.kind in (events.COMMAND, events.REMOVE, events.RMDIR)
+            or not event.path
         ):
             return
-        path = os.fsdecode(target)
-        if directory is not None and directory >= 0:
-            path = os.path.join(f"/proc/self/fd/{directory}", path)
-        # A write follows a symlink, but a removal affects the link itself.
-        parent, name = (path, "") if is_rewritten else os.path.split(os.path.normpath(path))
-        relative_path = self._within(os.path.normpath(os.path.join(os.path.realpath(parent), name)))
-        if (
-            relative_path is not None
-            and "__pycache__" not in relative_path
-            and not os.path.exists(self._over)
-        ):
-            self._own.is_noting = True
-            try:  # any other error fails the script, which is better than the loss of a file
-                with contextlib.suppress(FileNotFoundError):
-                    self._originals.note(relative_path, self._began_ns, is_rewritten=is_rewritten)
-            finally:
-                self._own.is_noting = False
+        path = self._changed_by(event)
+        report = self._reports.get(self._within(path) or "")
+        with callers.Unseen(), contextlib.suppress(OSError):
+            if report and event.mode and type(event.instead) is not int:
+                watch = watches.Watch(IN_PLACE, report, max_writes=watches.MAX_STAMPED_IN_SETUP)
+                watch.begin(event.result, None if event.flags & os.O_TRUNC else stamp_of(path))
+            elif report and not event.mode:
+                report(
+                    watches.LEFT if event.kind == events.WRITE else watches.CLOSED, stamp_of(path)
+                )
+
+    def _changed_by(self, event: Event) -> str:
+        """A write follows a symlink, but a removal affects the link itself."""
+        return event.real if event.kind in _REWRITING else save_files.unfollowed(event.path)
+
+    def _note(self, path: str, *, is_rewritten: bool) -> None:
+        inner = self._within(path)
+        if inner is not None and "__pycache__" not in inner:
+            with contextlib.suppress(FileNotFoundError):
+                self._originals.note(inner, self._began_ns, is_rewritten=is_rewritten)
 
     def _within(self, path: str) -> str | None:
         tops = (top for top in self._tops if f"{path}/".startswith(f"{top}/"))
         return next((path[len(top) + 1 :] for top in tops), None)
-
-
-def removed_by_command(event: str, arguments: tuple[Any, ...]) -> list[str]:
-    """Return the paths that the ``rm`` or ``mv`` of an audit event would remove, if it runs one."""
-    if not _may_remove(event, arguments):
-        return []
-    cwd = arguments[2] if event == "subprocess.Popen" else None
-    return _operands(arguments[_COMMAND_EVENTS[event]], os.fsdecode(cwd or "."))
-
-
-def _may_remove(event: str, arguments: tuple[Any, ...]) -> bool:
-    place = _COMMAND_EVENTS.get(event)
-    return place is not None and _REMOVES.search(str(arguments[place])) is not None
-
-
-def _operands(command: Any, cwd: str) -> list[str]:
-    """Return the existing paths that ``rm`` or ``mv`` would remove, given a shell line or argument list."""
-    is_line = isinstance(command, (str, bytes, os.PathLike))
-    words = ["-c", os.fsdecode(command)] if is_line else list(map(os.fsdecode, command))
-    if "-c" in words[:-1]:
-        text = os.path.expandvars(words[words.index("-c") + 1]).replace("\n", ";")
-        lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
-        lexer.whitespace_split = True
-        with contextlib.suppress(ValueError):  # the shell will refuse it too
-            words = list(lexer)
-    paths: list[str] = []
-    for is_operator, group in itertools.groupby(words, lambda word: not word.strip("();<>|&")):
-        program, *rest = group
-        operands = [os.path.join(cwd, os.path.expanduser(word)) for word in rest if word[:1] != "-"]
-        program = "" if is_operator or not operands else os.path.basename(program)
-        if program == "cd":
-            cwd = operands[0]
-        elif program == "mv" and os.path.isdir(operands[-1]):
-            replaced = [
-                os.path.join(operands[-1], os.path.basename(source)) for source in operands[:-1]
-            ]
-            paths += [*operands[:-1], *replaced]
-        elif program in ("rm", "mv"):
-            paths += operands
-    return [
-        match for path in paths for match in ([path] if os.path.lexists(path) else glob.glob(path))
-    ]
 
 
 def _below(top: str) -> Iterator[str]:
@@ -261,23 +295,3 @@ def _below(top: str) -> Iterator[str]:
         links = (name for name in directories if os.path.islink(os.path.join(parent, name)))
         for name in (*files, *links):
             yield os.path.relpath(os.path.join(parent, name), top)
-
-
-def _put_back(original: str, target: str) -> None:
-    """Restore one backup. An existing file keeps its inode, since processes may have it open or mapped."""
-    os.makedirs(os.path.dirname(target), exist_ok=True)
-    if os.path.islink(original) or os.path.islink(target) or not os.path.isfile(target):
-        try:
-            os.replace(original, target)
-        except OSError as error:
-            if error.errno != errno.EXDEV:
-                raise
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(target)
-            shutil.copy2(original, target, follow_symlinks=False)
-    elif not os.path.samefile(original, target):
-        with open(original, "rb") as source, open(target, "r+b") as file:
-            shutil.copyfileobj(source, file)
-            file.truncate()
-        with contextlib.suppress(PermissionError):
-            shutil.copystat(original, target)

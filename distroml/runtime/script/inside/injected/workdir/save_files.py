@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import itertools
 import os
 import re
+import shlex
 import stat
 
 from .. import callers
@@ -14,12 +16,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from .events import Event
+
 MAX_CHECKPOINT_FILES = 10_000
 LARGE_BYTES = 64 * 1024
 """The size from which a file of an unknown format may hold a model, and not only a note about one."""
 _BINARY_STATE = re.compile(rb'PK\x03\x04|\x80[\x02-\x05]|\x93NUMPY|\x89HDF|.{4}\0{4}\{"', re.DOTALL)
 """The beginnings of torch's and NumPy's archives, of pickles, of arrays, and of HDF5 and safetensors files."""
 _NEVER = re.compile(r"^/(proc|sys)/|/(__pycache__|torchinductor_[^/]*|\.triton)/|\.te?mp$")
+_REMOVES = re.compile(r"\b(rm|mv)\b")
 _PARTS_OUTSIDE = 3
 """How many parts of a path outside of the working directory may name it as a save."""
 
@@ -42,17 +47,17 @@ class SaveFiles:
         """Return whether a file is no code, log or cache, without any I/O."""
         if path.startswith(self._private) or callers.is_in_environment(path) or _NEVER.search(path):
             return False
-        name = self._name(path)
+        name = self.name_of(path)
         if names.is_program(name) or names.is_log(name):
             return False
         return bool(names.may_be_save(name) or names.checkpoint_of(name))
 
     def is_named_like_one(self, path: str) -> bool:
-        return bool(names.suggests_state(self._name(path)))
+        return bool(names.suggests_state(self.name_of(path)))
 
     def checkpoint_of(self, path: str) -> str:
         """Return the directory that holds one checkpoint, of which ``path`` is a part, or else ``path`` itself."""
-        name, parent = self._name(path), os.path.dirname(path)
+        name, parent = self.name_of(path), os.path.dirname(path)
         if numbered := names.checkpoint_of(name):
             return path[: -len(name)] + str(numbered.path)
         is_distributed = os.path.exists(os.path.join(parent, ".metadata"))
@@ -64,7 +69,8 @@ class SaveFiles:
         found = itertools.islice(paths, MAX_CHECKPOINT_FILES) if os.path.isdir(top) else [top]
         return list(filter(self.may_be_save, found))
 
-    def _name(self, path: str) -> str:
+    def name_of(self, path: str) -> str:
+        """Return the part of a path that may name it as a save."""
         if path.startswith(self._folder):
             return self.shown(path)
         return os.sep.join(path.split(os.sep)[-_PARTS_OUTSIDE:])
@@ -107,3 +113,48 @@ def unfollowed(path: str) -> str:
     """Resolve all links in a path but the last part, as a removal does."""
     parent, name = os.path.split(path.rstrip(os.sep))
     return path and os.path.normpath(os.path.join(os.path.realpath(parent), name))
+
+
+def may_remove(command: Event) -> bool:
+    return _REMOVES.search(str(command.given)) is not None
+
+
+def removed_by(command: Event) -> list[str]:
+    """Return the existing paths that the ``rm`` or ``mv`` of a command would remove, if it runs one."""
+    paths = operands_of(command, ("rm", "mv"))
+    return [
+        match for path in paths for match in ([path] if os.path.lexists(path) else glob.glob(path))
+    ]
+
+
+def operands_of(command: Event, programs: tuple[str, ...]) -> list[str]:
+    """Return the paths and patterns that a command has ``rm`` or ``mv`` remove, as far as those are among the ``programs``."""
+    with contextlib.suppress(TypeError, ValueError):  # it is about to be refused
+        return _operands(command.given, command.path, programs) if may_remove(command) else []
+    return []
+
+
+def _operands(command: Any, cwd: str, programs: tuple[str, ...]) -> list[str]:
+    is_line = isinstance(command, (str, bytes, os.PathLike))
+    words = ["-c", os.fsdecode(command)] if is_line else list(map(os.fsdecode, command))
+    if "-c" in words[:-1]:
+        text = os.path.expandvars(words[words.index("-c") + 1]).replace("\n", ";")
+        lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        with contextlib.suppress(ValueError):  # the shell will refuse it too
+            words = list(lexer)
+    paths: list[str] = []
+    for is_operator, group in itertools.groupby(words, lambda word: not word.strip("();<>|&")):
+        program, *rest = group
+        operands = [os.path.join(cwd, os.path.expanduser(word)) for word in rest if word[:1] != "-"]
+        program = "" if is_operator or not operands else os.path.basename(program)
+        if program == "cd":
+            cwd = operands[0]
+        elif program == "mv" and program in programs and os.path.isdir(operands[-1]):
+            replaced = [
+                os.path.join(operands[-1], os.path.basename(source)) for source in operands[:-1]
+            ]
+            paths += [*operands[:-1], *replaced]
+        elif program in programs:
+            paths += operands
+    return paths

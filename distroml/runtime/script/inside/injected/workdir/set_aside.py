@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
 import json
 import os
 import shutil
-import stat
 
 from .save_files import SET_ASIDE
+from .undo import versions
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -165,8 +166,11 @@ class SetAside:
                 shutil.rmtree(removed)
         return added
 
-    def _add(self, path: str, target: str, old: os.stat_result, may_copy: bool) -> list[str]:
-        if os.path.lexists(target) and not _is_taken(target, old):
+    def _add(self, path: str, first: str, old: os.stat_result, may_copy: bool) -> list[str]:
+        # One start may have had several saves at one path.
+        names = itertools.chain([first], (f"{first}.{number}" for number in itertools.count(1)))
+        target = next(name for name in names if not _is_taken(name, old))
+        if os.path.lexists(target):
             return []
         try:
             return _link(path, target)
@@ -174,10 +178,10 @@ class SetAside:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EEXIST):
                 raise
             if may_copy:
-                _copy(path, target, os.path.join(self._top, "partial"))
+                versions.copy(path, target)
             else:
                 os.rename(path, target)
-                create_like(path, old)
+                versions.create_like(path, old)
         return [target]
 
     def _record(self, progress: Progress) -> dict[int, tuple[int, Progress]]:
@@ -253,15 +257,11 @@ def detach(path: str, old: os.stat_result, *, is_emptied: bool) -> None:
     if not is_unchanged(path, old) or os.stat(path).st_nlink < 2:
         return
     if not is_emptied:
-        _copy(path, path, scratch_beside(path))
+        versions.copy(path, path)
         return
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
-    create_like(path, old)
-
-
-def scratch_beside(path: str) -> str:
-    return os.path.join(os.path.dirname(path), f".distroml-{os.urandom(6).hex()}")
+    versions.create_like(path, old)
 
 
 def _is_taken(target: str, old: os.stat_result) -> bool:
@@ -277,18 +277,3 @@ def _link(path: str, target: str) -> list[str]:
     os.makedirs(os.path.dirname(target), exist_ok=True)
     os.link(path, target)
     return [target]
-
-
-def _copy(path: str, target: str, partial: str) -> None:
-    try:
-        shutil.copy2(path, partial)
-        os.replace(partial, target)
-    finally:
-        with contextlib.suppress(OSError):
-            os.unlink(partial)
-
-
-def create_like(path: str, old: os.stat_result) -> None:
-    with contextlib.suppress(OSError), open(path, "xb") as file:
-        os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
-        os.fchown(file.fileno(), -1, old.st_gid)

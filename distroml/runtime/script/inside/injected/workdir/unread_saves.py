@@ -17,16 +17,18 @@ import threading
 import time
 
 from .. import callers, line
-from ..in_place.originals import removed_by_command
-from . import save_files, set_aside
-from .save_files import absolute, unfollowed
+from ..hooks.table import SET_ASIDE
+from . import events, save_files, set_aside
+from .save_files import unfollowed
 from .set_aside import SetAside
+from .undo.versions import scratch_beside
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
+    from .events import Event
     from .set_aside import Progress
 
 SAME_CLOCK_NS = 50_000_000
@@ -34,9 +36,8 @@ SAME_CLOCK_NS = 50_000_000
 MAX_EXAMINED_READS = 1000
 """The reads after which a process is taken for a data loader, and only files named like saves are examined."""
 MAX_SHOWN_CHARACTERS = 300
-_REMOVING = {"os.remove": (0, 1), "os.rename": (1, 3)}
-"""Audit events that unlink a file, with the argument indices of its path and its dir_fd."""
-_EVENTS = {"open", "os.truncate", "shutil.rmtree", "os.system", "subprocess.Popen", *_REMOVING}
+_NO_SAVES = (".png", ".jpg", ".jpeg", ".wav", ".log", ".jsonl", ".csv")
+"""The suffixes of files that scripts write by the thousand, and that are passed without a look."""
 _HAS_STEPPED = "stepped"
 
 
@@ -58,6 +59,7 @@ class UnreadSaves:
         advise: Callable[[str], str],
     ) -> None:
         self._folder, self._orders, self._line, self._advise = folder, orders, pipe, advise
+        self._directory = directory
         self._files = save_files.SaveFiles(folder, os.path.realpath(os.environ[line.LAUNCHER]))
         self._shared = os.path.abspath(os.path.join(directory, line.READS))
         """Where the processes of this host tell each other what they have read."""
@@ -66,7 +68,7 @@ class UnreadSaves:
         self._reads: dict[str, tuple[int, str]] = {}
         """The time and path of the newest save that this process has read, by ``_weight``."""
         self._offsets_ns: dict[int, int] = {}
-        self._own, self._lock = threading.local(), threading.RLock()
+        self._lock = threading.RLock()
         self._has_resumed = self._continues = self._is_from_memory = self._has_warned = False
         self._steps = self._writes = self._examined = 0
         self._is_past_setup = False
@@ -76,41 +78,44 @@ class UnreadSaves:
         """What was kept before the first step, when the script could still resume."""
         self._removed = ""
         """The directory that the script last began to delete."""
+        self._reading: events.Subscription | None = None
         self.is_paused = False
         os.register_at_fork(after_in_child=self._forked)
 
-    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Handle a Python audit event, which precedes its operation."""
-        if event not in _EVENTS or getattr(self._own, "is_busy", False) or callers.is_unseen():
-            return
-        if event == "open":
-            flags = arguments[2]
-            if not flags & os.O_ACCMODE or (flags & os.O_RDWR and not flags & os.O_TRUNC):
-                self.reads(arguments[0])
-            if flags & os.O_TRUNC or (
-                flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_EXCL)
-            ):
-                self.rewrites(arguments[0], is_emptied=bool(flags & os.O_TRUNC))
-        elif event == "os.truncate":
-            self.rewrites(arguments[0], is_emptied=arguments[1] == 0)
-        elif event in _REMOVING:
-            place, directory = _REMOVING[event]
-            self.removes(absolute(arguments[place], arguments[directory]))
-        elif event == "shutil.rmtree":
-            self._removed = unfollowed(absolute(*arguments))
-        else:
-            for top in removed_by_command(event, arguments):
-                self._removed = unfollowed(absolute(top))
-                for path in self._files.files_in(self._removed):
-                    self.removes(path)
+    def install(self) -> None:
+        changes = set(events.CHANGES) - {events.LINK, events.MKDIR, events.RMDIR}
+        events.subscribe(SET_ASIDE, changes, self._changes, steers=True)
+        self._reading = events.subscribe(
+            SET_ASIDE, (events.READ, events.LOAD), lambda event: self._note_read(event.path)
+        )
 
-    def reads(self, given: Any) -> None:
-        """Record that the script reads the file at the path ``given``."""
-        if (
-            self._is_past_setup
-            or not (path := absolute(given))
-            or not self._files.may_be_save(path)
-        ):
+    def _changes(self, event: Event) -> None:
+        """Keep what an operation is about to destroy. If that is impossible, refuse it, which is better than the loss of a save."""
+        kind, flags = event.kind, event.flags
+        try:
+            if kind in (events.WRITE, events.SAVE) and event.path:
+                if flags & os.O_RDWR and not flags & os.O_TRUNC:
+                    self._note_read(event.path)
+                if flags & os.O_TRUNC or (
+                    flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_EXCL)
+                ):
+                    self._rewrites(event, is_emptied=bool(flags & os.O_TRUNC))
+            elif kind == events.TRUNCATE:
+                self._rewrites(event, is_emptied=event.length == 0)
+            elif kind in (events.REMOVE, events.RENAME):
+                self.removes(event.path)
+            elif kind == events.REMOVE_TREE:
+                self._removed = unfollowed(event.path)
+            elif kind == events.COMMAND:
+                for top in save_files.removed_by(event):
+                    self._removed = unfollowed(top)
+                    for path in self._files.files_in(self._removed):
+                        self.removes(path)
+        except OSError as error:
+            event.error = error
+
+    def _note_read(self, path: str) -> None:
+        if self._is_past_setup or not path or not self._files.may_be_save(path):
             return
         self._examined += 1
         is_loader = self._examined > MAX_EXAMINED_READS
@@ -128,12 +133,12 @@ class UnreadSaves:
             self._reads[weight] = status.st_mtime_ns, path
             self._share(str(os.getpid()), self._reads)
 
-    def rewrites(self, given: Any, *, is_emptied: bool = True, is_save: bool = False) -> None:
-        """Keep the file at the path ``given``, whose contents are about to change."""
-        if self.is_paused or not (path := absolute(given)):
+    def _rewrites(self, event: Event, *, is_emptied: bool) -> None:
+        """Keep a file whose contents are about to change."""
+        if self.is_paused or (not event.is_save and event.path.endswith(_NO_SAVES)):
             return
         with self._busy():
-            path = os.path.realpath(path)
+            path, is_save = event.real, event.is_save and is_emptied
             if os.path.lexists(path) and not os.access(path, os.W_OK):
                 return  # the script cannot change it either
             if old := self._keep(path, is_save=is_save):
@@ -152,6 +157,8 @@ class UnreadSaves:
         if self._steps > 1:
             return
         self._is_past_setup = True
+        if self._reading is not None:
+            self._reading.cancel()
         with self._busy():
             self._share(_HAS_STEPPED, {})
             if not self._is_from_memory and self._orders["trained_ns"]:
@@ -176,7 +183,7 @@ class UnreadSaves:
         Raises:
             OSError: it cannot be kept. That fails the script's operation, which is better than the loss of the save.
         """
-        if not self._files.may_be_save(path):
+        if not self._files.may_be_save(path) or line.is_left_running(self._directory):
             return None
         old = save_files.status_of(path)
         weight = self._weight(path, old) if old else ""
@@ -301,7 +308,7 @@ class UnreadSaves:
             return 0
         if device not in self._offsets_ns:
             self._offsets_ns[device] = 0
-            probe, before_ns = set_aside.scratch_beside(path), time.time_ns()
+            probe, before_ns = scratch_beside(path), time.time_ns()
             with contextlib.suppress(OSError), open(probe, "xb") as file:
                 os.unlink(probe)
                 file_ns = os.fstat(file.fileno()).st_mtime_ns
@@ -343,13 +350,8 @@ class UnreadSaves:
 
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
-        """Hide the guard's own file operations from it."""
-        was_busy, self._own.is_busy = getattr(self._own, "is_busy", False), True
-        try:
-            with self._lock:
-                yield
-        finally:
-            self._own.is_busy = was_busy
+        with self._lock, callers.Unseen():
+            yield
 
 
 def _series(path: str) -> str:

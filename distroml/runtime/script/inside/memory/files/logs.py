@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import io
+import itertools
 import os
 import stat
 import sys
@@ -18,17 +19,18 @@ import msgspec
 from distroml.runtime.script.inside.injected import streams
 from distroml.runtime.script.inside.injected.in_place import log_queues
 from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, moved_path
-from distroml.runtime.script.inside.injected.workdir.undo.tallies import key_of
 from distroml.runtime.script.inside.shared.logs import buffers, keeper
 from distroml.runtime.script.inside.shared.logs.ends import End
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 
+MAX_SEARCHED_FOR_LINKS = 1000
 LAST_BYTES = 64
 """How much of a log's end the ranks compare, since hosts may have different files at one path."""
 _FILE_TYPES = (io.FileIO, io.BufferedWriter, io.BufferedRandom, GzipFile, io.TextIOWrapper)
 """The types of file objects, each before those that may wrap it."""
+_BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _ENCODERS = {".bz2": "bz2", ".xz": "lzma", ".zip": "zipfile", ".tar": "tarfile"}
 
 
@@ -37,10 +39,9 @@ class Log(NamedTuple):
 
     end: End
     """Its path is absolute, and it is exclusive if no thread still had lines to write."""
-    is_alone: bool
-    """Whether the log has so far grown by exactly what this process has written."""
-    is_stream: bool
-    """Whether it is stdout or stderr, whose bytes cannot be counted."""
+    is_alone: bool = False
+    is_stream: bool = False
+    """These two are only in the saved states of 0.5.0, and prove nothing."""
 
 
 class RankLogs:
@@ -50,8 +51,8 @@ class RankLogs:
         self._recorder, self._opened = recorder, recorder.opened
         self._queues, self._ends = log_queues.Queues(), keeper.Ends()
         self._consoles = streams.of_launcher()
-        self._uncounted: dict[str, int | None] = {}
-        """The bytes of each log that this process has not written, or None once that number has changed."""
+        for entry in _links_in(recorder.folder):
+            recorder.outputs.note_link(entry, os.path.realpath(entry))
         self._adopt_open_files()
 
     def flush(self) -> tuple[dict[str, buffers.Handle], list[str], bool]:
@@ -65,18 +66,14 @@ class RankLogs:
     def capture(self) -> list[Log]:
         """Flush the logs, and return where they end."""
         handles, paths, are_drained = self.flush()
-        standard = [_identity(1), _identity(2)] if paths else []
-        uncounted, self._uncounted, logs = self._uncounted, {}, []
+        logs = []
         for path in paths:
             with suppress(Exception):  # the script may have closed or removed it
                 if not stat.S_ISREG((status := os.stat(path)).st_mode):
                     continue
                 end = self._ends.of(path, path, status, handles.get(path), has_tail=True)
-                others = status.st_size - self._recorder.tally.counts.get(key_of(path), 0)
-                is_alone = uncounted.get(path, others) == others
-                self._uncounted[path] = others if is_alone else None
                 end = msgspec.structs.replace(end, is_exclusive=are_drained)
-                logs.append(Log(end, is_alone, [status.st_dev, status.st_ino] in standard))
+                logs.append(Log(end))
         self._ends.close_unused()
         return logs
 
@@ -94,11 +91,18 @@ class RankLogs:
         for file in sorted(files, key=lambda file: _FILE_TYPES.index(type(file))):
             if path := logs.get(_descriptor(file)):
                 self._opened.add(file, _ENCODERS.get(os.path.splitext(path)[1], ""))
-                if type(file) is io.FileIO and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
-                    self._recorder.adopt(file, path)
+                if type(file) in _BUFFERED and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
+                    self._recorder.count_appends(file, path)
         for number, stream in ((1, sys.__stdout__), (2, sys.__stderr__)):
             if number in logs and stream is not None:  # ``gc.freeze`` hides them from the search
                 self._opened.add(stream, "")
+
+
+def _links_in(folder: str) -> list[str]:
+    with suppress(OSError), os.scandir(folder) as entries:
+        first = itertools.islice(entries, MAX_SEARCHED_FOR_LINKS)
+        return [entry.path for entry in first if entry.is_symlink()]
+    return []
 
 
 def _writers() -> dict[int, str]:
@@ -116,14 +120,14 @@ class Descriptors:
     """This process's descriptors for writing to outputs, as they are before a rollback."""
 
     def __init__(self, is_output: Callable[[str], bool]) -> None:
-        self._paths = {number: path for number, path in _writers().items() if is_output(path)}
-        self._sizes = {number: _size(number) for number in self._paths}
-        self._files = {number: _identity(number) for number in self._paths}
+        self.paths = {number: path for number, path in _writers().items() if is_output(path)}
+        self._sizes = {number: _size(number) for number in self.paths}
+        self._files = {number: _identity(number) for number in self.paths}
         self.reopened: dict[int, str] = {}
 
     def follow(self, moved: Mapping[str, str]) -> Iterator[str]:
         """Point each at the end of the file that has taken the place of its own. Yield a warning for each failure."""
-        for number, path in self._paths.items():
+        for number, path in self.paths.items():
             if _identity(number) != self._files[number]:
                 continue  # another thread has closed it
             try:

@@ -147,6 +147,7 @@ class Beside(Training):
         self._reports = reports
         if recorder := log.undo_log(seat.generation):
             self._files = _SetupFiles(recorder, self.agree)
+            self._keep_tallies()
 
     @property
     def is_on_request(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import msgspec
@@ -187,12 +187,19 @@ class Ends:
 
 
 def rewind(
-    path: str, end: End, handle: Handle | None, is_exclusive: bool, *, least_size: int = 0
+    path: str,
+    end: End,
+    handle: Handle | None,
+    is_exclusive: bool,
+    *,
+    least_size: int = 0,
+    cut: Callable[[str, int], object] = os.truncate,
 ) -> Repair:
     """Bring a log and its handle back to ``end`` as far as ``repair`` allows, and return that decision.
 
     Args:
         least_size: the size up to which the lines of other ranks stay.
+        cut: cuts the log to a size.
     """
     size = os.path.getsize(path) if os.path.isfile(path) else 0
     kept = max(end.size, least_size)
@@ -207,7 +214,7 @@ def rewind(
             file.seek(end.tail_start)
             file.write(end.tail)
     if decision.truncates and size > kept:
-        os.truncate(path, kept)
+        cut(path, kept)
     if handle is not None:
         handle.resume_at(end.offset, end.deflation)
     return decision

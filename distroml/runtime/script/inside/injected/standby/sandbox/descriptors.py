@@ -14,8 +14,8 @@ from typing import NamedTuple
 from weakref import WeakSet
 
 from ... import streams
-from ...in_place.originals import MAX_COPIED_BYTES
 from ...workdir import open_files
+from ...workdir.undo.versions import MAX_COPIED_BYTES
 from .places import SHARED_MEMORY
 from .shadow import copy_contents, place_of
 

@@ -11,8 +11,8 @@ import stat
 import sys
 
 from ... import callers
-from ...in_place.originals import MAX_COPIED_BYTES
 from ...workdir import open_files
+from ...workdir.undo.versions import MAX_COPIED_BYTES
 from ..natives import WRITING
 from .listings import Entries, Entry
 from .shadow import CannotDivert, copy, failure, make_folders, mode_of

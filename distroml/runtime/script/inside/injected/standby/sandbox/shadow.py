@@ -12,7 +12,7 @@ import os
 import posix
 import stat
 
-from ...in_place.originals import MAX_COPIED_BYTES
+from ...workdir.undo.versions import MAX_COPIED_BYTES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

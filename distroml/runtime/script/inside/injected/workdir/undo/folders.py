@@ -6,14 +6,16 @@ import contextlib
 import os
 import re
 
-from . import segments
-from .segments import SETUP
+from ..set_aside import is_within
+from . import versions
+from .segments import WRITTEN
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
-    from .rollback import Entry
+    from .aside import Aside
+    from .segments import Entry
 
     Renames = Collection[tuple[str, str]]
     """Pairs of a string or the end of a path in the restarted script, and the name that the lost process had in its place."""
@@ -47,12 +49,19 @@ def paired(own: Iterable[str], lost: Iterable[str]) -> list[tuple[str, str]]:
     return pairs
 
 
-def moves(entries: list[Entry], renames: Renames, generation: int) -> dict[str, str]:
-    """Return each path that a restart's setup has made and that stands for another one, with that one."""
+def moves(
+    entries: list[Entry], renames: Renames, generation: int, named: Collection[str]
+) -> dict[str, str]:
+    """Return each path that a restart's setup has made and that stands for another one, with that one.
+
+    Args:
+        named: the paths on the script's command line. The user has chosen those, so they stand for no other.
+    """
     made = {
         entry.change.path: entry.segment.generation
-        for entry in reversed(entries)
-        if entry.change.kind == segments.MADE and entry.segment.interval == SETUP
+        for entry in entries
+        if entry.is_setup and entry.change.kind == WRITTEN and entry.change.before is None
+        if not any(is_within(path, entry.change.path) for path in named)
     }
     found: dict[str, str] = {}
     for path in sorted(made, key=len):
@@ -91,17 +100,26 @@ def _counterpart(path: str, renames: Renames, found: dict[str, str], made: Colle
     return same
 
 
-def merge(moved: dict[str, str], removed: Collection[str]) -> None:
-    """Remove the new paths of ``moves``. A file moves over if the first start has none, and has not ``removed`` it."""
+def merge(
+    moved: dict[str, str], removed: Collection[str], is_own: Callable[[str], bool], aside: Aside
+) -> None:
+    """Remove the new paths of ``moves``, apart from files that are not provably the setup's own.
+
+    A file moves over if the first start has none, and has not ``removed`` it. Otherwise it is set aside.
+    """
     for new in sorted(moved, key=len, reverse=True):
         old = moved[new]
         with contextlib.suppress(OSError):  # a folder stays if it has files of unknown origin
             if os.path.isdir(new) and not os.path.islink(new):
                 os.makedirs(old, exist_ok=True)
                 os.rmdir(new)
+            elif not (os.path.lexists(new) and is_own(new)):
+                continue
             elif os.path.lexists(old) or old in removed:
+                if not versions.is_contained(new, old):
+                    aside.keep(new, new)
                 os.unlink(new)
-            elif os.path.lexists(new):
+            else:
                 os.makedirs(os.path.dirname(old), exist_ok=True)
                 os.rename(new, old)
 

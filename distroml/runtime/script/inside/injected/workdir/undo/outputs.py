@@ -10,10 +10,14 @@ import re
 import stat
 
 from ... import callers
-from ..save_files import SET_ASIDE, formats, names
+from ..save_files import LARGE_BYTES, SET_ASIDE, SaveFiles, formats, is_binary_state, names
+from ..set_aside import is_within
 from .segments import PREFIX
 
 MAX_FLAG_BYTES = 64
+MAX_FOLLOWED_ALIKE = 32
+"""How many files with one suffix a process may write into one folder in one interval, before they count as a crowd."""
+MAX_LINKED = 256
 _OF_OTHERS = re.compile(
     rf"^/(proc|sys|dev|run)/|/({re.escape(PREFIX)}[^/]*|{re.escape(SET_ASIDE)}|distroml-launcher-[^/]*|__pycache__|torchinductor_[^/]*"
     r"|\.cache|\.git|\.triton|wandb|mlruns|\.aim|\.neptune)(/|$)|\.(lock|pid)$"
@@ -31,6 +35,8 @@ class Outputs:
         self._private = tuple(os.path.join(path, "") for path in private)
         temporary = os.path.realpath(os.environ.get("TMPDIR") or "/tmp")
         self._temporary = re.compile(rf"{re.escape(temporary)}/(tmp|pymp-|torchelastic_)")
+        self._linked: set[str] = set()
+        """The real paths outside of the folder to which links in it lead."""
 
     def includes(self, path: str) -> bool:
         """Return whether the real path ``path`` may be an output, without any I/O."""
@@ -47,9 +53,52 @@ class Outputs:
     def is_inside(self, path: str) -> bool:
         return path.startswith(self._folder)
 
+    def note_link(self, given: str, real: str) -> None:
+        """Note that the script has reached ``real`` by the absolute path ``given``, which may be in the folder."""
+        is_linked = not self.is_inside(real) and self.is_inside(os.path.normpath(given))
+        if is_linked and len(self._linked) < MAX_LINKED:
+            self._linked.add(real)
+
+    def is_reached_from_inside(self, path: str) -> bool:
+        return self.is_inside(path) or any(is_within(path, top) for top in self._linked.copy())
+
     def may_be_log(self, path: str) -> bool:
         """Return whether a file that the steps keep writing is a log. Outside of the folder, its name must say so."""
-        return self.includes(path) and (self.is_inside(path) or is_named_like_a_log(path))
+        return self.includes(path) and (
+            self.is_reached_from_inside(path) or is_named_like_a_log(path)
+        )
+
+
+class Crowds:
+    """Finds the folders into which a process writes many files that are no saves, such as samples. Those are left alone."""
+
+    def __init__(self) -> None:
+        self._crowds: set[tuple[str, str]] = set()
+        self._written: dict[tuple[str, str], tuple[int | None, set[str]]] = {}
+
+    def includes(self, given: str) -> bool:
+        """Return whether an absolute path, as the script has written it, is in a crowd. It costs no I/O."""
+        folder, _, name = given.rpartition("/")
+        is_alike = (folder, name.rpartition(".")[2]) in self._crowds
+        return is_alike and not names.suggests_state(name)
+
+    def add(self, given: str, step: int | None) -> bool:
+        """Count a file that is not named like a save, and return whether it has made its kind a crowd.
+
+        Args:
+            step: the present step, if only the files of one step count together.
+        """
+        folder, _, name = given.rpartition("/")
+        kind = folder, name.rpartition(".")[2]
+        counted, written = self._written.get(kind, (step, set()))
+        self._written[kind] = step, (written := written if counted == step else set())
+        written.add(name)
+        if len(written) > MAX_FOLLOWED_ALIKE:
+            self._crowds.add(kind)
+        return kind in self._crowds
+
+    def begin_interval(self) -> None:
+        self._written.clear()
 
 
 def is_named_like_a_log(path: str) -> bool:
@@ -76,3 +125,22 @@ def is_half_written(path: str) -> bool:
             return formats.is_complete(path, file.fileno(), status.st_size) is False
     except OSError:
         return False
+
+
+def may_hold_state(path: str, name: str, size: int) -> bool:
+    """Return whether a file may be a part without which a save is not whole. ``name`` is its path in the working directory."""
+    if names.suggests_state(name):
+        return not names.is_log(name)
+    is_candidate = size > 0 and may_be_data(name)
+    return is_candidate and (size >= LARGE_BYTES or is_binary_state(path))
+
+
+def may_be_data(name: str) -> bool:
+    """Return whether a name is not that of a log, a program, a picture or the like."""
+    is_other = names.is_log(name) or names.is_program(name)
+    return not is_other and bool(names.suggests_state(f"state/{name}"))
+
+
+def name_of(path: str, folder: str) -> str:
+    """Return the part of a real path that may say what the file is, given the working directory."""
+    return SaveFiles(folder, folder).name_of(path)

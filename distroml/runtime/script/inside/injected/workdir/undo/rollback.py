@@ -1,208 +1,355 @@
-"""Undoes the changes in an undo log, newest first. Every function may be interrupted, and repeated by another process."""
+"""Reads an undo log and the files that it concerns, and has ``verdicts`` decide and ``moves`` act.
+
+Every function may be interrupted, and repeated by another process.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import stat
-from typing import NamedTuple
 
-from ..save_files import SET_ASIDE, names
-from ..set_aside import is_within
-from . import segments
-from .outputs import is_flag, is_half_written
-from .segments import SETUP, Change, Segment
+from ..save_files import names
+from . import moves, outputs, repeats, segments, verdicts, versions
+from .aside import Aside, listing
+from .segments import APPENDED, CROWDED, PREFIX, TALLIES
+from .verdicts import Neighbour, Obstacle, Request, Scene, save_of
+from .versions import DIRECTORY, FILE, is_same, stamp_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection, Iterable, Iterator
 
-_DISPLACED = "displaced"
-_LEAVING = (segments.RENAMED, segments.HELD)
+    from .segments import Entry, Run
+    from .verdicts import Save, Verdict
+    from .versions import Stamp
 
-
-class Entry(NamedTuple):
-    """A change with its place in the log."""
-
-    segment: Segment
-    offset: int
-    change: Change
-
-    @property
-    def save(self) -> tuple[int, int]:
-        """What the changes of one save have in common, on all ranks."""
-        return self.segment.generation, self.change.step
+MAX_NEIGHBOURS = 10_000
+"""The entries of one folder that are searched for parts of a save that no hook has seen."""
+MAX_INNER_NEIGHBOURS = 64
+_HEAD_BYTES = 4096
 
 
-def entries_in(root: str, since: tuple[int, int] = (0, 0)) -> list[Entry]:
-    """Return the changes from a generation's interval on, newest first."""
-    entries = [
-        Entry(segment, *found)
-        for segment in segments.segments_in(root)
-        if (segment.generation, segment.interval) >= since
-        for found in segment.changes()
-    ]
-    return sorted(entries, key=_order, reverse=True)
+class Rollback:
+    """The changes in some roots of an undo log from a generation's interval on, and the state of their files."""
+
+    def __init__(
+        self, run: Run, roots: Iterable[str], aside: Aside, since: tuple[int, int] = (0, 0)
+    ) -> None:
+        self._run, self._aside = run, aside
+        found = [segment for root in roots for segment in segments.segments_in(root)]
+        everything = [entry for segment in found for entry in segment.entries()]
+        self._known = {entry.change.path for entry in everything}
+        self.entries = sorted(
+            (entry for entry in everything if entry.order[:2] >= since),
+            key=lambda entry: entry.order,
+        )
+        self._incomplete = {segment[1:3] for segment in found if segment.is_incomplete}
+        self.histories = verdicts.histories(self.entries)
+        self.look()
+
+    def look(self) -> None:
+        """Read the state of the files."""
+        now = {path: stamp_of(path) for path in self.histories}
+        files = {path: stamp for path, stamp in now.items() if stamp and stamp.kind == FILE}
+        self._sources = {stamp: path for path, stamp in now.items() if stamp}
+        self._held: dict[Stamp, str] = {}
+        for segment, _, change, *_ in self.entries:
+            if change.before and change.held and change.kind != CROWDED:
+                file = os.path.join(segment.path, change.held)
+                if is_same(stamp_of(file), change.before):
+                    self._held[change.before] = file
+        self._sources.update(self._held)
+        folders = {os.path.dirname(path) for path in now}
+        self.scene = Scene(
+            now=now,
+            available=self._sources,
+            half_written=set(filter(outputs.is_half_written, files)),
+            flags=set(filter(_is_flag, files)),
+            essential={
+                path
+                for path, stamp in files.items()
+                if outputs.may_hold_state(path, self._name(path), stamp.size)
+            },
+            neighbours={folder: list(self._neighbours(folder)) for folder in folders},
+            incomplete=self._incomplete,
+            room_bytes=min(map(_free_bytes, folders), default=0),
+        )
+
+    def interrupted(self) -> list[Entry]:
+        """Return the writes that a failure has interrupted. The training thread's before a snapshot are never among them."""
+        lasts = (
+            history[-1]
+            for history in self.histories.values()
+            if verdicts.is_interrupted(history, self.scene)
+        )
+        return [last for last in lasts if last.change.in_background or not last.segment.is_sealed]
+
+    def doubt_about(self, path: str) -> str:
+        """Return why a file may be more than the work of the changes here, or "" if it is not."""
+        is_half = path in self.scene.half_written
+        return verdicts.doubt_about(self.histories[path], 0, stamp_of(path), is_half=is_half)
+
+    def decide(self, request: Request) -> list[Verdict]:
+        interrupted = {*request.interrupted, *map(save_of, self.interrupted())}
+        return verdicts.decide(self.entries, self.scene, request._replace(interrupted=interrupted))
+
+    def carry_out(self, decided: list[Verdict]) -> list[str]:
+        """Undo what the verdicts allow, and return a sentence for each kind of thing that stays."""
+        undone = [entry for verdict in decided for entry in verdict.undone]
+        obstacles = [(verdict, obstacle) for verdict in decided for obstacle in verdict.obstacles]
+        try:
+            warnings = self._undo(decided, undone) if undone else []
+        except OSError as error:
+            paths = listing(sorted({entry.change.path for entry in undone}))
+            warnings = [
+                f"the recovery leaves {paths} as they are, since it cannot set them aside ({error.strerror})"
+            ]
+        with contextlib.suppress(OSError):
+            repeats.note(self._run, self.entries, self.scene.flags)
+        staying = [entry for verdict in decided for entry in verdict.staying]
+        self._rescue(staying + undone * bool(warnings))
+        return warnings + _sentences(obstacles)
+
+    def _undo(self, decided: list[Verdict], undone: list[Entry]) -> list[str]:
+        scene, root = self.scene, undone[0].segment.root
+        steps = [item for verdict in decided for item in verdict.wanted.items()]
+        wanted = dict(steps)
+        final = set(wanted.values())
+        for (
+            path,
+            old,
+        ) in steps:  # a save of the lost steps that a restart's setup has replaced since
+            if old in self._held and old not in final:
+                self._aside.keep(self._held[old], path)
+        dropped = [
+            path
+            for path in scene.half_written
+            if path in wanted and (now := scene.now[path]) and not is_same(now, wanted[path])
+            if verdicts.ROOM_TO_REPEAT * now.size > scene.room_bytes
+        ]
+        moves.commit(
+            root,
+            moves.prepare(root, wanted, scene.now, self._sources, self._aside, dropped),
+            undone,
+        )
+        warnings = moves.finish(root)
+        return warnings + [
+            f"the disk has no room to keep the incomplete {path}" for path in dropped
+        ]
+
+    def _rescue(self, staying: list[Entry]) -> None:
+        """Set aside the old versions that may be the only whole ones: those that a setup or an unfinished save has replaced."""
+        broken = set(map(save_of, self.interrupted()))
+        broken |= {
+            save_of(history[-1])
+            for history in self.histories.values()
+            if _is_unfinished(history[-1])
+        }
+        for entry in staying:
+            path, old = entry.change.path, entry.change.before
+            is_precious = entry.is_setup or (save_of(entry) in broken and entry.change.is_essential)
+            if is_precious and old in self._held and not is_same(old, stamp_of(path)):
+                with contextlib.suppress(OSError):
+                    self._aside.keep(self._held[old], path)
+
+    def first_appends(self) -> dict[str, Stamp | None]:
+        """Return each log that was first appended to here, with its version before that."""
+        appends = (
+            entry.change for entry in reversed(self.entries) if entry.change.kind == APPENDED
+        )
+        return {change.path: change.before for change in appends if not change.in_background}
+
+    def _name(self, path: str) -> str:
+        return outputs.name_of(path, self._aside.folder)
+
+    def _neighbours(self, folder: str) -> Iterator[Neighbour]:
+        for path, status in _listed(folder, MAX_NEIGHBOURS):
+            refers_to, modified_ns, is_data = "", status.st_mtime_ns, False
+            if stat.S_ISDIR(status.st_mode):  # a store such as lmdb's is a directory
+                inner = _listed(path, MAX_INNER_NEIGHBOURS) if path not in self._known else ()
+                parts = [
+                    part
+                    for part in inner
+                    if names.suggests_state(self._name(part[0])) or part[0].endswith(".mdb")
+                ]
+                times_ns = [part[1].st_mtime_ns for part in parts if self._is_data(*part)]
+                modified_ns, is_data = max(times_ns, default=0), bool(times_ns)
+            elif stat.S_ISLNK(status.st_mode):
+                with contextlib.suppress(OSError):
+                    refers_to = os.readlink(path)
+            elif stat.S_ISREG(status.st_mode) and self._is_recent(status):
+                is_data = self._is_data(path, status)
+                if status.st_size <= outputs.MAX_FLAG_BYTES and not names.is_log(path):
+                    refers_to = os.fsdecode(_head_of(path)).strip()
+            yield Neighbour(path, modified_ns, is_data, refers_to)
+
+    def _is_recent(self, status: os.stat_result) -> bool:
+        return status.st_mtime_ns >= self.entries[0].change.step_began_ns
+
+    def _is_data(self, path: str, status: os.stat_result) -> bool:
+        if path in self._known or not (stat.S_ISREG(status.st_mode) and self._is_recent(status)):
+            return False
+        name = os.path.basename(path)
+        is_named = outputs.may_be_data(name) or names.suggests_state(name)
+        return bool(is_named) and b"\0" in _head_of(path)
 
 
-def undo_interrupted_save(root: str, unfinished: Collection[str], *, has_failed: bool) -> list[str]:
-    """Undo the save that a failure has interrupted, before the restarted script can load it. Return a path of it, if any.
+def undo_interrupted_save(
+    run: Run, roots: Iterable[str], aside: Aside, unfinished: Collection[str], *, has_failed: bool
+) -> list[str]:
+    """Undo the save that a failure has interrupted, before the restarted script can load it. Return sentences about that.
 
-    Its whole files are kept until the snapshot is loaded, and its logs stay.
+    Its logs stay, since the snapshot may not be used.
 
     Args:
         unfinished: the real paths of saves that are known to lack something.
         has_failed: the last start failed before its first step, perhaps on the newest save.
     """
-    entries = [entry for entry in entries_in(root) if entry.change.kind != segments.APPENDED]
-    writes = (segments.MADE, segments.HELD, segments.COPIED)
-    newest = {
-        entry.change.path: entry for entry in reversed(entries) if entry.change.kind in writes
-    }
-    unsealed = {
-        segment
-        for segment in {entry.segment for entry in entries}
-        if segment.interval != SETUP and not segment.is_sealed
+    rollback = Rollback(run, roots, aside)
+    is_sealed = {
+        segment: segment.is_sealed for segment in {entry.segment for entry in rollback.entries}
     }
     repeated = [
-        entry for entry in entries if entry.segment in unsealed and not entry.change.in_background
-    ]
-    # What the training thread wrote before a snapshot was not interrupted, whatever it looks like.
-    broken = {
         entry
-        for path, entry in newest.items()
-        if entry.change.in_background or not entry.segment.is_sealed
-        if is_half_written(path)
-    }
-    suspects = broken | {entry for entry in repeated if entry.change.path in unfinished}
-    saves = [
-        entry.save
-        for entry in repeated
-        if entry in suspects or (has_failed and entry is repeated[0])
+        for entry in rollback.entries
+        if not (entry.is_setup or entry.change.in_background or is_sealed[entry.segment])
+        if entry.change.kind not in (APPENDED, CROWDED)
     ]
-    chosen = broken | {entry for entry in repeated if saves and entry.save >= min(saves)}
-    undo(
-        sorted(chosen, key=_order, reverse=True),
-        lambda path, size: False,
-        displaced=os.path.join(root, _DISPLACED),
+    suspects = rollback.interrupted() + [
+        entry for entry in repeated if entry.change.path in unfinished
+    ]
+    saves = set(map(save_of, suspects + repeated[-1:] * has_failed))
+    first = min(saves & set(map(save_of, repeated)), default=None)
+    only: set[Save] = saves | {
+        save_of(entry) for entry in repeated if first and save_of(entry) >= first
+    }
+    if not only:
+        return []
+    decided = rollback.decide(Request(interrupted=set(map(save_of, suspects)), only=only))
+    warnings = rollback.carry_out(decided)
+    paths = {entry.change.path for entry in suspects}
+    undone = sorted(path for verdict in decided for path in verdict.wanted if path in paths)
+    return (
+        [f"the interrupted save of {path} is undone" for path in undone[:1]]
+        + warnings
+        + aside.news()
     )
-    return sorted(
-        entry.change.path for entry in suspects if not is_half_written(entry.change.path)
-    )[:1]
 
 
-def undo(
-    entries: list[Entry],
-    may_cut: Callable[[str, int], bool],
-    *,
-    removed: Collection[str] = (),
-    displaced: str = "",
-) -> list[str]:
-    """Undo changes, and return a warning for each that cannot be undone.
-
-    Args:
-        may_cut: returns whether a log may go back to a size.
-        removed: files that training had removed. Anything else that a restart's setup has made stays, since it may be a cache.
-        displaced: the directory that gets the whole files that are removed or replaced, before a script starts.
-    """
-    made = {entry.change.path for entry in entries if entry.change.kind == segments.MADE}
-    outputs = {path for path in made if _is_new_output(path) and not os.path.isdir(path)}
-    outputs |= {change.path for *_, change in entries if change.kind in _LEAVING}
-    # The flags in a new directory of outputs are a part of it.
-    full = {os.path.dirname(path) for path in outputs} & made
-    full |= {path for path in made if (save := names.numbered(path)) and save.path == path}
-    warnings = []
-    for segment, offset, change in entries:
-        path = change.path
-        try:
-            if change.in_background and not is_half_written(path):
-                continue
-            if change.kind == segments.MADE:
-                is_output = path in outputs or os.path.dirname(path) in full or _is_new_output(path)
-                is_needed = segment.interval == SETUP and path not in removed
-                if (is_output and not is_needed) or (displaced and is_half_written(path)):
-                    _remove(path, displaced)
-                elif is_needed:
-                    continue  # it may still have to move to the first folder
-            elif change.kind == segments.APPENDED:
-                _cut(path, change.number, may_cut)
-            else:
-                _put_back(segment, change, displaced)
-            segment.forget(offset)
-        except OSError as error:
-            warnings.append(f"{path} could not be put back ({error.strerror})")
-    return warnings
-
-
-def discard(root: str, *, keeps_displaced: bool) -> str:
-    """Remove a root with all of its segments. Return the directory to which displaced files were moved, if any."""
-    place, name = os.path.split(root)
-    kept = os.path.join(place, SET_ASIDE, name[len(segments.PREFIX) :], "interrupted")
-    top, has_kept = os.path.join(root, _DISPLACED), False
-    for parent, _, files in os.walk(top) if keeps_displaced else ():
-        for path in (os.path.join(parent, name) for name in files):
-            former = path[len(top) :]
-            with contextlib.suppress(OSError):
-                os.renames(
-                    path, kept + (former[len(place) :] if is_within(former, place) else former)
-                )
-                has_kept = True
-    shutil.rmtree(top, ignore_errors=True)
+def discard(root: str) -> None:
+    """Remove a root with all of its segments. Its tallies stay."""
+    moves.discard(root)
     for segment in segments.segments_in(root):
         segment.discard()
     segments.discard_marks(root)
-    return kept if has_kept else ""
 
 
-def _order(entry: Entry) -> tuple[int, int, int, int]:
-    return entry.segment.generation, entry.segment.interval, entry.change.at_ns, entry.offset
+def end(run: Run, rank: int | None = None) -> list[str]:
+    """Remove the segments of this node's processes, or only those of one rank, since the run is over.
+
+    Return sentences about the old versions that stay, because the run has ended in the middle of a save.
+    """
+    sentences = []
+    for root in run.roots():
+        place = os.path.dirname(root)
+        own = [
+            segment
+            for segment in segments.segments_in(root)
+            if segment.node == run.node and rank in (None, segment.rank)
+        ]
+        if root != run.own_root:
+            sentences += moves.finish(root)
+            aside = Aside(
+                run,
+                place,
+                max((segment.generation for segment in own), default=0),
+                is_external=True,
+            )
+            for history in verdicts.histories(
+                entry for segment in own for entry in segment.entries()
+            ).values():
+                with contextlib.suppress(OSError):
+                    _rescue_at_end(history[-1], aside)
+            sentences += aside.news()
+        for segment in own:
+            segment.discard()
+        shutil.rmtree(os.path.join(root, TALLIES), ignore_errors=True)
+        if not segments.segments_in(root):
+            discard(root)
+    Aside(run, "", 0, is_external=True).drop_all_repeated(is_final=True)
+    if rank is None:
+        run.remove_links()
+    return sentences
 
 
-def _is_new_output(path: str) -> bool:
-    return os.path.lexists(path) and not is_flag(path, os.lstat(path), is_new=True)
-
-
-def _remove(path: str, displaced: str) -> None:
-    if os.path.isdir(path) and not os.path.islink(path):
-        with contextlib.suppress(OSError):  # it has files of others
-            os.rmdir(path)
-    elif os.path.lexists(path):
-        _keep(path, displaced)
-        os.unlink(path)
-
-
-def _keep(path: str, displaced: str) -> None:
-    if displaced and os.path.lexists(path) and not is_half_written(path):
-        with contextlib.suppress(OSError):
-            os.makedirs(os.path.dirname(displaced + path), exist_ok=True)
-            os.link(path, displaced + path, follow_symlinks=False)
-
-
-def _cut(path: str, size: int, may_cut: Callable[[str, int], bool]) -> None:
-    if os.path.isfile(path) and os.path.getsize(path) > size and may_cut(path, max(0, size)):
-        if size < 0:
-            os.unlink(path)  # scripts write a header if there is no file yet
-        else:
-            os.truncate(path, size)
-
-
-def _put_back(segment: Segment, change: Change, displaced: str) -> None:
-    path, old = change.path, os.path.join(segment.path, change.other)
-    if change.kind == segments.REMOVED_DIRECTORY:
-        os.makedirs(path, exist_ok=True)
+def _rescue_at_end(last: Entry, aside: Aside) -> None:
+    """Keep the predecessor of a file that is half written. One that is still empty gives way to it."""
+    path, old = last.change.path, os.path.join(last.segment.path, last.change.held)
+    if not (
+        _is_unfinished(last) and last.change.held and is_same(stamp_of(old), last.change.before)
+    ):
         return
-    if not os.path.lexists(old):
-        return  # the operation has failed, or was not made, or is undone already
-    status = os.lstat(old)
-    if change.kind != segments.COPIED and status.st_ino != change.number:
-        return  # another rank was first, or the working directory was rolled back
-    os.makedirs(os.path.dirname(path), exist_ok=True)
-    if change.kind == segments.COPIED and stat.S_ISREG(status.st_mode):
-        with open(old, "rb") as source, open(path, "wb") as target:
-            shutil.copyfileobj(source, target)
-        with contextlib.suppress(PermissionError):  # only its owner may
-            shutil.copystat(old, path)
-    else:
-        _keep(path, displaced)
-        os.replace(old, path)
+    now = stamp_of(path)
+    if now is None or (now.kind == FILE and not now.size and not last.left):
+        versions.put_back(old, path, keeps_inode=False)
+    elif outputs.is_half_written(path):
+        aside.keep(old, path)
+
+
+def _is_unfinished(entry: Entry) -> bool:
+    return (
+        entry.change.kind == segments.WRITTEN and entry.change.is_essential and not entry.closed_ns
+    )
+
+
+def _sentences(obstacles: list[tuple[Verdict, Obstacle]]) -> list[str]:
+    """Return one sentence for each reason, with all that stays for it."""
+    by_reason: dict[str, tuple[str, dict[str, None]]] = {}
+    for verdict, (cause, reason) in obstacles:
+        files = [
+            entry.change.path
+            for entry in reversed(verdict.staying)
+            if (now := stamp_of(entry.change.path)) and now.kind != DIRECTORY
+        ]
+        is_known = cause in (entry.change.path for entry in verdict.staying)
+        paths = [cause] * (is_known and os.path.lexists(cause)) + files
+        if paths:
+            by_reason.setdefault(reason, (cause, {}))[1].update(dict.fromkeys(paths))
+    return [
+        f"the recovery does not undo {listing(list(paths))}, since {'it' if [*paths] == [cause] else cause} {reason}"
+        for reason, (cause, paths) in by_reason.items()
+    ]
+
+
+def _listed(folder: str, most: int) -> Iterator[tuple[str, os.stat_result]]:
+    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+        for entry in itertools.islice(entries, most):
+            if not (
+                entry.name.startswith(PREFIX) or entry.name in (names.SET_ASIDE, *names.CACHES)
+            ):
+                with contextlib.suppress(OSError):
+                    yield entry.path, entry.stat(follow_symlinks=False)
+
+
+def _head_of(path: str) -> bytes:
+    with contextlib.suppress(OSError), open(path, "rb", 0) as file:
+        return file.read(_HEAD_BYTES)
+    return b""
+
+
+def _is_flag(path: str) -> bool:
+    with contextlib.suppress(OSError):
+        return outputs.is_flag(path, os.lstat(path), is_new=True) and not outputs.is_half_written(
+            path
+        )
+    return False
+
+
+def _free_bytes(folder: str) -> float:
+    try:
+        return shutil.disk_usage(folder).free
+    except OSError:  # the script has removed it
+        return float("inf")

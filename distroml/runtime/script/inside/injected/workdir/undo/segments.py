@@ -7,34 +7,74 @@ system, in a directory ``.distroml-undo-RUN``. On a shared file system it theref
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import shutil
+import time
 import zlib
 from typing import NamedTuple
 
+from .versions import UNREAD, Stamp, decoded, is_same
+from .watches import CLOSED, FOUND
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
 PREFIX = ".distroml-undo-"
-MADE, APPENDED, HELD, COPIED, RENAMED, REMOVED_DIRECTORY = range(6)
-"""The kinds of change. A file that is removed or overwritten is held under another name, or else copied."""
+WRITTEN, CONTINUED, REMOVED, MOVED_HERE, APPENDED, CROWDED = range(6)
+"""The kinds of change. A file is ``CONTINUED`` if the write keeps its contents, and ``APPENDED`` to if tallies count that."""
+FAILED = "failed"
+"""The report that an operation has changed nothing. The others are those of ``watches``."""
 SETUP = 0
 """The interval of a restarted script before it has loaded its snapshot."""
-_CHANGES, _SEALED = "changes", "sealed"
+TALLIES = "tallies"
+_CHANGES, _INCOMPLETE, _SEALED = "changes", "incomplete", "sealed"
 _MAX_ATTEMPTS = 5
 
 
 class Change(NamedTuple):
-    """An operation that a process was about to make on the real path ``path``."""
+    """What a process was about to do to the real path ``path``."""
 
     at_ns: int
+    """The time, which the changes of one operation have in common, and which later reports refer to."""
     kind: int
     path: str
-    other: str
-    """The name of the old version in the segment, or the target of a rename."""
-    number: int
-    """The size before an append (-1 for a new file), or the inode of what is held or renamed."""
+    before: Stamp | None
+    held: str
+    """The name of the version ``before`` in the segment, or "". For ``CROWDED``, the suffix of the files in ``path``."""
+    after: Stamp | None
+    """What the operation leaves, if that is known beforehand."""
     step: int
+    step_began_ns: int
     in_background: bool
     """Whether another thread made it. That may have begun before the snapshot, and is then not repeated."""
+    is_essential: bool
+    """Whether the file may be a part without which a save is not whole."""
+
+
+class Entry(NamedTuple):
+    """A change with its place in the log, and with what the process has reported about it since."""
+
+    segment: Segment
+    offset: int
+    change: Change
+    left: tuple[Stamp | None, ...]
+    """The versions that the operation is known to have left."""
+    found: tuple[tuple[int, Stamp], ...]
+    """The versions by other writers that it has met while the file was open, each with the time."""
+    closed_ns: int
+    """When it ended, or 0 if the process may have died in it."""
+
+    @property
+    def order(self) -> tuple[int, int, int, int]:
+        return self.segment.generation, self.segment.interval, self.change.at_ns, self.offset
+
+    @property
+    def is_setup(self) -> bool:
+        return self.segment.interval == SETUP
 
 
 class Run:
@@ -51,45 +91,35 @@ class Run:
 
     def roots(self) -> list[str]:
         """Return the directories in which this node's processes have made segments."""
-        return self._listed("roots")
+        return self.listed("roots")
 
     def add_root(self, root: str) -> None:
-        self._list("roots", root)
+        if root not in self.roots():
+            self.add("roots", [root])
 
     def link(self, path: str, target: str) -> None:
         """Make a symbolic link that lasts until ``remove_links``."""
-        self._list("links", path)
+        self.add("links", [path])
         os.makedirs(os.path.dirname(path), exist_ok=True)
         os.symlink(target, path)
 
     def remove_links(self) -> None:
-        for path in filter(os.path.islink, self._listed("links")):
+        for path in filter(os.path.islink, self.listed("links")):
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
-    def discard(self, rank: int | None = None) -> None:
-        """Remove the segments of this node's processes, or only those of one rank."""
-        for root in self.roots():
-            for segment in segments_in(root):
-                if segment.node == self.node and rank in (None, segment.rank):
-                    segment.discard()
-            if not segments_in(root):
-                discard_marks(root)
-        if rank is None:
-            self.remove_links()
-
-    def _listed(self, name: str) -> list[str]:
-        paths = []
+    def listed(self, name: str) -> list[Any]:
+        """Return the values in one of the node's lists."""
+        values = []
         with contextlib.suppress(OSError), open(os.path.join(self.own, name)) as file:
-            for text in file:
+            for text in dict.fromkeys(file):
                 with contextlib.suppress(ValueError):  # truncated by a crash
-                    paths.append(json.loads(text))
-        return list(dict.fromkeys(paths))
+                    values.append(json.loads(text))
+        return values
 
-    def _list(self, name: str, path: str) -> None:
-        if path not in self._listed(name):
-            os.makedirs(self.own, exist_ok=True)
-            _append(os.path.join(self.own, name), path)
+    def add(self, name: str, values: Iterable[object]) -> None:
+        os.makedirs(self.own, exist_ok=True)
+        append(os.path.join(self.own, name), values)
 
 
 class Segment(NamedTuple):
@@ -112,23 +142,75 @@ class Segment(NamedTuple):
                 os.makedirs(self.path, exist_ok=True)
                 return
 
-    def add(self, change: Change) -> None:
-        _append(os.path.join(self.path, _CHANGES), change)
+    def add(self, *changes: Change) -> None:
+        append(os.path.join(self.path, _CHANGES), changes)
 
-    def changes(self) -> list[tuple[int, Change]]:
-        """Return the changes that have not been undone, each with its offset for ``forget``."""
+    def report(self, at_ns: int, kind: str, stamp: Stamp | None = None) -> None:
+        """Add what has become of the operation that began at ``at_ns``."""
+        append(os.path.join(self.path, _CHANGES), [(at_ns, kind, stamp, time.time_ns())])
+
+    def entries(self) -> list[Entry]:
+        """Return the changes that have neither failed nor been undone. Those of 0.5.0 prove nothing, and are left out."""
         changes, offset = [], 0
+        reports: dict[int, list[tuple[str, Any, int]]] = {}
         with contextlib.suppress(OSError), open(os.path.join(self.path, _CHANGES), "rb") as file:
             for text in file:
                 with contextlib.suppress(ValueError, TypeError):  # truncated by a crash
-                    changes.append((offset, Change(*json.loads(text))))
+                    fields = json.loads(text)
+                    if len(fields) == len(Change._fields):
+                        changes.append((offset, Change(*fields)))
+                    else:
+                        at_ns, kind, stamp, reported_ns = fields
+                        reports.setdefault(at_ns, []).append((kind, decoded(stamp), reported_ns))
                 offset += len(text)
-        return changes
+        return [
+            self._entry(offset, change, reports.get(change.at_ns, []))
+            for offset, change in changes
+            if all(kind != FAILED for kind, *_ in reports.get(change.at_ns, []))
+        ]
 
-    def forget(self, offset: int) -> None:
-        """Mark a change as undone, by making its line invalid."""
+    def _entry(self, offset: int, change: Change, reports: list[tuple[str, Any, int]]) -> Entry:
+        change = change._replace(before=decoded(change.before), after=decoded(change.after))
+        if change.after is not None or change.kind == REMOVED:
+            return Entry(self, offset, change, (change.after,), (), change.at_ns)
+        left = [stamp for kind, stamp, _ in reports if kind != FOUND]
+        digested = {stamp[:3] for stamp in left if stamp and stamp.digest != UNREAD}
+        left = [
+            stamp
+            for stamp in left
+            if not (stamp and stamp.digest == UNREAD and stamp[:3] in digested)
+        ]
+        found = tuple((at_ns, stamp) for kind, stamp, at_ns in reports if kind == FOUND)
+        met = [change.before, *(stamp for _, stamp in found)]  # opening a file proves nothing
+        left = [stamp for stamp in left if not any(is_same(stamp, other) for other in met)]
+        closed_ns = max((at_ns for kind, _, at_ns in reports if kind == CLOSED), default=0)
+        return Entry(self, offset, change, tuple(left), found, closed_ns)
+
+    def forget(self, offsets: Iterable[int]) -> None:
+        """Mark changes as undone, by making their lines invalid."""
         with open(os.path.join(self.path, _CHANGES), "r+b", 0) as file:
-            os.pwrite(file.fileno(), b"#", offset)
+            for offset in offsets:
+                os.pwrite(file.fileno(), b"#", offset)
+
+    def old_versions(self) -> list[str]:
+        with contextlib.suppress(OSError):
+            return [
+                os.path.join(self.path, name) for name in os.listdir(self.path) if name.isdecimal()
+            ]
+        return []
+
+    def mark_incomplete(self) -> None:
+        """Note that a change is missing. If the disk has no room even for that, all changes are dropped."""
+        changes, mark = (os.path.join(self.path, name) for name in (_CHANGES, _INCOMPLETE))
+        try:
+            os.makedirs(mark, exist_ok=True)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.rename(changes, mark)
+
+    @property
+    def is_incomplete(self) -> bool:
+        return os.path.exists(os.path.join(self.path, _INCOMPLETE))
 
     def seal(self) -> None:
         """Note that a snapshot has followed, so that a resume may not repeat these changes."""
@@ -177,6 +259,9 @@ def discard_marks(root: str) -> None:
         os.rmdir(root)
 
 
-def _append(path: str, value: object) -> None:
+def append(path: str, values: Iterable[object]) -> None:
+    """Add lines of JSON to a file with one write. Each begins anew, since a full disk may have cut the last one short."""
+    data = "".join(f"\n{json.dumps(value)}" for value in values).encode() + b"\n"
     with open(path, "ab", 0) as file:  # other hosts see a write once the file is closed
-        file.write(json.dumps(value).encode() + b"\n")
+        if file.write(data) < len(data):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)

@@ -118,12 +118,12 @@ def test_the_guards_of_a_restart_see_only_what_leaving_creates(run: Run) -> None
         open("other.log", "a").close(); os.remove("other.log")
         sandbox.begin_steps()
         shutil.rmtree("out"); open("step.log", "a").close()
-        noted = [*recorder.made, *recorder.opened.appended, *recorder.roots, *recorder.opened.files()]
+        noted = [*recorder.log.made, *recorder.opened.appended, *recorder.log.roots, *recorder.opened.files()]
         sandbox.leave()
         discard(); print("garbage", file=log); sandbox.leave()
         assert not noted and [file for file, _ in recorder.opened.files()] == [log]
         print("four", file=log, flush=True)
-        print(*map(os.path.relpath, [*recorder.made, *recorder.opened.appended]), *recorder.tally.counts.values())
+        print(*map(os.path.relpath, [*recorder.log.made, *recorder.opened.appended]), *dict(recorder.tally.amounts.values()))
     """)
     assert output == "dated dated/train.log dated/train.log 5\n"
 

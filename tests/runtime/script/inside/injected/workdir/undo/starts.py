@@ -5,41 +5,48 @@ import itertools
 import logging
 import os
 import pickle
+import posix
+import shutil
 import sys
 import traceback
 import warnings
 from pathlib import Path
 from types import SimpleNamespace
 
-from distroml.runtime.script.inside.injected.workdir.undo import rollback, segments
+from distroml.runtime.script.inside.injected.workdir import events
+from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
+from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
 
 KILLED, FAILED = 9, 1
+_HOOKED = ("gzip", "shutil", "subprocess")
 _CHANGES = {"open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.link", "os.truncate"}
 
 
 class Start:
     """What a script gets: its loop, the variables that a snapshot restores, and places at which it may be killed."""
 
-    def __init__(self, run, generation, kill):
-        self._run, self.generation, self._kill = run, generation, kill
+    def __init__(self, run, generation, kills):
+        self._run, self.generation, self._kills = run, generation, kills
         self.variables = SimpleNamespace()
         self._recorder = self._record() if generation > 1 else None
         if self._recorder:
             self._recorder.begin_setup()
-        if isinstance(kill, int):
+        if any(isinstance(kill, int) for kill in kills):
             numbers = itertools.count()
             sys.addaudithook(lambda event, _: event in _CHANGES and self.may_die(next(numbers)))
 
     def may_die(self, place):
-        if place == self._kill:
+        if place in self._kills:
             os._exit(KILLED)
 
     def steps(self, count):
         recorder, first = self._recorder or self._record(), 0
         files = Files(recorder, lambda value, combine: combine([value]))
+        if self._run.state.is_dir():
+            files.keep_tallies_in(str(self._run.state))
         self.may_die("setup")
         if self._run.snapshot.exists():
             first, variables, saved = pickle.loads(self._run.snapshot.read_bytes())
@@ -47,8 +54,10 @@ class Start:
                 if isinstance(own, str):
                     adopted_names.append((own, variables[name]))
             vars(self.variables).update(variables)
-            files.roll_back(saved, first)
+            files.roll_back(saved, first, is_from_store=self._run.is_from_store)
             self._take(files, first)
+            posix.close(posix.open(self._run.directory / "resumed", os.O_CREAT))
+            self.may_die("resumed")
         else:
             files.go_on()
         for step in range(first, count):
@@ -67,20 +76,35 @@ class Start:
     def _record(self):
         run = self._run
         recorder = Recorder(str(run.program), str(run.folder), self.generation, is_external=True)
-        recorder.install(SimpleNamespace(after=lambda name, hook: hook(sys.modules[name])))
+        imports = SimpleNamespace(
+            after=lambda name, hook: name in _HOOKED and hook(sys.modules[name])
+        )
+        events.install(imports)
+        recorder.install(imports)
         return recorder
 
 
 class Run:
     """A run in the folder ``place/folder``, with a snapshot after each ``every`` steps."""
 
-    def __init__(self, place, script, every=2):
+    def __init__(self, place, script, every=2, folder=None):
         self._script, self.every, self._generation = script, every, 0
-        self.folder, self.directory = place / "folder", place / "run"
+        self.folder, self.directory = folder or place / "folder", place / "run"
         self.program, self.snapshot = self.directory / "programs/1", self.directory / "snapshot"
         self._output, self._has_failed = self.directory / "output", False
-        for directory in (self.folder, self.program):
-            directory.mkdir(parents=True)
+        self.state, self.is_from_store = place / "state", False
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self.program.mkdir(parents=True)
+
+    def end_launch(self):
+        """End the run as its launcher does. The next start takes the snapshot for a kept state."""
+        rollback.end(segments.Run(str(self.directory)))
+        shutil.rmtree(self.directory / "keeping", ignore_errors=True)
+        self.is_from_store = True
+
+    @property
+    def has_resumed(self):
+        return (self.directory / "resumed").exists()
 
     @property
     def said(self):
@@ -88,26 +112,55 @@ class Run:
 
     @property
     def files(self):
-        """The contents of all files, None for directories, and the targets of links, by path."""
+        """The contents of all files that are not set aside, None for directories, and the targets of links, by path."""
+        found = {str(path.relative_to(self.folder)): path for path in self.folder.rglob("*")}
         return {
-            str(path.relative_to(self.folder)): _contents(path) for path in self.folder.rglob("*")
+            name: _contents(path)
+            for name, path in found.items()
+            if not name.startswith(".set-aside")
         }
 
-    def start(self, kill=None):
-        """Run the script until it ends, or up to the place or the file operation ``kill``. Return its exit code."""
+    @property
+    def set_aside(self):
+        """The contents of the files that are set aside, by their paths in the run's folder for that."""
+        top = self.folder / ".set-aside/run"
+        return {
+            str(path.relative_to(top)): _contents(path)
+            for path in top.rglob("*")
+            if not path.is_dir()
+        }
+
+    @property
+    def warnings(self):
+        """What was said, apart from what has been undone or set aside."""
+        lines = self.said.splitlines()
+        return [
+            line for line in lines if "has set aside" not in line and not line.endswith("is undone")
+        ]
+
+    def start(self, *kills):
+        """Run the script until it ends, or up to a place or a file operation in ``kills``. Return its exit code."""
         self._generation += 1
         undo_log = segments.Run(str(self.directory))
         undo_log.remove_links()
-        for root in undo_log.roots():
-            rollback.undo_interrupted_save(root, (), has_failed=self._has_failed)
+        aside, roots = (
+            Aside(undo_log, str(self.folder), self._generation, is_external=True),
+            undo_log.roots(),
+        )
+        said = [warning for root in roots for warning in moves.finish(root)]
+        said += rollback.undo_interrupted_save(
+            undo_log, roots, aside, (), has_failed=self._has_failed
+        )
+        with self._output.open("a") as output:
+            output.writelines(f"distroml: {text.replace(f'{self.folder}/', '')}\n" for text in said)
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             pid = os.fork()
         if not pid:
-            self._be_the_script(kill)
+            self._be_the_script(kills)
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         self._has_failed = code == FAILED
         if code == 0:
-            undo_log.discard()
+            rollback.end(undo_log)
         return code
 
     def finish(self, *kills):
@@ -117,15 +170,15 @@ class Run:
         assert self.start() == 0, self.said
         return self.files
 
-    def _be_the_script(self, kill):
+    def _be_the_script(self, kills):
         try:
             gc.freeze()  # the search for open files would go through the objects of all tests
             output = os.open(self._output, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
             for number in (1, 2):
                 os.dup2(output, number)
-            sys.stdout = sys.stderr = open(output, "w", buffering=1)  # noqa: SIM115
+            sys.stdout = sys.stderr = open(output, "a", buffering=1)  # noqa: SIM115
             os.chdir(self.folder)
-            self._script(Start(self, self._generation, kill))
+            self._script(Start(self, self._generation, kills))
             logging.shutdown()
             os._exit(0)
         except BaseException:

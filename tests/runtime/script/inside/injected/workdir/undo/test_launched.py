@@ -34,6 +34,7 @@ def contents(path):
 
 def files_in(folder):
     paths = (path for path in sorted(folder.rglob("*")) if path.name != "script.py")
+    paths = (path for path in paths if ".set-aside" not in path.parts)
     return [
         (re.sub("tfevents.*", "", str(path.relative_to(folder))), contents(path)) for path in paths
     ]
@@ -58,7 +59,9 @@ def test_the_files_are_those_of_torchrun(launch, kills, every, options):
     one = run(launch, f"--max-restarts 6 {options}", kills, every)
     assert one.err.count("recovering from") == len(kills.split()), one.err
     assert files_in(one.folder) == files_in(expected.folder), one.err
-    assert not re.search("none of its saves|twice|half written|lacks", one.err), one.err
+    assert not re.search(
+        "none of its saves|twice|half written|lacks|does not undo|stays beside", one.err
+    ), one.err
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.inside.injected.workdir.undo import recorder
+from distroml.runtime.script.inside.injected.workdir.undo.recording import holding
 from tests.runtime.script.inside.injected.workdir.undo.starts import FAILED, KILLED, Run
 
 pytestmark = pytest.mark.integration
@@ -166,7 +166,7 @@ def test_kills_in_a_step_a_setup_and_a_save_leave_no_trace(tmp_path, script):
     expected, run = Run(tmp_path / "calm", script).finish(), Run(tmp_path, script)
     last = "step 7" if HABITS.index(script) < 3 else "save 7"
     assert run.finish("step 5", "setup", last) == expected
-    assert run.said == ""
+    assert run.warnings == []
 
 
 @pytest.mark.slow
@@ -198,7 +198,8 @@ def test_the_lines_of_another_program_are_never_cut_off(tmp_path):
     assert "main.log may get the lines of the repeated steps twice" in run.said
 
 
-def test_a_log_that_only_a_lost_host_wrote_is_cut(tmp_path):
+def test_a_log_that_a_lost_host_wrote_is_cut(tmp_path, monkeypatch):
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
     expected, run = Run(tmp_path / "calm", empties_its_log).finish(), Run(tmp_path, empties_its_log)
     assert run.start("step 5") == KILLED
     shutil.rmtree(run.directory / "keeping")
@@ -267,7 +268,8 @@ def test_the_whole_files_of_an_interrupted_save_are_set_aside_if_the_snapshot_is
     assert run.start("save 5") == KILLED
     run.snapshot.unlink()
     saves = {path: load(run.folder / path) for path in run.finish() if path.endswith(".pt")}
-    assert saves == {"model.pt": 104, "optimizer.pt": 4, ".set-aside/run/interrupted/model.pt": 105}
+    assert saves == {"model.pt": 104, "optimizer.pt": 4}
+    assert load(run.folder / ".set-aside/run/undone-2/model.pt") == 105
 
 
 def test_a_start_that_fails_does_not_undo_a_save_before_the_snapshot(tmp_path):
@@ -294,7 +296,7 @@ def test_old_versions_are_freed_after_two_snapshots(tmp_path):
 
 
 def test_no_old_version_is_held_on_a_disk_without_room(tmp_path, monkeypatch):
-    monkeypatch.setattr(recorder, "ROOM_FACTOR", 2**60)
+    monkeypatch.setattr(holding, "ROOM_FACTOR", 2**60)
     run = Run(tmp_path, overwrites_and_loads_its_save)
     assert run.start("step 5") == KILLED
     assert [path for path, data in run.files.items() if data and data[:2] == b"PK"] == ["ckpt.pt"]

@@ -1,0 +1,110 @@
+"""Lets a script repeat the steps of a save that a recovery has left as it was.
+
+The script's variables are those of the snapshot. So it removes a checkpoint that it has already removed, and makes a folder that it
+has already made. Each such call succeeds once, for exactly that path.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+
+from .. import events, save_files
+from . import versions
+from .segments import MOVED_HERE, REMOVED, WRITTEN
+from .versions import DIRECTORY, is_same, stamp_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from ..events import Event
+    from .aside import Aside
+    from .segments import Entry, Run
+    from .versions import Stamp
+
+    Done = tuple[str, int, Stamp | None]
+    """A path, the step that has changed it, and what that has left there."""
+
+_LIST = "done"
+_REMOVING = (events.REMOVE, events.RMDIR, events.REMOVE_TREE)
+
+
+def note(run: Run, entries: Iterable[Entry], flags: Collection[str]) -> None:
+    """List what these changes of training have removed or made, where that is still so.
+
+    Flags are left out, since a script may rely on failing to make one again.
+    """
+    rows, directories = [], set()
+    for entry in entries:
+        change, path = entry.change, entry.change.path
+        is_made = change.kind in (WRITTEN, MOVED_HERE) and change.before is None
+        if entry.is_setup or not (is_made or change.kind == REMOVED):
+            continue
+        now, is_inner = stamp_of(path), os.path.dirname(path) in directories
+        is_mark = path in flags and not is_inner
+        if not is_mark and any(is_same(now, left) for left in entry.left):
+            rows.append((path, change.step, now))
+            directories.add(path)
+    if rows:
+        run.add(_LIST, rows)
+
+
+def listed(run: Run) -> set[Done]:
+    return {(path, step, versions.decoded(stamp)) for path, step, stamp in run.listed(_LIST)}
+
+
+class Repeats:
+    """What the lost steps from ``step`` on have done to files, and what is still so."""
+
+    def __init__(self, done: Iterable[Done] = (), step: int = 0) -> None:
+        rows = list(done)
+        self._gone = {path for path, _, left in rows if left is None and not os.path.lexists(path)}
+        self._made = {path: left for path, at, left in rows if left is not None and at >= step}
+
+    def __bool__(self) -> bool:
+        return bool(self._gone or self._made)
+
+    def is_done(self, kind: str, path: str, source: str, error: OSError) -> bool:
+        """Return whether a call has failed only because the lost steps have made it already."""
+        if error.errno == errno.ENOENT:
+            is_moved = kind == events.RENAME and os.path.lexists(path)
+            gone = source if is_moved else path * (kind in _REMOVING)
+            is_repeated = gone in self._gone
+            self._gone.discard(gone)
+            return is_repeated
+        if error.errno == errno.EEXIST and kind == events.MKDIR:
+            return self._made.pop(path, None) == versions.A_DIRECTORY and os.path.isdir(path)
+        return False
+
+    def prepare_command(self, command: Event) -> None:
+        """Put an empty file where ``rm`` is about to remove what is gone already, since its failure cannot be mended."""
+        for path in map(save_files.unfollowed, save_files.operands_of(command, ("rm",))):
+            if path in self._gone:
+                self._gone.discard(path)
+                with contextlib.suppress(OSError), open(path, "xb"):
+                    pass
+
+    def clear_way(self, kind: str, path: str, error: OSError, aside: Aside) -> bool:
+        """Set aside what the lost steps have made at ``path``, if it is why a call has failed. Return whether it was."""
+        is_in_the_way = error.errno in (errno.EEXIST, errno.ENOTEMPTY) and path in self._made
+        if not is_in_the_way or kind not in (events.WRITE, events.LINK, events.RENAME):
+            return False
+        below = [
+            os.path.join(top, name)
+            for top, *names in os.walk(path)
+            for part in names
+            for name in part
+        ]
+        paths = [path, *below] if self._made[path].kind == DIRECTORY else [path]
+        if not all(
+            part in self._made and is_same(stamp_of(part), self._made[part]) for part in paths
+        ):
+            return False
+        files = [part for part in paths if self._made[part].kind != DIRECTORY]
+        for file in files:
+            aside.keep(file, file)
+        for part in sorted(paths, reverse=True):
+            (os.rmdir if self._made.pop(part).kind == DIRECTORY else os.unlink)(part)
+        return True
