@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-WIDTH, CLASSES, BATCH_SIZE, BATCHES, EPOCHS, LOG_EVERY = 320, 10, 128, 200, 10_000, 20
+WIDTH, CLASSES, BATCH_SIZE, BATCHES, EPOCHS, LOG_EVERY = 384, 10, 128, 200, 10_000, 20
 CHORE_STEPS, FILES = 15, 400
 NOTES = [
     {"id": number, "box": [1.0 * number, 2.0, 3.0, 4.0], "outline": [*map(float, range(40))]}

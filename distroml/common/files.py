@@ -24,6 +24,15 @@ REPLACE_PAUSE_S = 0.05
 _NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 
 
+def read_small(path: str | Path) -> bytes:
+    """Read a whole file with four system calls, where ``open`` would make nine. Use it for files that are polled."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return b"".join(iter(lambda: os.read(descriptor, 65_536), b""))
+    finally:
+        os.close(descriptor)
+
+
 def try_lock(descriptor: int) -> bool:
     """Try to lock a file exclusively until it is closed, and return whether the lock was acquired."""
     if sys.platform == "win32":

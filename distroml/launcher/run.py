@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from distroml.cli.report.summary import is_failure
 from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
+from distroml.common.wakeups import until_calm_round_s
 from distroml.errors import Unavailable
 from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host, RendezvousRestart
@@ -39,6 +40,8 @@ CALL_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.5
 URGENT_POLL_S, URGENT_S = 0.05, 1.0
 """How often and for how long the job is polled after a script has ended."""
+CALM_POLL_S, AFTER_NODE_S = 2.0, 0.01
+"""How often it is polled while all scripts are calm, and how long after the node has taken their steps."""
 GRACE_SHARE: Final = 1 / 3
 """How long SIGTERM may wait for spares, as a share of ``--shutdown-timeout``, which is taken for the scheduler's grace."""
 
@@ -119,7 +122,7 @@ class Run:
         return exit_code
 
     def wake(self) -> None:
-        self._ranks.has_news.set()
+        self._ranks.note_news()
 
     def restart_node(self, settings: Mapping[str, Any]) -> None:
         self._node.move_to({**self._settings, **settings})
@@ -151,11 +154,8 @@ class Run:
 
     def _watch(self, job_id: str) -> JobView:
         line, urgent_until_s = self._line, 0.0
-        usual_s = (
-            max(line.monitor_interval, URGENT_POLL_S)
-            if "monitor_interval" in line.given
-            else POLL_S
-        )
+        is_given = "monitor_interval" in line.given
+        usual_s = max(line.monitor_interval, URGENT_POLL_S) if is_given else POLL_S
         poll = partial(self._teller.poll, self._client, job_id)
         while (job := poll()) is None or job["finished_at"] is None:
             self._recorder.note(job)
@@ -168,9 +168,10 @@ class Run:
             others = set(self._ranks.running()) - self._suspension.pids
             suspended = [pid for pid in sorted(others) if state_of(pid) == "T"]
             self._teller.note_suspended(suspended)
-            is_urgent = time.monotonic() < urgent_until_s
-            if self._ranks.has_news.wait(URGENT_POLL_S if is_urgent else usual_s):
-                self._ranks.has_news.clear()
+            now_s = time.monotonic()
+            pause_s = URGENT_POLL_S if now_s < urgent_until_s else usual_s
+            calm_s = until_calm_round_s(now_s, CALM_POLL_S) + AFTER_NODE_S
+            if self._ranks.await_news(pause_s, pause_s if is_given else calm_s):
                 urgent_until_s = time.monotonic() + URGENT_S
         return job
 

@@ -16,6 +16,7 @@ from collections import ChainMap
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from distroml.common.wakeups import is_calm
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.raft.storage.disk import ReservingDisk
@@ -605,7 +606,7 @@ class Composition:
             self.coordinator.kick()
 
     def _take_own_report(self, report: NodeReport) -> None:
-        if self.observations.take_and_compare(report).news or self._changed_locally:
+        if self.observations.take_and_compare(report).news or self._changed_locally or is_calm():
             self.coordinator.kick()
         self._changed_locally = False
         self.services.loads.sample_if_due(self.observations.view)

@@ -1,12 +1,14 @@
-"""Periodic loops wake together, and none later than its interval says."""
+"""Periodic loops wake together, and none later than its interval says, unless the node is calm."""
 
 from __future__ import annotations
+
+import asyncio
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distroml.common.wakeups import aligned_s
+from distroml.common.wakeups import aligned_s, is_calm, pause, set_calm, until_calm_round_s
 
 
 @given(st.sampled_from([(0.1, 0.1), (0.2, 0.2), (0.5, 0.1), (2.0, 0.2)]), st.floats(0, 1e7))
@@ -23,3 +25,25 @@ def test_a_pause_ends_on_the_grid_in_the_last_step_of_its_interval(
 @pytest.mark.parametrize("interval_s", [0.0, 0.001, 0.05, 0.15])
 def test_other_intervals_are_kept(interval_s: float) -> None:
     assert aligned_s(interval_s, 12.34) == interval_s
+
+
+@pytest.mark.parametrize(
+    ("now_s", "interval_s", "ends_s"),
+    [(12.3, 0.1, 13), (12.3, 1.0, 13), (12.3, 2.0, 14), (12.99999, 0.2, 14)],
+)
+def test_a_calm_pause_ends_at_a_whole_second(now_s: float, interval_s: float, ends_s: int) -> None:
+    assert now_s + until_calm_round_s(now_s, interval_s) == pytest.approx(ends_s)
+
+
+async def test_the_end_of_the_calm_wakes_the_loops_that_it_had_slowed_down() -> None:
+    usual = asyncio.create_task(pause(3600))
+    await asyncio.sleep(0)
+    set_calm(True)
+    slowed = asyncio.create_task(pause(3600))
+    await asyncio.sleep(0)
+    assert is_calm()
+    set_calm(False)
+    done, _ = await asyncio.wait({usual, slowed}, timeout=60, return_when=asyncio.FIRST_COMPLETED)
+    assert done == {slowed}
+    assert not is_calm()
+    usual.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 from msgspec import Struct
@@ -89,5 +90,5 @@ def _memory_limits(groups: Groups) -> list[tuple[int, Path]]:
 
 def meminfo(root: Path = Path("/")) -> dict[str, int]:
     """Return the entries of ``/proc/meminfo``, in bytes."""
-    lines = (line.split() for line in read_text(root / "proc/meminfo").splitlines())
-    return {words[0].rstrip(":"): int(words[1]) * 1024 for words in lines if len(words) == 3}
+    entries = re.findall(r"(\S+): +(\d+) kB", read_text(root / "proc/meminfo"))
+    return {name: int(kib) * 1024 for name, kib in entries}

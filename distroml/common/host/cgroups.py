@@ -12,6 +12,8 @@ from pathlib import Path, PurePosixPath
 
 from msgspec import Struct
 
+from distroml.common.files import read_small
+
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 _ENTIRE = PurePosixPath("/")
 
@@ -100,6 +102,6 @@ def _directories(root: Path, mounts: list[Mount], path: str) -> tuple[Path, ...]
 def read_text(path: Path) -> str:
     """Read a small kernel file; empty if it is missing or unreadable."""
     try:
-        return path.read_text().strip()
+        return read_small(path).decode().strip()
     except (OSError, UnicodeDecodeError):
         return ""

@@ -10,6 +10,8 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from distroml.common.files import read_small
+
 _TRACKER_CODE = re.compile(rb"from [\w.]+\.resource_tracker import main; ?main\(")
 CLEANER_GRACE_S = 5.0
 """The time that a ``Cleaner`` gets after its program was killed. A process elsewhere may keep it from ever exiting."""
@@ -50,7 +52,7 @@ def descendants_of(root: int, but_for: Collection[int] = ()) -> list[int]:
 def stat_of(pid: int) -> ProcessStat | None:
     """Read a process's ``stat`` file. Return None if the process no longer exists."""
     # The name may itself hold spaces and parentheses.
-    head, _, tail = read_proc(Path(f"/proc/{pid}/stat")).rpartition(b") ")
+    head, _, tail = read_proc(f"/proc/{pid}/stat").rpartition(b") ")
     if not (fields := tail.split()):
         return None
     return ProcessStat(
@@ -99,10 +101,10 @@ def threads_of(pid: int) -> list[Path]:
         return []
 
 
-def read_proc(path: Path) -> bytes:
+def read_proc(path: str | Path) -> bytes:
     """Read a file in ``/proc``. Return empty bytes on failure, as when the process has exited."""
     try:
-        return path.read_bytes()
+        return read_small(path)
     except OSError:
         return b""
 
@@ -118,6 +120,10 @@ def _children_finder() -> Callable[[int], Iterable[int]]:
 
 
 def _listed_children(pid: int) -> list[int]:
-    return [
-        int(child) for thread in threads_of(pid) for child in read_proc(thread / "children").split()
-    ]
+    try:
+        lists = [
+            f"/proc/{pid}/task/{thread}/children" for thread in os.listdir(f"/proc/{pid}/task")
+        ]
+    except OSError:
+        return []
+    return [int(child) for path in lists for child in read_proc(path).split()]

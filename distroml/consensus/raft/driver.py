@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from distroml.common.wakeups import until_calm_round_s
 from distroml.consensus.raft.core import TRANSFER_LIMIT_S, RaftCore, Turn
 from distroml.consensus.raft.leader_transfer import LeaderTransfer
 from distroml.consensus.raft.log import Quarantine
@@ -458,6 +459,8 @@ class RaftNode:
         loop = asyncio.get_running_loop()
         now = loop.time()
         at = now + max(0.0, turn.wake_at - self._clock())
+        if self.core.role is Role.LEADER and not self.core.raft.followers_in_order():
+            at = now + until_calm_round_s(now)  # nobody needs heartbeats
         if self._timer is not None:
             if now < self._timer_at <= at:
                 return  # it fires early enough; an extra turn costs less than a timer per turn

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -29,6 +29,8 @@ QUIET_S, MAX_QUIET_WAITS = 0.2, 10
 """How long no more entries must have gone before a deletion is undone, and how often that is awaited."""
 REMEMBER_S: Final = 1.0
 """How long a missing entry is held, in case it turns out to be the first that a cleaner has deleted."""
+SETTLED_NS: Final = 1_100_000_000
+"""The age from which a folder's time shows each later change. Some file systems count only seconds."""
 MAX_FILES: Final = 512
 _PERMANENT: Final = (
     *("token", "node.log", "launcher.sock", "node/lock", "node/node.json"),
@@ -37,7 +39,7 @@ _PERMANENT: Final = (
 """Entries that DistroML never removes. Most others come and go, so their absence proves nothing."""
 _LOG_LOCK: Final = "node/raft/lock"
 """A file that DistroML removes only while no node has locked it."""
-_SKIPPED: Final = ("logs/*", "node/raft/reserve/[0-9]*")
+_SKIPPED: Final = re.compile("logs/|node/raft/reserve/[0-9]")
 _HISTORY: Final = "node/history"
 MAX_HISTORY_FILES: Final = 32
 """How many of the history's newest files are held. Each restart adds some, and a recovery needs none of them."""
@@ -59,6 +61,10 @@ class Keeper:
         self._earlier: list[Path] = []
         """Its earlier places, which are links to it now."""
         self._entries: dict[str, _Entry] = {}
+        self._changed_ns: dict[str, int] = {}
+        """When each folder had last changed before the last scan, or nothing if that scan has left a doubt."""
+        self._unchanged_s = 0.0
+        """When all entries were last known to exist without a scan."""
         self._lock: int | None = None
         """The descriptor that marks a directory that was made here as in use."""
         self._descriptors = f"/proc/{os.getpid()}/fd/"
@@ -93,13 +99,26 @@ class Keeper:
         self._keep_lock(None)
 
     def _run(self) -> None:
-        while True:
-            self.mend()
-            with self._mending:
-                if self._stopped.is_set():
-                    return
-                self._scan(REMEMBER_S)
-            self._stopped.wait(URGENT_POLL_S if time.monotonic() < self._urgent_until_s else POLL_S)
+        while not self._stopped.is_set():
+            if self._is_unchanged() and not directory.is_full(self._home):
+                self._unchanged_s = time.monotonic()
+            else:
+                self.mend()
+                with self._mending:
+                    if not self._stopped.is_set():
+                        self._scan(REMEMBER_S)
+            now_s = time.monotonic()
+            # Waking together with the node's rounds delays fewer steps.
+            usual_s = POLL_S - now_s % POLL_S
+            self._stopped.wait(URGENT_POLL_S if now_s < self._urgent_until_s else usual_s)
+
+    def _is_unchanged(self) -> bool:
+        """Return whether no entry has come or gone since the last scan, which is much cheaper than another."""
+        try:
+            is_same = all(os.lstat(path).st_ctime_ns == ns for path, ns in self._changed_ns.items())
+        except OSError:
+            return False
+        return is_same and bool(self._changed_ns) and not self._earlier
 
     # --- what there is -----------------------------------------------------------------------------------------
 
@@ -107,7 +126,9 @@ class Keeper:
         """Hold the entries that are new, and release those that have been missing for ``remember_s``."""
         now_s, room = time.monotonic(), MAX_FILES
         found: dict[str, _Entry] = {}
-        for name, entry in self._walk():
+        changed_ns: dict[str, int] = {}
+        settled_ns = time.time_ns() - SETTLED_NS
+        for name, entry in self._walk(changed_ns):
             if name.startswith(f"{_HISTORY}/"):  # these come last
                 room = min(room, MAX_HISTORY_FILES)
             with contextlib.suppress(OSError, ValueError):  # it is gone, or a link of another kind
@@ -122,21 +143,30 @@ class Keeper:
         missing = {
             name: entry
             for name, entry in self._entries.items()
-            if name not in found and (keeps_all or now_s - entry.seen_s < remember_s)
+            if name not in found
+            and (keeps_all or now_s - max(entry.seen_s, self._unchanged_s) < remember_s)
         }
         self._hold(missing | found)
+        is_sure = not missing and max(changed_ns.values(), default=0) < settled_ns
+        self._changed_ns = changed_ns if is_sure else {}
 
-    def _walk(self) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    def _walk(
+        self, changed_ns: dict[str, int] | None = None
+    ) -> Iterator[tuple[str, os.DirEntry[str]]]:
+        """Yield all entries, and note in ``changed_ns`` when each folder had changed before it was listed."""
         folders = deque([""])
         while folders:
             if (folder := folders.popleft()) == _HISTORY and folders:
                 folders.append(folder)
                 continue
-            with contextlib.suppress(OSError), os.scandir(self._home / folder) as entries:
+            path = os.path.join(self._home, folder)
+            with contextlib.suppress(OSError), os.scandir(path) as entries:
+                if changed_ns is not None:
+                    changed_ns[path] = os.lstat(path).st_ctime_ns
                 is_history = folder.startswith(_HISTORY)
                 for entry in sorted(entries, key=_age) if is_history else entries:
                     name = os.path.join(folder, entry.name)
-                    if not any(fnmatch(name, pattern) for pattern in _SKIPPED):
+                    if not _SKIPPED.match(name):
                         yield name, entry
                         if entry.is_dir(follow_symlinks=False):
                             folders.append(name)

@@ -20,6 +20,7 @@ from distroml.runtime.script.worker.processes.launcher_link import (
     Ending,
     Finished,
     Greeting,
+    IsCalm,
     Request,
     Started,
     Starting,
@@ -57,8 +58,9 @@ class RankServer:
         self._lock, self._warning_lock = threading.Lock(), threading.Lock()
         self._pids: set[int] = set()
         self._signal: signal.Signals | None = None
-        self.has_news = threading.Event()
-        """An event that is set when a script exits or a worker disconnects."""
+        self._calm: set[socket.socket] = set()
+        """The workers whose scripts are calm."""
+        self._woken, self._has_news = threading.Event(), False
         self._listener = socket.create_server(str(directory / SOCKET), family=socket.AF_UNIX)
         threading.Thread(target=self._accept, name="workers", daemon=True).start()
 
@@ -67,6 +69,21 @@ class RankServer:
         with self._lock:
             self._pids = set(filter(self._runs, self._pids))
             return sorted(self._pids)
+
+    def note_news(self) -> None:
+        """End ``await_news``, as when a script exits or a worker disconnects. Any thread may call this."""
+        self._has_news = True
+        self._woken.set()
+
+    def await_news(self, usual_s: float, calm_s: float) -> bool:
+        """Wait for news, and return whether there is any. While all scripts are calm, the wait may last ``calm_s``."""
+        is_calm = len(self._calm) == len(self._greeting.ranks)
+        if not self._woken.wait(calm_s if is_calm else usual_s):
+            return False
+        self._woken.clear()
+        if has_news := self._has_news:
+            self._has_news = False
+        return has_news
 
     def hold(self, number: signal.Signals) -> None:
         """Announce ``shut_down``: no new script starts, and none is killed because another has ended."""
@@ -130,10 +147,16 @@ class RankServer:
                         with self._warning_lock:
                             self._on_warning(text)
                         worker.sendall(encode(None))
+                    case IsCalm(True):
+                        self._calm.add(worker)
+                    case IsCalm(False):
+                        self._calm.discard(worker)
+                        self._woken.set()
                     case Ending(pid):
                         self._on_end()
                         worker.sendall(encode(self._await_shutdown(pid)))
-        self.has_news.set()
+        self._calm.discard(worker)
+        self.note_news()
 
     def _add(self, pid: int) -> None:
         with self._lock:
@@ -143,7 +166,7 @@ class RankServer:
 
     def _await_shutdown(self, pid: int) -> bool:
         """If the launcher is shutting down, wait for the script ``pid`` to exit and return ``True``."""
-        self.has_news.set()
+        self.note_news()
         while self._signal is not None and pid in self._pids:
             time.sleep(POLL_S)
         return self._signal is not None

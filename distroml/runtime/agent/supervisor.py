@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.common.tasks import cancel_all
-from distroml.common.wakeups import pause
+from distroml.common.wakeups import pause, set_calm
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
 from distroml.model.layout.kept_state import state_for
@@ -434,6 +434,7 @@ class Supervisor:
         if local is None or local.link is not link:
             return
         local.link = None
+        set_calm(False)
         self._exits.disconnected(local, reason)
 
     def _on_message(self, worker: WorkerId, message: FromWorker) -> None:
@@ -446,6 +447,9 @@ class Supervisor:
         if local is None or not local.alive:
             return
         local.last_message_s = self._monotonic()
+        local.says_calm = isinstance(message, control.Progress) and message.is_calm
+        if not local.says_calm:
+            set_calm(False)
         message = self._confinement.checked(local.fact, message)
         if isinstance(
             message, control.Progress | control.Parked | control.Failed | control.Finished
@@ -503,6 +507,7 @@ class Supervisor:
             await pause(TICK_S / 2 if self._exits.needs_frequent_checks() else TICK_S)
             self.tick()
             self._prune_when_due()
+            set_calm(self._exits.are_all_calm())
 
     def tick(self) -> None:
         """Read the logs and enforce timeouts."""

@@ -254,6 +254,8 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     state_risk: Risk | None = None
     """A warning that names the adapter's variables that a failure would lose."""
     spare: SpareFact | None = None
+    is_calm: bool = False
+    """Whether a script only makes steps, and its worker will send any other news at once."""
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.common.tasks import cancel_all
-from distroml.common.wakeups import wait_and_clear
+from distroml.common.wakeups import CALM_S, is_calm, wait_and_clear
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -286,7 +286,9 @@ class Coordinator:
     async def _run(self) -> None:
         last_s = time.monotonic()
         while True:
-            await wait_and_clear(self._kicked, TURN_S * (STEADY_TURNS if self._is_steady else 1))
+            usual_s = TURN_S * (STEADY_TURNS if self._is_steady else 1)
+            # In a calm node, the report of each round causes a turn.
+            await wait_and_clear(self._kicked, 2 * CALM_S if is_calm() else usual_s)
             now_s = time.monotonic()
             if now_s - last_s > STALL_S:
                 self._awake_since_s = now_s

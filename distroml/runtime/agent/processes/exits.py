@@ -188,6 +188,14 @@ class Exits:
             if local.alive
         )
 
+    def are_all_calm(self) -> bool:
+        """Return whether there are workers, and each has just said that its script is calm."""
+        now_s = self._monotonic()
+        return bool(self._workers) and all(
+            local.says_calm and local.link is not None and now_s - local.last_message_s <= PULSE_S
+            for local in self._workers.values()
+        )
+
     def _check(self, local: LocalWorker, now_s: float) -> None:
         if not local.alive:
             return

@@ -82,6 +82,8 @@ class LocalWorker:
         """The deadline for the next expected event: a connection, the last frames, or the exit."""
         self.last_message_s = now_s
         """The time of the worker's last message."""
+        self.says_calm = False
+        """Whether the worker's last message has said that its script is calm."""
         self.stopped_since_s: float | None = None
         """The time at which the process was first seen suspended; None while it runs."""
         self.stale_frames = 0

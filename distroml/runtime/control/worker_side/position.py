@@ -31,6 +31,7 @@ class Position(NamedTuple):
     script: ScriptFact | None = None
     state_risk: Risk | None = None
     spare: SpareFact | None = None
+    is_calm: bool = False
 
 
 def frames_of(message: FromWorker) -> bytes:
@@ -77,6 +78,7 @@ def progress_of(
         script=position.script,
         state_risk=position.state_risk,
         spare=position.spare,
+        is_calm=position.is_calm,
         data_waiting_s=round(data_wait[0], 3),
         data_problem=data_wait[1],
     )

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.shortening import shortened
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesLost, InvalidDataset
 from distroml.model import Job, JobStatus, Node, NodeStatus, levels
@@ -85,13 +86,10 @@ class Finisher:
         """Finish tasks as they become due, until cancelled."""
         async with asyncio.TaskGroup() as attempts:
             while True:
-                self._wake.clear()
                 for job, order in islice(self.due(), MAX_FINISHING - len(self._finishing)):
                     self._finishing.add(job.job_id)
                     attempts.create_task(self.finish(job, order))
-                timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._wake.set)
-                await self._wake.wait()
-                timer.cancel()
+                await wait_and_clear(self._wake, POLL_INTERVAL_S)
 
     def due(self) -> list[tuple[Job, Order]]:
         """Return the completed dataset jobs, with their task parameters, that this node should try to finish now."""

@@ -46,6 +46,7 @@ from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPILED, FROM_MEMORY
 from distroml.runtime.script.inside.memory import notes
+from distroml.runtime.script.worker.calm import Calm, calm_pause_s, may_be_calm
 from distroml.runtime.script.worker.compiled.carrier import Carrier
 from distroml.runtime.script.worker.compiled.transfer import lists_of
 from distroml.runtime.script.worker.context import IDLE_S, POLL_S, WorkerContext
@@ -142,6 +143,7 @@ class Membership:
             context.link, join.generation, left_at, holds_state=self._survival.holds_state
         )
         self._data_waits = WaitMeter(context.link.data_waits.waited_s)
+        self._calm = Calm()
 
     def run(self) -> WorkerOutcome | Departure:
         """Run the script until it finishes, fails or is stopped. Call ``leave`` before the next generation.
@@ -384,9 +386,13 @@ class Membership:
 
     def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Departure:
         """Monitor the script until it exits or this rank has to leave the generation."""
-        context = self._context
+        context, launcher, was_woken = self._context, self._manager.launcher, True
+        is_watchful = not may_be_calm(
+            is_only_host=launcher is not None and not launcher.greeting.takes_spares,
+            hang_limit_s=context.plan.spec.hang_limit_s,
+        )
         while (exit_code := program.exit_code()) is None:
-            self._poll(observer)
+            self._poll(observer, has_news=is_watchful or program.pipe.has_rung() or was_woken)
             if self._manager.launcher and self._has_outdated_store:
                 # Another rank's error would be mistaken for an error of the script, and fail the run.
                 return self._failed(program, observer, 1)
@@ -405,9 +411,7 @@ class Membership:
             self._manager.maintain_standby(activity)
             if self._publisher and program.can_be_fenced and is_due(program, activity):
                 self._publisher.update(program, self._manager.standby.rehearsal.recording)
-            # Wake up early only for the first step, so that it is reported without delay.
-            urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
-            context.alarm.wait(POLL_S, urgent)
+            was_woken = self._await_next_poll(program)
         if self._survival.in_place:
             self._relay.drain()
             exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
@@ -423,6 +427,15 @@ class Membership:
                 return Departure("it gave up", _given_up(reason))
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
+
+    def _await_next_poll(self, program: Program) -> bool:
+        """Wait until the script is to be polled again, and return whether news has ended the wait."""
+        alarm = self._context.alarm
+        if self.status.position.is_calm:
+            return alarm.wait(calm_pause_s(time.monotonic()), [program.pipe.bell])
+        # Wake up early only for the first step, so that it is reported without delay.
+        urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
+        return alarm.wait(POLL_S, urgent)
 
     def _check_options(self) -> None:
         """Reject or warn about strategy and compression options if the script does not use ``distroml.elastic``.
@@ -445,8 +458,12 @@ class Membership:
             self._has_warned = True
             say(f"distroml: {text}")
 
-    def _poll(self, observer: Observer, *, final: bool = False) -> None:
-        """Poll the script's progress, report it to the agent, and forward queued rendezvous keys."""
+    def _poll(self, observer: Observer, *, final: bool = False, has_news: bool = True) -> None:
+        """Poll the script's progress, report it to the agent, and forward queued rendezvous keys.
+
+        Args:
+            has_news: whether anything but the time has caused this poll.
+        """
         context, standby = self._context, self._manager.standby
         keys = [context.relayed.popleft() for _ in range(len(context.relayed))]
         program, was_loading = self._manager.program, self._survival.is_loading
@@ -461,7 +478,11 @@ class Membership:
             if self._survival.in_place and loop.marks is not None:
                 self.progress.resume_step = loop.marks.resume_step
         observer.poll(standby.pids, final=final)
-        context.warm.watch(self.progress.timing.step_s if self.progress.timing else 0.0)
+        step_s = self.progress.timing.step_s if self.progress.timing else 0.0
+        context.warm.watch(step_s)
+        is_calm = self._calm.after_poll(
+            time.monotonic(), self.progress.step, step_s, has_news=has_news or observer.is_chatty
+        )
         if was_loading and not final:
             self.progress.forget_metrics()
         joins = self._relay.attached and not is_plain and (loop is None or loop.phase in _JOINING)
@@ -485,7 +506,10 @@ class Membership:
             script,
             joins=joins or was_loading,
             holds_state=self._survival.holds_state,
+            is_calm=is_calm,
         )
+        if self._manager.launcher is not None:
+            self._manager.launcher.note_calm(is_calm)
         for key in keys:
             context.link.send(key)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):

@@ -7,8 +7,10 @@ never interleave.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # unlike signal, it is loaded already
+import contextlib
 import json
 import os
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,6 +61,8 @@ RUN_ID = "DISTROML_RUN_ID"
 STREAMS, HELD_ERRORS = "streams.json", "errors"
 """The files with the standard streams' targets and a standby process's stderr, under ``distroml-run``."""
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
+BELL = "bell"
+"""The pipe that wakes a calm worker, which otherwise reads the messages only once a second."""
 RECORDING = "recording"
 """The file with a rank's recorded collectives. A standby process that has one from its start rehearses."""
 COMPILED = "compiled"
@@ -111,6 +115,10 @@ _OF_STEPS = frozenset(
     )
 )
 """The messages that would be false in a step that is discarded."""
+_ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory"))
+"""The messages of calm training, for which the bell does not ring."""
+MAX_UNRUNG_BYTES = 32 * 1024
+"""The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""
 
 
 def is_under_torchrun() -> bool:
@@ -132,23 +140,39 @@ class Line:
 
     def __init__(self, directory: str) -> None:
         self._pipe: int | None = None
+        self._bell: int | None = None
+        self._second = self._bytes_in_second = 0
         self.is_dry: Callable[[], bool] = bool
         """Returns whether the script's steps are being discarded."""
-        try:
+        with contextlib.suppress(OSError):
             self._pipe = os.open(os.path.join(directory, PIPE), os.O_WRONLY | os.O_NONBLOCK)
-        except OSError:
-            return
-        os.set_blocking(self._pipe, True)
+            os.set_blocking(self._pipe, True)
+            # As its own reader, it never gets SIGPIPE.
+            self._bell = os.open(os.path.join(directory, BELL), os.O_RDWR | os.O_NONBLOCK)
 
     def tell(self, kind: str, *fields: object) -> None:
         """Send one of the messages of ``progress.pipe``."""
-        if self._pipe is not None and not (kind in _OF_STEPS and self.is_dry()):
-            try:
-                if _signal.getsignal(_signal.SIGPIPE) != _signal.SIG_IGN:
-                    _check_reader(self._pipe)
-                os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
-            except OSError:
-                self._pipe = None
+        if self._pipe is None or (kind in _OF_STEPS and self.is_dry()):
+            return
+        try:
+            if _signal.getsignal(_signal.SIGPIPE) != _signal.SIG_IGN:
+                _check_reader(self._pipe)
+            size = os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
+        except OSError:
+            self._pipe = None
+            return
+        if self._second != (second := int(time.monotonic())):
+            self._second, self._bytes_in_second = second, 0
+        self._bytes_in_second += size
+        if kind not in _ROUTINE or self._bytes_in_second >= MAX_UNRUNG_BYTES:
+            self._bytes_in_second = 0
+            self.ring()
+
+    def ring(self) -> None:
+        """Have the worker read the messages now."""
+        if self._bell is not None:
+            with contextlib.suppress(OSError):  # it has rung often enough
+                os.write(self._bell, b"\0")
 
 
 def _check_reader(pipe: int) -> None:

@@ -24,12 +24,14 @@ class Alarm:
         with contextlib.suppress(BlockingIOError):
             os.write(self._write, b"\0")
 
-    def wait(self, timeout_s: float, also: Iterable[int] = ()) -> None:
-        """Block until ``ring`` is called, a signal arrives, one of ``also`` is readable, or the timeout expires."""
+    def wait(self, timeout_s: float, also: Iterable[int] = ()) -> bool:
+        """Block until ``ring`` is called, a signal arrives, or one of ``also`` is readable. Return False on timeout."""
         awaited = select.poll()
         for descriptor in (self._read, *also):
             awaited.register(descriptor, select.POLLIN)
-        awaited.poll(timeout_s * 1000)
+        if not awaited.poll(timeout_s * 1000):
+            return False
         with contextlib.suppress(BlockingIOError):
             while len(os.read(self._read, READ_BYTES)) == READ_BYTES:
                 pass
+        return True

@@ -120,9 +120,7 @@ def cpu_time_s(pids: Iterable[int]) -> float:
 
 def moved_bytes(pids: Iterable[int]) -> int:
     """Return the total bytes that these processes have read and written on files and encrypted connections."""
-    return sum(
-        int(count) for pid in pids for count in read_proc(Path(f"/proc/{pid}/io")).split()[1:4:2]
-    )
+    return sum(int(count) for pid in pids for count in read_proc(f"/proc/{pid}/io").split()[1:4:2])
 
 
 def waits_for_disk(pid: int) -> bool:
@@ -142,5 +140,5 @@ def is_expendable(pid: int) -> bool:
 
 def own_memory_bytes(pid: int) -> int:
     """Return a process's resident memory, excluding shared and file-backed pages such as libraries."""
-    pages = read_proc(Path(f"/proc/{pid}/statm")).split()
+    pages = read_proc(f"/proc/{pid}/statm").split()
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0

@@ -104,7 +104,13 @@ class Warns(Struct, frozen=True, tag=True):
     text: str
 
 
-Request = Starting | Started | Ending | Finished | Warns
+class IsCalm(Struct, frozen=True, tag=True):
+    """A notification that a script has become calm (``worker.calm``), or no longer is. It has no response."""
+
+    value: bool
+
+
+Request = Starting | Started | Ending | Finished | Warns | IsCalm
 
 
 def encode(message: object) -> bytes:
@@ -127,6 +133,7 @@ class LauncherLink:
         """Descriptors of the launcher's stdin, stdout and stderr."""
         self._answers = self._socket.makefile("rb")
         self.greeting: Greeting = decode(self._answers.readline(), Greeting)
+        self._is_calm = False
         threading.Thread(target=self._end_with_launcher, name="launcher", daemon=True).start()
 
     @classmethod
@@ -174,6 +181,11 @@ class LauncherLink:
 
     def warn(self, text: str) -> None:
         self._ask(Warns(text), type(None))
+
+    def note_calm(self, is_calm: bool) -> None:
+        if is_calm != self._is_calm:
+            self._is_calm = is_calm
+            self._socket.sendall(encode(IsCalm(is_calm)))
 
     def await_shutdown(self, pid: int) -> bool:
         """If the launcher has signalled this script, wait until it has ended and return True."""

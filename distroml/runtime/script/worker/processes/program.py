@@ -26,13 +26,16 @@ from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.sources import MAX_FILES
 from distroml.runtime.script.inside.injected.streams import identity
 from distroml.runtime.script.worker.processes.descendants import (
+    descendants,
     die_with_parent,
+    is_expendable,
     send,
     set_expendable,
 )
 from distroml.runtime.script.worker.processes.generation_lock import GenerationLock
 from distroml.runtime.script.worker.processes.launcher_link import LogFiles
 from distroml.runtime.script.worker.processes.same_path import View
+from distroml.runtime.script.worker.processes.standby.priority import MAX_YIELDING_S, Yielding
 from distroml.runtime.script.worker.processes.torchrun_env import LATE, OF_PLACE
 from distroml.runtime.script.worker.progress.pipe import (
     AtRisk,
@@ -185,6 +188,7 @@ class Program:
         self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
+        self._yielding: Yielding | None = None
 
     def file(self, name: str) -> Path:
         return self.generation_lock.directory / name
@@ -223,6 +227,7 @@ class Program:
                 ]
                 self._spawn(late, words, streams=streams or (subprocess.DEVNULL, None, None))
             return
+        self.stop_yielding()
         for pid in self.tree():  # the children of a rehearsal have inherited its score
             set_expendable(pid, False)
         self.is_cold, self.is_warm = not (self.waits_before or self.is_warm), False
@@ -257,6 +262,7 @@ class Program:
                 imports=imports.fileno(),
             )
             self._spawn_held(orders, imports.fileno())
+        self.yield_to_rank(MAX_YIELDING_S)
 
     def rehearse(self, recording: Recording, *, has_device: bool, skips_steps: bool) -> None:
         """Spawn the script as a standby process that rehearses. It blocks when it needs the other ranks' state.
@@ -292,6 +298,16 @@ class Program:
                 streams=(subprocess.DEVNULL, held, held_errors),
             )
         set_expendable(self.pid, True)
+
+    def yield_to_rank(self, limit_s: float) -> None:
+        """Leave a standby process only the CPU time that busy ranks do not use, until it is ready or needed."""
+        rank = [pid for pid in descendants([self.pid]) if not is_expendable(pid)]
+        self._yielding = Yielding(self.pid, rank, limit_s)
+
+    def stop_yielding(self) -> None:
+        """Let the process run, or die, at full speed. Any thread may call this."""
+        if self._yielding is not None:
+            self._yielding.end()
 
     def read_messages(self) -> list[News]:
         """Return the messages that the script has sent since the last call."""
@@ -339,8 +355,10 @@ class Program:
                 self.is_elastic = True
             elif isinstance(message, Waits):
                 self.waits_before = message.before
+                self.stop_yielding()
             elif isinstance(message, Warm):
                 self.is_warm = True
+                self.stop_yielding()
             elif isinstance(message, Refuses):
                 self.refusal = self.refusal or message.reason
             elif isinstance(message, Recorded):
@@ -362,6 +380,7 @@ class Program:
 
     def discard(self) -> None:
         """Kill a standby process with its descendants, and remove its directory."""
+        self.stop_yielding()
         if self.pid and self.exit_code() is None:
             send(self.tree(), signal.SIGKILL)
             with contextlib.suppress(ChildProcessError):

@@ -23,8 +23,10 @@ from distroml.runtime.script.worker.progress.metrics.tensorboard import EventRea
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress, Source
 from distroml.runtime.workspace.workdir.interface import WorkingDirectory
 
-SURVEY_S = 1.0
-"""The interval at which the script's processes are polled."""
+SURVEY_S = 0.9
+"""The least interval at which the script's processes are polled. Each poll of a calm script is late enough."""
+CHATTY_BYTES, CHATTY_READINGS = 16 * 1024, 200
+"""The output and the metrics of a second from which their readers, which take little at once, must come often."""
 BUSY_SHARE = 0.03
 """The share of a core from which a script counts as busy. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
@@ -62,6 +64,9 @@ class Observer:
         self.signs_of_life = 0
         self.evaluating = False
         """Whether the script is busy without making steps, as in an evaluation."""
+        self.is_chatty = False
+        """Whether the script has printed or logged much between the last two surveys."""
+        self._readings = 0
 
     def continues(self, before: Observer) -> None:
         """Take over the previous generation's readers, since a survivor may have logged metrics in between."""
@@ -96,6 +101,7 @@ class Observer:
             self._hear()
             for source, readings in by_source.items():
                 self.progress.read(source, readings, now_s)
+                self._readings += len(readings)
             if has_ended:
                 self.progress.warnings.end()
         if now_s - self._surveyed_s >= SURVEY_S:
@@ -129,6 +135,8 @@ class Observer:
         may_compile = is_first_step and now_s - self._advanced_s < FIRST_STEP_S
         is_working = busy and (may_compile or not progress.counted)
         self.signs_of_life += log_bytes != self._log_bytes or is_working
+        printed_bytes, readings, self._readings = log_bytes - self._log_bytes, self._readings, 0
+        self.is_chatty = abs(printed_bytes) >= CHATTY_BYTES or readings >= CHATTY_READINGS
         self.busy_s = now_s if busy else self.busy_s
         self._surveyed_s, self._used_s = now_s, used_s
         self._log_bytes, self._step = log_bytes, progress.step

@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
+from distroml.runtime.script.inside.injected.line import BELL
 from distroml.runtime.script.inside.log import LAST_STEP
 
 PIPE_BYTES = 1024 * 1024
@@ -294,7 +295,7 @@ _decoder: JsonDecoder[News] = JsonDecoder(News, strict=False)
 
 
 class ProgressPipe:
-    """The worker's end of the named pipe for a script's messages. The constructor creates the pipe."""
+    """The worker's end of the named pipe for a script's messages. The constructor creates it, and its bell."""
 
     def __init__(self, path: Path) -> None:
         os.mkfifo(path, 0o600)
@@ -302,6 +303,8 @@ class ProgressPipe:
         self.descriptor = os.open(path, os.O_RDWR | os.O_NONBLOCK)
         with contextlib.suppress(OSError):
             fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        os.mkfifo(path.with_name(BELL), 0o600)
+        self.bell = os.open(path.with_name(BELL), os.O_RDWR | os.O_NONBLOCK)
         self._rest = b""
         self.listener: Callable[[News], None] = lambda message: None
         """A callback that sees each message as it is read."""
@@ -322,5 +325,13 @@ class ProgressPipe:
             self.listener(message)
         return messages
 
+    def has_rung(self) -> bool:
+        """Return whether the script has rung the bell since the last call. Call it before ``read``."""
+        try:
+            return bool(os.read(self.bell, MAX_LINE_BYTES))
+        except BlockingIOError:
+            return False
+
     def close(self) -> None:
+        os.close(self.bell)
         os.close(self.descriptor)

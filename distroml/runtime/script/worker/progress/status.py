@@ -57,6 +57,7 @@ class Status:
         *,
         joins: bool,
         holds_state: bool,
+        is_calm: bool = False,
     ) -> None:
         """Report a running script's phase, step and metrics to the agent.
 
@@ -92,6 +93,7 @@ class Status:
             standby=standby,
             not_finite_step=not_finite_step(numerics),
             script=script or self.position.script,
+            is_calm=is_calm,
         )
         self._tell(position, marks, observer.records())
 
@@ -117,4 +119,6 @@ class Status:
             self._link.phase(position, marks)
         if records or position != self.position:
             self._link.progress(position, records)
+        if self.position.is_calm and not position.is_calm:
+            self._link.flush(0)  # the node sleeps until it has heard
         self.position, self._marks = position, marks

@@ -1,6 +1,6 @@
 """Stops and continues the processes of a rehearsal.
 
-A lower priority would not do: the process later becomes a rank, and only root could raise it again.
+A lower priority alone would not do: many hosts have none that can be raised again (``priority``).
 """
 
 from __future__ import annotations

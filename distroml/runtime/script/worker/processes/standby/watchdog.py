@@ -116,6 +116,7 @@ class Watchdog:
     def _kill(self) -> None:
         pids = [pid for pid in self._program.tree() if not cleaner_of(pid)]
         self._before_kill(self._program.pid)
+        self._program.stop_yielding()
         send(pids, signal.SIGKILL)
         deadline_s = time.monotonic() + claims.GIVE_WAY_S
         while any(state_of(pid) not in ("", "Z") for pid in pids) and time.monotonic() < deadline_s:

@@ -18,7 +18,8 @@ from distroml.runtime.script.worker.processes.descendants import own_memory_byte
 from distroml.runtime.script.worker.progress.ends import users
 from distroml.runtime.script.worker.progress.ends.curve import MIB, Curve, Sample
 
-SAMPLE_S: Final = 1.0
+SAMPLE_S: Final = 0.9
+"""The least time between two samples. Each poll of a calm script is late enough."""
 SURE_S: Final = 5.0
 """The longest time between two looks at a counter in which a rise and a death count as one event."""
 NOTICED_S: Final = 30.0
