@@ -23,10 +23,6 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 WIDTH, CLASSES, BATCH_SIZE, BATCHES, EPOCHS, LOG_EVERY = 384, 10, 128, 200, 10_000, 20
 CHORE_STEPS, FILES = 15, 400
-NOTES = [
-    {"id": number, "box": [1.0 * number, 2.0, 3.0, 4.0], "outline": [*map(float, range(40))]}
-    for number in range(600)
-]
 
 
 def main() -> None:
@@ -85,10 +81,14 @@ def _do_chores(folder: Path) -> None:
             with open(f"{folder}/{number}.png", "wb") as file:
                 file.write(b"x")
 
+    notes = [
+        {"id": number, "box": [1.0 * number, 2.0, 3.0, 4.0], "outline": [*map(float, range(40))]}
+        for number in range(600)
+    ]
     folder.mkdir(parents=True)
     _tell(
         arithmetic_s=_cpu_s(lambda: sum(number * number for number in range(200_000))),
-        copying_s=_cpu_s(lambda: copy.deepcopy(NOTES)),
+        copying_s=_cpu_s(lambda: copy.deepcopy(notes)),
         creating_s=_cpu_s(write),
         rewriting_s=_cpu_s(write),
     )

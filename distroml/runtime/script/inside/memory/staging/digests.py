@@ -96,9 +96,10 @@ def _summarize(tensor: Tensor, summary: Tensor) -> None:
     if not tensor.numel():
         return
     rest = flat_bytes(tensor.detach())
-    if len(rest) >= ROW_BYTES:
+    if tensor.nbytes >= ROW_BYTES:
         table, rest = rows_of_words(rest, ROW_WORDS)
         sums = summary[: len(summary) - len(rest)].view(torch.int64)
         torch.sum(table, 0, out=sums[:ROW_WORDS])
         torch.sum(table, 1, out=sums[ROW_WORDS:])
-    summary[len(summary) - len(rest) :].copy_(rest)
+        summary = summary[len(summary) - len(rest) :]
+    summary.copy_(rest)

@@ -205,7 +205,10 @@ class Batches(ABC):
         try:
             yield
         except Exception as error:
-            self.progress.gap = f"has variables that cannot be read ({error!r})", ""
+            self._note_unreadable(error)
+
+    def _note_unreadable(self, error: Exception) -> None:
+        self.progress.gap = f"has variables that cannot be read ({error!r})", ""
 
     def _search(self, *, for_generators: bool = False) -> None:
         with self._observing():
@@ -215,10 +218,13 @@ class Batches(ABC):
 
     def _read(self, **which: bool) -> Values:
         values: Values = {}
-        with self._observing():
+        try:  # ``_observing`` would cost as much as the read, several times in each step
             values = self._inputs.read(**which)
+        except Exception as error:
+            self._note_unreadable(error)
         # A variable that changes for the first time has had its previous value since recording started.
-        self._add(self.progress.first, ITER, self._inputs.take_earlier_values())
+        if earlier := self._inputs.take_earlier_values():
+            self._add(self.progress.first, ITER, earlier)
         return values
 
     @contextmanager

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import pickle
 import random
+import struct
+import sys
 from typing import Any
 
 import numpy as np
+import torch
 
 from distroml.runtime.script.inside.shared.loaders.values import GeneratorState
 from distroml.runtime.training.state.values.variables import native
@@ -24,6 +28,8 @@ _last: dict[int, tuple[object, GeneratorState]] = {}
 
 def state_of(generator: object) -> GeneratorState:
     """Return the state of any random generator."""
+    if generator is torch.default_generator:
+        return GeneratorState(torch.default_generator.get_state().numpy())
     if (sign := _sign_of(generator)) is None:
         return GeneratorState(native.generator_state(generator))
     if (last := _last.get(id(generator))) is not None and last[0] == sign:
@@ -44,7 +50,25 @@ def restore(generator: object, state: bytes) -> None:
 def _sign_of(generator: object) -> object:
     """Return a value that changes with a global generator's state and costs far less to get, or else None."""
     if generator is PYTHON:
-        return random.getstate()
+        return (_PYTHON_WORDS.raw, PYTHON.gauss_next) if _PYTHON_WORDS else random.getstate()
     if generator is NUMPY and type(bits := _bit_generator()) is np.random.MT19937:
-        return ctypes.string_at(bits.ctypes.state_address, _TWISTER_BYTES)
+        return _words_of(bits).raw
     return None
+
+
+@functools.lru_cache(maxsize=1)  # which also keeps the memory alive
+def _words_of(bits: Any) -> Any:
+    return (ctypes.c_char * _TWISTER_BYTES).from_address(bits.ctypes.state_address)
+
+
+def _python_words() -> Any:
+    """Return the memory of Python's global generator, or None if it is not laid out as in today's CPython."""
+    kind, header_bytes = random.Random.__mro__[1], object.__basicsize__
+    if sys.implementation.name != "cpython" or kind.__basicsize__ < header_bytes + _TWISTER_BYTES:
+        return None
+    memory = (ctypes.c_char * _TWISTER_BYTES).from_address(id(PYTHON) + header_bytes)
+    *words, position = random.getstate()[1]
+    return memory if memory.raw == struct.pack("i624I", position, *words) else None
+
+
+_PYTHON_WORDS = _python_words()

@@ -78,13 +78,15 @@ class Generators:
 
     def read(self, *, with_global: bool = True) -> Values:
         """Return the state of each generator by its path."""
-        present = {path: _present(variable) for path, variable in self._found.items()}
-        states: Values = {
-            path: global_generators.state_of(value)
-            for path, value in (present | self._global if with_global else present).items()
-            if _is_generator(value)
-        }
-        if with_global and (accelerator := accelerator_in_use()):
+        states: Values = {}
+        for path, variable in self._found.items():
+            if _is_generator(value := _present(variable)):
+                states[path] = global_generators.state_of(value)
+        if not with_global:
+            return states
+        for path, value in self._global.items():
+            states[path] = global_generators.state_of(value)
+        if accelerator := accelerator_in_use():
             states[_DEVICE] = GeneratorState(accelerator.get_rng_state().numpy())
         return states
 

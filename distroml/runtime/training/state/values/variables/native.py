@@ -56,8 +56,10 @@ def is_sharded(value: object) -> bool:
 
 def local_of(tensor: Any) -> Tensor:
     """Return this rank's part of a DTensor, or any other tensor whole, without a copy or a gradient."""
-    with torch.no_grad():
-        local: Tensor = (tensor.to_local() if is_sharded(tensor) else tensor).detach()
+    if is_sharded(tensor):
+        with torch.no_grad():
+            tensor = tensor.to_local()
+    local: Tensor = tensor.detach()
     return local
 
 

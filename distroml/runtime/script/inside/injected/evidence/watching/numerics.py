@@ -77,6 +77,12 @@ class Numerics:
         return self._weights_step is not None
 
     @property
+    def is_clear(self) -> bool:
+        """Whether no bad loss or weight awaits a verdict, so that further finite losses cannot change the finding."""
+        is_bad = self._first or self._applied or self._unapplied or self._nans
+        return not is_bad and self._weights_step is None
+
+    @property
     def wants_look(self) -> bool:
         """Whether a bad loss has come since the weights were last seen to be finite."""
         if self._weights_step is not None:

@@ -14,6 +14,9 @@ STRETCH_STEPS, STRETCH_S = 10, 2.5
 MAX_STEPS = 512
 """The most steps that are kept of one stretch."""
 
+SHORT_S, BURST_STEPS, REST_S = 0.05, 3, 0.3
+"""Short steps on a CPU are timed in bursts, with rests between them. A stretch still has enough steps in its least time."""
+
 Step = namedtuple("Step", "step_s own_s loading_s computing_s")
 
 
@@ -33,7 +36,11 @@ class Pace:
         self.backward, self.collectives, self.loader = Stopwatch(), Stopwatch(), Stopwatch()
         self.loading_share = 0.0
         """The share of the last step that was spent in a data loader."""
-        self._count = 0
+        self.is_timing = True
+        """Whether the present step is timed."""
+        self.due_s = 0.0
+        """The time before which ``stepped`` need not be called."""
+        self._count = self._short_count = 0
         self._steps: list[Step] = []
         self._began_s = self._stepped_s = self._cpu_s = 0.0
 
@@ -43,12 +50,17 @@ class Pace:
         Args:
             has_starved: whether the GPU had run out of work before this step's backward pass.
         """
-        now_s, cpu_s = time.monotonic(), time.thread_time()
+        if (now_s := time.monotonic()) < self.due_s:
+            return None
+        cpu_s = time.thread_time()
         step_s, used_s = now_s - self._stepped_s, cpu_s - self._cpu_s
         self._stepped_s, self._cpu_s = now_s, cpu_s
         backward_s, backward_cpu_s = self.backward.lap()
         collectives_s, collectives_cpu_s = self.collectives.lap()
         loading_s, loading_cpu_s = self.loader.lap()
+        if not self.is_timing:
+            self.is_timing = True
+            return None
         self.loading_share = loading_s / step_s if step_s else 0.0
         self._count += 1
         if self._count <= FIRST_STEPS:
@@ -60,6 +72,9 @@ class Pace:
             own_s = step_s - collectives_s - (backward_s - backward_cpu_s)
             computing_s = used_s - loading_cpu_s - collectives_cpu_s
             step = Step(step_s, max(0.0, own_s), loading_s, max(0.0, computing_s))
+            self._short_count = self._short_count + 1 if step_s < SHORT_S else 0
+            if self._short_count == BURST_STEPS:
+                self._short_count, self.is_timing, self.due_s = 0, False, now_s + REST_S
         if len(self._steps) < MAX_STEPS:
             self._steps.append(step)
         if len(self._steps) < STRETCH_STEPS or now_s - self._began_s < STRETCH_S:

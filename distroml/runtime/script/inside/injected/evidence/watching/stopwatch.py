@@ -66,7 +66,7 @@ class Stopwatch:
 
 
 class TimedMethod:
-    """A descriptor that replaces ``owner.name``, and times the calls for which ``counts(instance)`` is true."""
+    """A descriptor for the place of ``owner.name``, which times the calls for which ``counts(instance)`` is true."""
 
     def __init__(
         self,
@@ -81,7 +81,6 @@ class TimedMethod:
         self._counts, self._is_compiling = counts, is_compiling
         # Dynamo traces ``__get__``, and treats a method that it finds under another name as before.
         setattr(owner, self._original, vars(owner)[name])
-        setattr(owner, name, self)
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Call the original, for a library that has taken this out of the class's ``__dict__`` to wrap it."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import _thread
 import atexit
-import contextlib
 import functools
+import math
 import os
 import sys
 import time
 
-from ... import callers
+from ...hooks.features import OBSERVES
+from ...hooks.table import WATCH
 from .numerics import Numerics
 from .pace import Pace
 from .reader import Reader
@@ -20,8 +21,7 @@ from .weights import Weights, plain
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextlib import AbstractContextManager
-    from types import FrameType, TracebackType
+    from types import FrameType
     from typing import Any
 
     from ...hooks.imports import Imports
@@ -39,19 +39,21 @@ STARVING_SHARE = 0.2
 def install(
     torch: Any, imports: Imports, line: Line, own_step: Callable[[], int | None]
 ) -> Watch | None:
-    """Begin to watch, unless this torch lacks something that is needed to do so unnoticed."""
+    """Begin to watch, unless that is turned off, or this torch lacks something that is needed to do so unnoticed."""
+    if not WATCH.is_on:
+        return None
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
         watch = Watch(torch, line.tell, own_step)
-        watch.is_dry = line.is_dry
+        watch.is_dry, watch.ring = line.is_dry, line.ring
         make_grads = _noting_losses(torch.autograd._make_grads, watch)
         # Within a compiled function, Dynamo would compile these and all that they call.
         for entry in (make_grads, Watch.stepped, Watch.saves, TimedMethod.__get__):
             frames.set_code_exec_strategy(entry.__code__, skip)
     except (AttributeError, TypeError):
         return None
-    torch.autograd._make_grads = make_grads
+    WATCH.replace(torch.autograd, "_make_grads", make_grads, OBSERVES)
     watch.time_waits(imports)
     atexit.register(watch.ends)
     return watch
@@ -77,6 +79,9 @@ def _noting_losses(make_grads: Callable[..., Any], watch: Watch) -> Callable[...
 class Watch:
     """The watch over one process. If anything in it fails, it ends, and the script goes on.
 
+    Between two operations of a script, the processor's caches are cold, and each call of a function takes microseconds.
+    A step on the CPU at which all is well and nothing is due therefore takes a short way.
+
     Args:
         own_step: returns the number of completed steps if the script's loop counts them, and otherwise None.
     """
@@ -87,6 +92,9 @@ class Watch:
         self._torch, self._tell, self._own_step = torch, tell, own_step
         self.is_dry: Callable[[], bool] = bool
         """Returns whether the script's steps are being discarded, so that their numbers mean nothing."""
+        self.ring: Callable[[], object] = bool
+        """Has the worker read the messages now."""
+        self._running_pass = torch._C._current_graph_task_id
         self._is_compiling = torch.compiler.is_compiling
         self._tracers = (
             self._is_compiling,
@@ -101,6 +109,7 @@ class Watch:
         self._is_on = self._reads = True
         self._is_busy = self._has_loss = self._has_starved = False
         self._pid, self._trainer = 0, 0
+        """The process that is watched, and its training thread during a step that is timed."""
         self._step = self._looked_step = self._passes = 0
         self._loop_counts = False
         """Whether the steps have the numbers of the script's loop, and not those of this process."""
@@ -110,6 +119,8 @@ class Watch:
         """An event after the last step's kernels, if that step waited long for its data."""
         self._told: object = (None, False)
         self._told_s = 0.0
+        self._idle_until_s = 0.0
+        """The time before which a finite step on the CPU needs no look, no report and no timing."""
 
     def time_waits(self, imports: Imports) -> None:
         """Time the calls in which the training thread waits for other ranks or for its data."""
@@ -128,7 +139,8 @@ class Watch:
 
             if name in getattr(owner, "__dict__", ()):
                 counts = is_exact if is_native else trains
-                TimedMethod(owner, name, stopwatch, counts, self._is_compiling)
+                method = TimedMethod(owner, name, stopwatch, counts, self._is_compiling)
+                WATCH.replace(owner, name, method, OBSERVES)
 
         def time_loaders(module: Any) -> None:
             for name in ("_SingleProcessDataLoaderIter", "_MultiProcessingDataLoaderIter"):
@@ -141,15 +153,26 @@ class Watch:
         def time_work(module: Any) -> None:
             timed(getattr(module, "Work", None), "wait", pace.collectives, is_native=True)
 
-        imports.after("torch.utils.data.dataloader", time_loaders)
-        imports.after("torch.nn.parallel.distributed", time_buffers)
-        imports.after("torch.distributed", time_work)
-        timed(getattr(torch._C, "Future", None), "wait", pace.collectives, is_native=True)
+        def time_futures() -> None:
+            timed(getattr(torch._C, "Future", None), "wait", pace.collectives, is_native=True)
+
+        for name, install in (
+            ("torch.utils.data.dataloader", time_loaders),
+            ("torch.nn.parallel.distributed", time_buffers),
+            ("torch.distributed", time_work),
+        ):
+            imports.after(name, functools.partial(WATCH.safely, install))
+        WATCH.safely(time_futures)
 
     def begins_backward(self, roots: Any, gradients: Any) -> Any:
         """Note a backward pass, and return its initial gradients as a tuple whose end is the end of the pass."""
         stopwatch = self._pace.backward
-        if not self._is_on or stopwatch.is_running():  # a checkpointed block has a pass of its own
+        # A checkpointed block has a pass of its own.
+        if (
+            not self._is_on
+            or self._running_pass() >= 0
+            or (self._trainer and stopwatch.is_running())
+        ):
             return gradients
         self._safely(self._note_loss, roots)
         if _thread.get_ident() == self._trainer and type(gradients) is tuple and stopwatch.start():
@@ -162,7 +185,10 @@ class Watch:
             completed = self._own_step()
             self._step = 1 + (self._step if completed is None else completed)
             self._loop_counts |= completed is not None
-        self._safely(self._note_step, optimizer, is_new)
+        if time.monotonic() < self._idle_until_s and id(optimizer) in self._weights.optimizers:
+            self._numerics.stepped(self._step, applies=False)  # which matters only to a bad loss
+        else:
+            self._safely(self._note_step, optimizer, is_new)
 
     def saves(self) -> None:
         """Look at the weights that the script saves, since they may be gone by the time it exits."""
@@ -178,23 +204,33 @@ class Watch:
         self._is_busy = True
         try:
             # A fork has its parent's weights, but neither the GPU nor the threads with which torch would read them.
-            if self._pid not in (0, os.getpid()):
-                self._is_on, self._trainer = False, 0
-            elif not (any(is_active() for is_active in self._tracers) or self._is_capturing()):
-                with self._without_overrides(), self._on_own_gpu():
+            if WATCH.failure or self._pid not in (0, os.getpid()):
+                self._end()
+                return
+            for is_active in self._tracers:
+                if is_active():
+                    return
+            with self._without_overrides():
+                if self._gpu is None:
                     action(*arguments)
+                elif not self._is_capturing():
+                    self._on_own_gpu(action, arguments)
         except Exception as error:
-            if _is_from_signal_handler(error.__traceback__):
-                raise
-            self._is_on, self._trainer = False, 0
+            WATCH.fail(error)
         finally:
             self._is_busy = False
 
-    def _on_own_gpu(self) -> AbstractContextManager[object]:
-        """Make the script's GPU the current device. Freeing an event would open a context on any other current one."""
-        accelerator, gpu = self._torch.accelerator, self._gpu
-        is_current = gpu is None or accelerator.current_device_index() == gpu.index
-        return contextlib.nullcontext() if is_current else accelerator.device_index(gpu.index)
+    def _end(self) -> None:
+        self._is_on, self._trainer = False, 0
+
+    def _on_own_gpu(self, action: Callable[..., None], arguments: Any) -> None:
+        """Act with the script's GPU as the current device. Freeing an event would open a context on any other one."""
+        accelerator = self._torch.accelerator
+        if accelerator.current_device_index() == self._gpu.index:
+            action(*arguments)
+        else:
+            with accelerator.device_index(self._gpu.index):
+                action(*arguments)
 
     def _next_step(self) -> int:
         """Return the number of the step under way. Until an optimizer steps, each backward pass counts as one."""
@@ -210,6 +246,13 @@ class Watch:
             self._is_capturing = lambda: current() == device.index and is_capturing()
 
     def _note_loss(self, roots: Any) -> None:
+        if self._idle_until_s and len(roots) == 1 and type(loss := roots[0]) is self._torch.Tensor:
+            is_usual = loss.is_cpu and loss.dtype is self._torch.float32 and loss.dim() == 0
+            if is_usual and math.isfinite(value := loss.item()):
+                self._has_loss = True
+                self._numerics.loss(self._step + 1, value, may_overflow=False)
+                return
+        self._idle_until_s = 0.0
         loss = plain(self._torch, roots[0]) if len(roots) == 1 else None
         if loss is None or loss.numel() != 1:
             return
@@ -250,15 +293,20 @@ class Watch:
         has_gradients = any(p.grad is not None for group in groups for p in group["params"])
         applies = has_gradients and not _is_under_scaler()
         self._reader.read([], lambda _: self._numerics.stepped(step, applies=applies))
-        if self._weights.is_due():
+        if time.monotonic() >= self._weights.due_s:
             self._look(optimizer)
         self._reader.poll()
         self._look_if_prompted(optimizer)
         self._report()
+        self._idle_until_s = 0.0
+        if self._gpu is None and self._numerics.is_clear:
+            due_s = self._told_s + TELL_S, self._weights.due_s, self._pace.due_s
+            self._idle_until_s = min(due_s)
 
     def _note_pace(self) -> None:
-        self._trainer, is_on_gpu = _thread.get_ident(), self._gpu is not None
+        is_on_gpu = self._gpu is not None
         summary = self._pace.stepped(is_on_gpu=is_on_gpu, has_starved=self._has_starved)
+        self._trainer = _thread.get_ident() if self._pace.is_timing else 0
         if summary is not None:
             self._tell("Paced", [*summary, self._has_loss, is_on_gpu])
             self._has_loss = False
@@ -299,22 +347,14 @@ class Watch:
         now_s, told = time.monotonic(), self._numerics.finding()
         if told == self._told and now_s < self._told_s + TELL_S:
             return
-        self._told, self._told_s = told, now_s
+        is_news, self._told, self._told_s = told != self._told, told, now_s
         finding, is_settled = told
         if finding is not None and is_settled and finding[0] != "passing":
             self._reads = False
         count = None if self._loop_counts else self._step
         self._tell("Checked", count, self._numerics.clear_step, finding, is_settled)
-
-
-def _is_from_signal_handler(trace: TracebackType | None) -> bool:
-    """Return whether a traceback ends in the script's own code, or has a call that was given the frame it interrupts."""
-    while trace is not None and trace.tb_next is not None:
-        interrupted, trace = trace.tb_frame, trace.tb_next
-        for value in list(trace.tb_frame.f_locals.values()):
-            if any(item is interrupted for item in (value if type(value) is tuple else [value])):
-                return True
-    return trace is not None and not callers.is_library(trace.tb_frame.f_code.co_filename)
+        if is_news:
+            self.ring()
 
 
 def _is_under_scaler() -> bool:

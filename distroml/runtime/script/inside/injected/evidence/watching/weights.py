@@ -56,10 +56,9 @@ class Weights:
         self._trained: set[int] = set()
         self._finite: set[int] = set()
         """The trained parameters that have been finite at some time."""
-        self._due_s = self._spent_until_s = self._pause_s = 0.0
-
-    def is_due(self) -> bool:
-        return time.monotonic() >= self._due_s
+        self._spent_until_s = self._pause_s = 0.0
+        self.due_s = 0.0
+        """The time of the next regular look."""
 
     def grants_look(self) -> bool:
         """Return whether a look ahead of time is affordable, and if so, charge for it."""
@@ -81,7 +80,7 @@ class Weights:
         ids, maxima = list(tensors), [tensor.amax() for tensor in tensors.values()]
         gpu_bytes = sum(tensor.nbytes for tensor in tensors.values() if not tensor.is_cpu)
         self._pause_s = (time.thread_time() - began_s + gpu_bytes / GPU_BYTES_PER_S) / SHARE
-        self._due_s = time.monotonic() + self._pause_s
+        self.due_s = time.monotonic() + self._pause_s
         if maxima:
             self._reader.read(maxima, lambda values: then(self._described(dict(zip(ids, values)))))
 

@@ -300,7 +300,7 @@ def run(scenario, *, is_watched):
     torch.manual_seed(0)
     if is_watched:
         weights.SHARE = math.inf
-        line = SimpleNamespace(tell=lambda *fields: told.append(fields), is_dry=bool)
+        line = SimpleNamespace(tell=lambda *fields: told.append(fields), is_dry=bool, ring=bool)
         watching = watch.install(torch, Imports(""), line, lambda: None)
 
         def stepped(optimizer, *_):
