@@ -50,8 +50,8 @@ async def defaults(bench: Bench[Scale]) -> list[Row]:
 
 
 async def tensors(bench: Bench[Scale]) -> list[Row]:
-    """Measure a marked step of a model whose state has thousands of small tensors, which snapshots take long over."""
-    runs = await _in_turns(bench, (PEER, MARKED), f"--buffers={SMALL_TENSORS}")
+    """Measure a marked step of a script whose variables hold thousands of small tensors, which snapshots take long over."""
+    runs = await _in_turns(bench, (PEER, MARKED), f"--tensors={SMALL_TENSORS}")
     return _step_rows(MARKED, runs, f"{MARKED}, {SMALL_TENSORS:,} small tensors")
 
 

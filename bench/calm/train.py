@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -29,27 +28,24 @@ def main() -> None:
     """Train until the process is killed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, required=True)
-    parser.add_argument("--buffers", type=int, default=0, help="small tensors in the model's state")
+    parser.add_argument("--tensors", type=int, default=0, help="small tensors in a variable")
     parser.add_argument("--marked", action="store_true")
     args = parser.parse_args()
-    epochs: Callable[[Any], Any] = iter
-    batches: Callable[[Any], Any] = iter
     if args.marked:
         import distroml
-
-        epochs, batches = distroml.epochs, distroml.batches
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    model = nn.parallel.DistributedDataParallel(_model(args.buffers), broadcast_buffers=False)
+    model = nn.parallel.DistributedDataParallel(_model())
+    tables = [torch.randn(16) for _ in range(args.tensors)]
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
     count = BATCHES * BATCH_SIZE * dist.get_world_size()
     data = TensorDataset(torch.randn(count, 32), torch.randint(CLASSES, (count,)))
     sampler: DistributedSampler[int] = DistributedSampler(data)
     loader = DataLoader(data, BATCH_SIZE, sampler=sampler)
     step, forward_s = 0, 0.0
-    for epoch in epochs(range(EPOCHS)):
+    for epoch in distroml.epochs(range(EPOCHS)) if args.marked else range(EPOCHS):
         sampler.set_epoch(epoch)
-        for inputs, labels in batches(loader):
+        for inputs, labels in distroml.batches(loader) if args.marked else loader:
             optimizer.zero_grad()
             forward_s -= time.thread_time()
             loss = nn.functional.cross_entropy(model(inputs), labels)
@@ -63,16 +59,14 @@ def main() -> None:
                 _tell(at_s=time.monotonic(), forward_s=forward_s, waited_s=_waited_s())
             elif 0 < step - 1 - args.steps <= CHORE_STEPS and dist.get_rank() == 0:
                 _do_chores(Path(f"samples/{step}"))
+    del tables
 
 
-def _model(buffers: int) -> nn.Module:
+def _model() -> nn.Module:
     layers: list[nn.Module] = [nn.Linear(32, WIDTH), nn.ReLU()]
     for _ in range(3):
         layers += nn.Linear(WIDTH, WIDTH), nn.ReLU()
-    model = nn.Sequential(*layers, nn.Linear(WIDTH, CLASSES))
-    for number in range(buffers):
-        model.register_buffer(f"table_{number}", torch.randn(16))
-    return model
+    return nn.Sequential(*layers, nn.Linear(WIDTH, CLASSES))
 
 
 def _do_chores(folder: Path) -> None:

@@ -10,6 +10,10 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.memory import plans
 
 EVERY_VARIABLE: Final = "DISTROML_SNAPSHOT_EVERY"
+DEAR_S, DEAR_STEPS = 0.25, 10
+"""The CPU time, and the multiple of a step, from which a first snapshot is too dear to repeat only to time it."""
+COLD_FACTOR: Final = 2
+"""How much longer than later ones a first snapshot is taken to be."""
 
 
 def interval_in_environment() -> int | None:
@@ -88,6 +92,18 @@ class Pace:
         step_s = (ended_s - self._last_s - self.charged_s) / steps
         blocking_s = max(self.blocking_s + self.charged_s, stalled_s)
         return plans.interval(blocking_s, sending_s, step_s, self.every)
+
+    def first_proposal(self, step: int, ended_s: float, used_s: float) -> int | None:
+        """Return the interval after a first snapshot, which has used ``used_s`` of CPU time, or None on all ranks.
+
+        It is 1, so that the usual cost is known soon, unless those snapshots would cost far more than their steps.
+        """
+        steps = step - self._last_step
+        if steps <= 0 or self.is_set:
+            return None
+        step_s = (ended_s - self._last_s) / steps
+        is_dear = used_s >= max(DEAR_S, DEAR_STEPS * step_s)
+        return plans.interval(used_s / COLD_FACTOR, 0.0, step_s, 1) if is_dear else 1
 
     def adopt(self, every: int) -> None:
         """Follow the largest ``proposal`` of all ranks."""

@@ -610,13 +610,13 @@ class Training:
         self._reports.await_saves()  # a restart from this snapshot would not write them again
         snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
-        sending_s, began_s = snapshots.sending_s, time.monotonic()
+        sending_s, began_s, began_cpu_s = snapshots.sending_s, time.monotonic(), time.thread_time()
         is_taken = self._take(position)
         if is_taken and (taken := snapshots.attempted):
             self.verifier.snapshot_taken(taken, oldest=snapshots.complete or taken)
         if self._files:
             self._files.after_snapshot(is_taken=is_taken, follows_failure=self.follows_failure)
-        pace.blocking_s = time.monotonic() - began_s
+        pace.blocking_s, used_s = time.monotonic() - began_s, time.thread_time() - began_cpu_s
         self._note_outdated(is_outdated=not is_taken)
         is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
         self.verifier.confer()
@@ -625,6 +625,8 @@ class Training:
         stalled_s = snapshots.copies.stalled_s + device_s
         if every := pace.proposal(self._step, ended_s, stalled_s, sending_s, is_warm=is_warm):
             pace.adopt(self._peers.agree(every, max))
+        elif not is_warm and (every := pace.first_proposal(self._step, ended_s, used_s)):
+            pace.every = self._peers.agree(every, max)
         if is_taken:
             self.snapshot_count += 1
             promised = pace.every if pace.is_strict else max(2, pace.every)
