@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import threading
+import time
 import traceback
 import warnings
 from types import SimpleNamespace
@@ -20,8 +21,9 @@ from torch import nn
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from distroml.runtime.script.inside.injected.evidence.watching import watch, weights
+from distroml.runtime.script.inside.injected.evidence.watching import pace, watch, weights
 from distroml.runtime.script.inside.injected.hooks.imports import Imports
+from distroml.runtime.script.inside.injected.hooks.table import WATCH
 
 STEPS, BAD = 30, 10
 
@@ -295,6 +297,46 @@ def compiled():
     return graphs, model[0].weight.tolist(), {"warnings": len(caught)}
 
 
+def stop_the_clock():
+    """Have all steps take no time, so that after the first ones nothing is due."""
+    weights.SHARE = 1e-9
+    for module in (watch, weights, pace):
+        module.time = SimpleNamespace(monotonic=lambda: 100.0, thread_time=time.thread_time)
+
+
+def lost_in_a_rest():
+    stop_the_clock()
+    train(nan_at(BAD))
+
+
+def calls_in_a_rest():
+    """Return how many of the watch's functions a step calls."""
+    stop_the_clock()
+    calls, folder = [], os.path.dirname(watch.__file__)
+
+    def count(frame, event, _):
+        if event == "call" and frame.f_code.co_filename.startswith(folder):
+            calls.append(frame.f_code.co_name)
+
+    def in_one_step(step, loss, model):
+        sys.setprofile(count if step == BAD else None)
+        return loss
+
+    train(in_one_step)
+    return calls
+
+
+def broken():
+    """Return the weights of a training during which a function that only the watch uses fails."""
+    weights.plain = None
+    train()
+    return [model[0].weight.tolist()]
+
+
+def listed():
+    return sorted(target for _, target in WATCH.installed)
+
+
 def run(scenario, *, is_watched):
     told = []
     torch.manual_seed(0)
@@ -312,7 +354,7 @@ def run(scenario, *, is_watched):
     if is_watched:
         watching.ends()
     checks = [fields[2:] for fields in told if fields[0] == "Checked"]
-    return {"result": result, "checks": checks}
+    return {"result": result, "checks": checks, "failure": WATCH.failure}
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.runtime.script.inside.injected.hooks.table import WATCH
 from tests.standin import Host
 
 pytestmark = pytest.mark.integration
@@ -17,6 +18,7 @@ FINDINGS = {
     "lost_in_the_last_step": ["lost", None, "", 9, 10, "1 of 5 trained parameters, namely 1.bias"],
     "lost_between_looks": ["lost", 11, "nan", 1, 11, "4 of 5 trained parameters, first 0.weight"],
     "lost_to_infinity": ["lost", None, "", 9, 10, "1 of 5 trained parameters, namely 1.bias"],
+    "lost_in_a_rest": ["lost", 10, "nan", 1, 10, "all 5 trained parameters"],
     "passing_loss": ["passing", 10, "nan", 10, None, ""],
     "skipped_for_ever": ["lasting", 10, "nan", 9, None, ""],
 }
@@ -26,7 +28,7 @@ HEALTHY = (
 )
 UNNOTICED = (
     *("frames", "compiled", "traced", "overridden"),
-    *("swapped", "patched", "forked", "unmapped"),
+    *("swapped", "patched", "forked", "unmapped", "broken"),
 )
 
 
@@ -39,7 +41,8 @@ def play(*names, **variables):
 @pytest.fixture(scope="module")
 def runs():
     unwatched = (f"{name}:unwatched" for name in UNNOTICED)
-    return play(*FINDINGS, *HEALTHY, *UNNOTICED, *unwatched, "interrupts", "lost_beside_a_thread")
+    others = ("interrupts", "lost_beside_a_thread", "calls_in_a_rest", "listed")
+    return play(*FINDINGS, *HEALTHY, *UNNOTICED, *unwatched, *others)
 
 
 def test_the_first_bad_step_is_found(runs):
@@ -64,6 +67,18 @@ def test_a_healthy_training_has_no_finding(runs, name):
 def test_a_script_sees_and_does_the_same_as_without_the_watch(runs, name):
     assert runs[name]["result"] == runs[f"{name}:unwatched"]["result"]
     assert all(runs[name]["result"])
+
+
+def test_only_an_error_in_the_watch_turns_it_off(runs):
+    assert [name for name, run in runs.items() if run["failure"]] == ["broken"]
+
+
+def test_each_of_its_hooks_is_in_the_table(runs):
+    assert runs["listed"]["result"] == sorted(WATCH.targets["observes"])
+
+
+def test_a_finite_step_at_which_nothing_is_due_takes_few_calls(runs):
+    assert 0 < len(runs["calls_in_a_rest"]["result"]) <= 8
 
 
 def test_no_exception_of_a_signal_handler_is_swallowed(runs):
