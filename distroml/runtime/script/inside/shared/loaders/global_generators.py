@@ -26,10 +26,10 @@ _last: dict[int, tuple[object, GeneratorState]] = {}
 """The last state that was read of each generator, with the sign by which it is recognized."""
 
 
-def state_of(generator: object) -> GeneratorState:
+def state_of(generator: Any) -> GeneratorState:
     """Return the state of any random generator."""
     if generator is torch.default_generator:
-        return GeneratorState(torch.default_generator.get_state().numpy())
+        return GeneratorState(generator.get_state().numpy())
     if (sign := _sign_of(generator)) is None:
         return GeneratorState(native.generator_state(generator))
     if (last := _last.get(id(generator))) is not None and last[0] == sign:
@@ -47,10 +47,10 @@ def restore(generator: object, state: bytes) -> None:
     native.set_generator_state(generator, state)
 
 
-def _sign_of(generator: object) -> object:
+def _sign_of(generator: Any) -> object:
     """Return a value that changes with a global generator's state and costs far less to get, or else None."""
     if generator is PYTHON:
-        return (_PYTHON_WORDS.raw, PYTHON.gauss_next) if _PYTHON_WORDS else random.getstate()
+        return (_PYTHON_WORDS.raw, generator.gauss_next) if _PYTHON_WORDS else random.getstate()
     if generator is NUMPY and type(bits := _bit_generator()) is np.random.MT19937:
         return _words_of(bits).raw
     return None
