@@ -84,6 +84,8 @@ class Host(standin.Smi):
             "HOLLOW_GPUS": ",".join(self.uuids),
             "HOLLOW_HOST": str(self.directory),
             "HOLLOW_NETWORK": str(self.network.directory),
+            # These files stand for the hardware, so they are the driver's own, also in a guarded process.
+            "CUDA_CACHE_PATH": str(self.network.directory),
         }
 
     def fail_link(self) -> None:

@@ -5,8 +5,9 @@ import signal
 
 import pytest
 
-from distroml.common.host.process_tree import stat_of, state_of
+from distroml.common.host.process_tree import descendants_of, stat_of, state_of
 from tests.launcher.launches import until
+from tests.runtime.script.worker.processes.scenes import python_without_ptrace
 
 pytestmark = pytest.mark.integration
 
@@ -53,6 +54,22 @@ def test_a_rehearsal_that_takes_a_ranks_core_is_stopped_and_dies_with_its_worker
     until(lambda: any((w.get("standby") or {}).get("rehearsal_pid") for w in run.job()["workers"]))
     (worker,) = run.job()["workers"]
     pid = worker["standby"]["rehearsal_pid"]
-    until(lambda: state_of(pid) == "T")
+    until(lambda: "T" in map(state_of, [pid, *descendants_of(pid)]))  # a traced one shows "t"
     os.kill(stat_of(pid).parent, signal.SIGKILL)
     until(lambda: state_of(pid) in ("", "Z"))
+
+
+def test_without_a_guard_only_the_ranks_run_the_script_and_the_terminal_says_so(launch, tmp_path):
+    script = "    open('starts', 'a').write('x')" + REHEARSES.format("pass", "time.sleep(0.1)")
+    run = launch(
+        "--nproc-per-node 2 script.py",
+        script,
+        python=python_without_ptrace(tmp_path),
+        env={"DISTROML_REHEARSE_AFTER": "0"},
+    )
+    until(lambda: "no standby process rehearses: nothing could keep it" in run.story)
+    until(lambda: "run none of your code" in run.story)
+    (run.folder / "end").touch()
+    run.exits(0)
+    assert run.story.count("this host does not allow ptrace") == 2, run.err
+    assert (run.folder / "starts").read_text() == "xx"

@@ -70,6 +70,11 @@ def is_library(path: str) -> bool:
         _classifying.remove(_thread.get_ident())
 
 
+def is_own_file(path: str) -> bool:
+    """Return whether a file is one of this package."""
+    return path.startswith(_HERE)
+
+
 def is_classifying() -> bool:
     """Return whether this thread is inside ``is_library``, whose file reads are not the script's."""
     return _thread.get_ident() in _classifying
@@ -81,6 +86,12 @@ def is_in_environment(path: str) -> bool:
     The source folder of a library does not count.
     """
     return path.startswith(_DISTROML) or bool(_rule.is_in_environment(path))
+
+
+def settled_folders() -> tuple[str, ...]:
+    """Return the folders of Python, of its packages, of DistroML and of the system's libraries."""
+    entries = (os.path.join(entry, "") for entry in sys.path if isinstance(entry, str))
+    return _STANDARD, _DISTROML, "/usr/lib/", "/lib/", *filter(is_in_environment, entries)
 
 
 def files() -> Iterator[str]:

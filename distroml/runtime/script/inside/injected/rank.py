@@ -231,6 +231,7 @@ class Rank:
                 self._gate = self._rehearsal = Rehearsal(*place, self.sandbox)
             else:
                 self._gate = Gate(*place)
+                self._gate.close()
                 Fence(self._gate, self._imports).install()
         except BaseException:
             sys.excepthook(*sys.exc_info())
@@ -520,9 +521,7 @@ class Rank:
         events.subscribe(SAVES, [events.LOAD], after=self._has_loaded)
 
     def _saves(self, event: Event) -> None:
-        self._wait(f"calls {event.function.__name__}")  # the guards begin with the release
         if self.is_dry:
-            event.function = functools.partial(self.sandbox.save, event.function)
             return
         self._note_save()  # also for a save into memory, which Lightning then writes by itself
 

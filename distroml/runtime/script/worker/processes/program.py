@@ -43,6 +43,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Declared,
     Elastic,
     ElasticLoop,
+    Held,
     Imported,
     InMemory,
     LostPeer,
@@ -56,6 +57,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Started,
     Stays,
     Trains,
+    Unguarded,
     Waits,
     Warm,
 )
@@ -120,6 +122,12 @@ class StandbyOrders(Struct, frozen=True, kw_only=True):
     has_device: bool = False
     """Whether a rehearsal may use an accelerator."""
     skips_steps: bool = False
+    has_input: bool = False
+    """Whether the rank has a standard input, which the process gets only at its release."""
+    runs_script: bool = True
+    """Whether it may run the top of the script. Otherwise it only preloads."""
+    left_out: list[str] = []
+    """The modules that it must not preload."""
 
 
 class Recording(Struct, frozen=True):
@@ -157,6 +165,9 @@ class Program:
         """Whether the command runs Python directly and has loaded ``inside``, as a standby process requires."""
         self.waits_before = ""
         """A description of the action before which the standby process is blocked, or "" if it is not ready."""
+        self.held: Held | None = None
+        """Where the kernel holds the standby process, which is then of no more use."""
+        self.why_unguarded = ""
         self.is_warm = False
         """Whether the process waits at a step boundary for a generation, after a rehearsal or a discarded step."""
         self.refusal = ""
@@ -245,10 +256,11 @@ class Program:
         with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
             os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
 
-    def stand_by(self, noted: Path, code: Collection[str]) -> None:
+    def stand_by(self, noted: Path, code: Collection[str], holds: Sequence[Held] = ()) -> None:
         """Spawn the script as a standby process. It blocks before its first side effect.
 
         ``noted`` has the running script's imports. ``code`` lists the submitted files, which it may read without blocking.
+        It stays clear of what has led earlier processes to ``holds``.
 
         Raises:
             InvalidSpec, OSError: as for ``start``.
@@ -260,6 +272,8 @@ class Program:
                 has_late_words=self.launch.has_late_words,
                 late=LATE if self.launch.is_placed else LATE + self.launch.of_place,
                 imports=imports.fileno(),
+                runs_script=all(held.preload for held in holds),
+                left_out=[held.preload for held in holds],
             )
             self._spawn_held(orders, imports.fileno())
         self.yield_to_rank(MAX_YIELDING_S)
@@ -290,7 +304,10 @@ class Program:
             self.file(line.HELD_OUTPUT).open("ab") as held,
             self.held_errors.open("ab") as held_errors,
         ):
-            orders = msgspec.structs.replace(orders, log=log.fileno())
+            has_input = any(
+                identity(stdin) != identity(os.devnull) for stdin in self.launch.streams[:1]
+            )
+            orders = msgspec.structs.replace(orders, log=log.fileno(), has_input=has_input)
             self.file(line.ORDERS).write_text(json.dumps(msgspec.to_builtins(orders)))
             self._spawn(
                 {line.GATE: str(waiting)},
@@ -356,6 +373,10 @@ class Program:
             elif isinstance(message, Waits):
                 self.waits_before = message.before
                 self.stop_yielding()
+            elif isinstance(message, Held):
+                self.held = message
+            elif isinstance(message, Unguarded):
+                self.why_unguarded = message.reason
             elif isinstance(message, Warm):
                 self.is_warm = True
                 self.stop_yielding()

@@ -56,6 +56,20 @@ class Waits(_News, frozen=True):
     before: str
 
 
+class Held(_News, frozen=True):
+    """The kernel holds a standby process in native code, before the effect that ``reason`` describes."""
+
+    reason: str
+    preload: str
+    """The module that it was preloading, or "" if the script itself has led there."""
+
+
+class Unguarded(_News, frozen=True):
+    """A standby process cannot be guarded, and therefore runs none of the user's code."""
+
+    reason: str
+
+
 class Recorded(_News, frozen=True):
     """The script has written the recording against which a standby process can rehearse, unless there is an obstacle."""
 
@@ -267,6 +281,8 @@ News = (
     | Stays
     | PrefersSave
     | LostPeer
+    | Held
+    | Unguarded
     | Refuses
     | Meets
     | Met

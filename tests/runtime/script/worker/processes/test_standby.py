@@ -1,81 +1,18 @@
 """A standby process does nothing that others could see, and goes on as if it had been started when it is released."""
 
 import os
-import signal
 import sys
-import textwrap
-import time
 from pathlib import Path
 
 import pytest
 
 from distroml.runtime.script.inside.injected.line import IMPORTS, IN_PLACE
-from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
-from distroml.runtime.script.worker.processes.program import Launch, Program
+from distroml.runtime.script.worker.processes.program import Program
+from tests.runtime.script.worker.processes.scenes import LATE, until
 from tests.standin import Host
 
 pytestmark = pytest.mark.integration
-
-LATE = {"MASTER_ADDR": "somewhere", "MASTER_PORT": "7"}
-
-
-def until(condition, what):
-    deadline_s = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline_s, f"waited in vain until {what}"
-        time.sleep(0.01)
-
-
-class Scene:
-    """A folder with a script, and a place for installed packages."""
-
-    def __init__(self, root):
-        self.root, self.folder, self.site = root, root / "files", root / "site-packages"
-        self.folder.mkdir()
-        self.site.mkdir()
-        self.programs, self.variables = [], {}
-
-    def program(self, source, command=(sys.executable, "train.py"), late_words=False):
-        (self.folder / "train.py").write_text(textwrap.dedent(source))
-        variables = {**os.environ, "PYTHONPATH": str(self.site), "PYTHONUNBUFFERED": "1"}
-        variables |= self.variables
-        program = Program(
-            Launch(list(command), variables, self.folder, late_words), self.root / "programs"
-        )
-        self.programs.append(program)
-        return program
-
-    def run(self, program, words=()):
-        program.start(2, LATE, words)
-        until(lambda: program.exit_code() is not None, "the script ends")
-        program.listen()
-        return program
-
-    def standing_by(self, source, *, after="", code=(), late_words=False):
-        before = self.run(self.program(after))
-        program = self.program(source, late_words=late_words)
-        program.stand_by(before.file(IMPORTS), ["train.py", *code])
-
-        def rests():
-            program.listen()
-            return program.waits_before or program.exit_code() is not None
-
-        until(rests, "the standby process waits")
-        assert program.waits_before, program.file("output").read_text()
-        return program
-
-
-@pytest.fixture
-def scene(tmp_path):
-    scene = Scene(tmp_path)
-    yield scene
-    for program in scene.programs:
-        if program.pid and program.exit_code() is None:
-            send([program.pid], signal.SIGKILL)
-            os.waitpid(program.pid, 0)
-        program.close()
-
 
 EFFECTS = {
     "open('out', 'w')": "writes out",
@@ -228,13 +165,16 @@ def test_standby_starts_cold_if_submitted_files_that_it_read_changed(scene, capf
     assert printed == "newer 7"
 
 
-def test_a_module_that_a_library_generates_is_no_change(scene, capfd, tmp_path_factory):
+def test_a_module_that_a_library_generates_is_no_change(scene, capfd):
     """torch 2.8 does this as FSDP is imported."""
-    generated = tmp_path_factory.mktemp("generated") / "module.py"
     (scene.site / "generating.py").write_text(
-        f"import os; os.path.exists({str(generated)!r}) or open({str(generated)!r}, 'w').close()"
+        "import os, tempfile\n"
+        "folder = tempfile.TemporaryDirectory(); path = folder.name + '/module.py'\n"
+        "os.path.exists(path) or open(path, 'w').close()"
     )
-    scene.run(scene.standing_by("import generating, os; print(os.environ['MASTER_PORT'])"))
+    program = scene.standing_by("import generating, os; print(os.environ['MASTER_PORT'])")
+    assert program.waits_before == "asks for MASTER_PORT"
+    scene.run(program)
     assert capfd.readouterr().out == "7\n"
 
 

@@ -21,6 +21,7 @@ import re
 import signal
 import sys
 
+from .. import callers
 from . import collectives
 
 TYPE_CHECKING = False
@@ -111,7 +112,7 @@ def _listen(directory: str) -> None:
             _start_thread(_answer_the_node, (descriptor, _own_ident(), named))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        named.acquire(timeout=START_S)  # the fence of a standby process would hold its write back
+        named.acquire(timeout=START_S)
 
 
 def _open_answers(directory: str) -> int:
@@ -135,7 +136,8 @@ def _open_answers(directory: str) -> int:
 
 def _answer_the_node(descriptor: int, main: int, named: _thread.LockType) -> None:
     try:
-        with open("/proc/thread-self/comm", "wb", buffering=0) as name:
+        # After a fork, the sandbox would keep this thread waiting for the one that waits for it.
+        with callers.Unseen(), open("/proc/thread-self/comm", "wb", buffering=0) as name:
             name.write(f"{THREAD_NAME}{descriptor}".encode())
     except OSError:
         return

@@ -20,6 +20,11 @@ def _feature(name: str, purpose: str, **row: str) -> Feature:
     return FEATURES[name]
 
 
+_DEVICES = """
+    *._lazy_init *.set_device torch._register_device_module torch.accelerator.* device_index.__enter__ Tensor.pin_memory
+    jax._src.xla_bridge.backends Context.ensure_initialized
+"""
+
 IMPORTS = _feature(
     "imports",
     "Installs the other hooks when a library is imported, and pauses garbage collection meanwhile.",
@@ -125,7 +130,13 @@ STANDBY = _feature(
     "Holds a standby process before its first side effect, and records the imports that it may run early.",
     needs="rendezvous saves",
     observes="os.putenv",
-    steers="file-events",
+    steers="""
+        file-events standby-signals os.stat os.lstat os.access os.readlink os.fork* os.exec* os.kill* os.posix_spawn*
+        _Environ.* _Arguments.* socket.* fcntl.flock fcntl.lockf sqlite3.connect BaseProcess.start SharedMemory.__init__
+        cv2.imread pyarrow.memory_map pyarrow.fs._resolve_filesystem_and_path jax._src.distributed.initialize
+        torch.autograd._engine_run_backward torch.distributed.distributed_c10d.is_initialized
+    """
+    + _DEVICES,
 )
 MEMORY = _feature(
     "memory",
@@ -152,7 +163,11 @@ REHEARSAL = _feature(
     "rehearsal",
     "Lets a standby process run the setup and the first steps without effects, and survivors keep their processes.",
     needs="standby memory",
-    steers="""
+    observes="socket.* SSLSocket.* BaseProcess.start",
+    steers=_DEVICES
+    + """
+        os.* builtins.open io.open shutil.copyfile _StringGlobber.* socket.* SSLSocket.* *PoolExecutor.submit FileBaton.*
+        numpy.lib.*.write_array cv2.imread cv2.imwrite pyarrow.memory_map ParquetWriter.__init__ profile.export_chrome_trace
         file-events optimizer-step torch.distributed._broadcast_coalesced DistributedDataParallel.register_comm_hook
         DistributedDataParallel._register_builtin_comm_hook
     """,

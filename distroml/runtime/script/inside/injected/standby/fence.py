@@ -1,8 +1,11 @@
-"""Interception of a standby process's first side effect, or first read of something that may change.
+"""The policy that makes a standby process wait before its first side effect, or first read of something that may change.
 
 A standby process may import, compute, and read its own code. It waits at the gate before it writes, reads anything
-else, looks up the other ranks, uses the network or a GPU, starts a process, or trains. Libraries may act outside the
-run's folder while they are imported: they probe and fill caches, and a process that waited there would save no time.
+else, looks up the other ranks, uses the network or a GPU, starts a process, or trains. While libraries are imported, they
+may look around, run programs and fill caches, since a process that waited there would save no time.
+
+Safety does not depend on this policy, but on the guard. A process that waits in Python can go on where it is, while one
+that the guard has stopped must be replaced.
 """
 
 from __future__ import annotations
@@ -12,10 +15,13 @@ import os
 import signal
 import stat
 import sys
+import threading
 
 from .. import callers
-from ..hooks.wrappers import Builtin, wrap
+from ..hooks.table import STANDBY
+from ..workdir import events
 from . import natives
+from .patches import Patches
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,28 +35,22 @@ BUDGET_S = 30
 """The CPU time that a standby process may use outside of imports."""
 _SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
 _SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
-# Audit events: https://docs.python.org/3/library/audit_events.html
-_CHANGES = {"os.chmod", "os.chown", "os.mkdir", "os.remove", "os.rmdir", "os.truncate", "os.utime"}
-_MOVES = {"os.link", "os.rename", "os.symlink"}
-_LISTINGS = {"os.listdir", "os.scandir"}
-_FORKS = {"os.exec", "os.fork", "os.forkpty"}
 _CONTACTS = {
-    *("os.kill", "os.killpg", "os.posix_spawn", "os.system", "subprocess.Popen"),
-    *("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto"),
-    *("fcntl.flock", "fcntl.lockf", "sqlite3.connect"),
+    "fcntl": ("flock", "lockf"),
+    "os": ("kill", "killpg", "posix_spawn", "posix_spawnp"),
+    "socket": ("socket.bind", "socket.connect", "socket.connect_ex", "socket.sendto"),
+    "sqlite3": ("connect",),
 }
-_EVENTS = {"open", *_CHANGES, *_MOVES, *_LISTINGS, *_FORKS, *_CONTACTS}
-_UNSEEN = {
+"""The functions before which a standby process waits, unless a library calls them while it is imported."""
+_CALLS = {
     "jax._src.distributed": ("initialize",),
     "multiprocessing.process": ("BaseProcess.start",),
     "multiprocessing.shared_memory": ("SharedMemory.__init__",),
+    "os": ("execv", "execve", "fork", "forkpty"),
     "pyarrow.fs": ("_resolve_filesystem_and_path",),
     "torch.autograd": ("_engine_run_backward",),
-    "torch.distributed.distributed_c10d": ("init_process_group",),
-    "torch.serialization": ("save",),
-    **dict.fromkeys(natives.SERIALIZERS, ("save_file",)),
 }
-"""The functions that raise no audit event and before which a standby process waits, besides those of ``natives``."""
+"""The functions before which it always waits, besides those of ``natives``."""
 _USES_OF_A_LIST = (
     *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
     *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
@@ -78,48 +78,70 @@ class Fence:
         self._folder = os.getcwd() + os.sep
         self._code = {os.path.join(self._folder, path) for path in gate.orders["code"]}
         self._late = frozenset(gate.orders["late"])
-        self._used_s = 0
+        self._used_s, self._is_ending = 0, False
+        self._patches = Patches(STANDBY)
+        self._temporary: tuple[str, ...] = ()
+        """What ``tempfile`` has made for this process, each with a final slash."""
+        self._handlers = {signal.SIGVTALRM: self._on_second_used, signal.SIGURG: self._on_release}
+        self._earlier_handlers: dict[signal.Signals, Any] = {}
 
     def install(self) -> None:
-        for name in ("stat", "lstat", "access", "readlink"):
-            self._watch_lookups(name)
-        for name in ("__getitem__", "__setitem__", "__delitem__", "__iter__"):
-            self._replace(type(os.environ), name, self._before_variable)
+        imports = self._imports
+        self._steer(os, ("stat", "lstat", "access", "readlink"), self._before_lookup)
+        uses = "__getitem__", "__setitem__", "__delitem__", "__iter__"
+        self._steer(type(os.environ), uses, self._before_variable)
         if self._gate.orders["has_late_words"]:
-            self._watch_arguments()
-        for table in (_UNSEEN, natives.READERS, natives.WRITERS, natives.DATABASES):
-            for module, names in table.items():
-                self._imports.after(module, functools.partial(self._watch_calls, names))
-        natives.watch_devices(self._imports, self._watch_calls)
-        self._imports.after("torch.distributed.distributed_c10d", self._watch_group)
-        signal.signal(signal.SIGVTALRM, self._on_second_used)
+            self._steer(_Arguments, _USES_OF_A_LIST, self._before_argument)
+            sys.argv = self._gate.arguments = _Arguments(sys.argv)
+        for module, names in _CONTACTS.items():
+            self._watch(module, names, functools.partial(self._before_contact, module))
+        for module, calls in (*_CALLS.items(), *natives.READERS.items()):
+            self._watch(module, calls, self._before_call)
+        natives.watch_devices(imports, self._steer, self._before_call)
+        self._watch(
+            "torch.distributed.distributed_c10d", ["is_initialized"], self._before_asking_for_group
+        )
+        stream = events.subscribe(STANDBY, events.KINDS, self._on_event, steers=True, is_first=True)
+        forget = STANDBY.note("standby-signals", "steers")
+        self._gate.on_open += stream.cancel, self._patches.remove, self._end_signals, forget
+        for number, handler in self._handlers.items():
+            self._earlier_handlers[number] = signal.signal(number, handler)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
-        self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
-
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in _EVENTS and self._gate.holds and not callers.is_classifying():
-                self._on_event(event, arguments)
-
-        sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
-        signal.signal(signal.SIGURG, self._on_release)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
+
+    def _watch(self, module: str, names: Iterable[str], around: Callable[..., Any]) -> None:
+        self._imports.after(module, lambda found: self._steer(found, names, around))
+
+    def _steer(self, owner: Any, names: Iterable[str], around: Callable[..., Any]) -> None:
+        if self._gate.is_closed:
+            self._patches.steer(owner, names, around)
 
     # --- files, processes, the network -------------------------------------------------------------------------
 
-    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _FORKS or event in _CONTACTS:
-            if event in _FORKS or not (callers.is_importing() or callers.is_within("platform")):
-                self._gate.wait(f"calls {event}")
+    def _on_event(self, event: events.Event) -> None:
+        if not self._gate.holds or callers.is_classifying():
             return
-        for path in _paths(arguments[: 2 if event in _MOVES else 1]):
-            if event in _LISTINGS:
+        if event.kind == events.COMMAND:
+            if not _is_probing():
+                self._gate.wait(f"calls {event.name.replace('Popen.__init__', 'subprocess.Popen')}")
+        elif event.kind == events.SAVE or (event.kind == events.LOAD and not _is_probing()):
+            self._gate.wait(f"calls {event.function.__name__}")
+        for path in _paths(filter(None, (event.source, event.path))):
+            if event.kind == events.LIST:
                 self._before_listing(path)
-            elif event == "open" and not arguments[2] & natives.WRITING:
+            elif event.kind == events.READ:
                 self._before_reading(path)
-            elif event == "os.mkdir" and _is_directory(path):
+            elif event.kind == events.MKDIR and _is_directory(path):
                 self._gate.saw(path)
-            else:
+            elif event.kind in events.CHANGES and event.kind != events.COMMAND:
                 self._before_writing(path)
+
+    def _before_contact(
+        self, module: str, function: Callable[..., Any], /, *arguments: Any, **named: Any
+    ) -> Any:
+        if self._gate.holds and not _is_probing():
+            self._gate.wait(f"calls {module}.{function.__name__}")
+        return function(*arguments, **named)
 
     def _before_listing(self, path: str) -> None:
         if not (callers.is_in_environment(path + os.sep) or self._is_lookup_of_code()):
@@ -128,8 +150,7 @@ class Fence:
     def _before_reading(self, path: str) -> None:
         if callers.is_in_environment(path):
             return
-        # Python checks whether the script itself is a zip file, and opens it, before any function runs.
-        is_code = path in self._code or path.endswith(".py") or not any(callers.files())
+        is_code = path in self._code or path.endswith(".py")
         settled = path.startswith(_SETTLED) and not path.startswith(self._folder)
         if is_code or settled or _is_directory(path):
             self._gate.saw(path)
@@ -139,11 +160,25 @@ class Fence:
             self._gate.saw(path)
 
     def _before_writing(self, path: str) -> None:
-        private = callers.is_importing() or callers.is_within("tempfile")
-        if path.startswith(self._folder) or not private:
-            self._gate.wait(f"writes {self._shown(path)}")
-        else:
+        if not path.startswith(self._folder) and self._is_private(path):
             self._gate.writes(path)
+        else:
+            self._gate.wait(f"writes {self._shown(path)}")
+
+    def _is_private(self, path: str) -> bool:
+        """Return whether a path is a temporary file of this process, or a cache that a library fills at its import."""
+        with callers.Unseen():
+            path, places = os.path.realpath(path), self._gate.guard.places
+            is_new = not os.path.lexists(path)
+        is_tempfiles = callers.is_within("tempfile")
+        if is_tempfiles and (
+            places.is_temporary(path) if is_new else path + os.sep in places.temporary
+        ):
+            self._temporary += (path + os.sep,) * is_new
+            return True
+        is_own = (path + os.sep).startswith(self._temporary) or places.is_lasting(path)
+        is_own = is_own or (is_new and places.leads_to_cache(path))
+        return is_own and (is_tempfiles or callers.is_importing())
 
     def _is_lookup_of_code(self) -> bool:
         return callers.is_importing() or callers.is_within(
@@ -153,22 +188,13 @@ class Fence:
     def _shown(self, path: str) -> str:
         return path.replace(self._folder, "", 1)
 
-    def _watch_lookups(self, name: str) -> None:
-        lookup = getattr(os, name)
-        setattr(os, name, Builtin(lookup, self._before_lookup))
-        self._gate.on_open.append(lambda: setattr(os, name, lookup))
-
     def _before_lookup(self, look: Callable[..., Any], path: Any, *more: Any, **named: Any) -> Any:
-        if self._gate.holds and not callers.is_classifying():
+        if self._gate.holds and not (callers.is_classifying() or callers.is_own_work()):
             for absolute_path in _paths([path]):
                 self._before_reading(absolute_path)
         return look(path, *more, **named)
 
     # --- variables, libraries, time ----------------------------------------------------------------------------
-
-    def _replace(self, owner: Any, name: str, around: Callable[..., Any]) -> None:
-        self._gate.on_open.append(functools.partial(setattr, owner, name, getattr(owner, name)))
-        wrap(owner, name, around)
 
     def _before_variable(self, use: Callable[..., Any], environ: Any, *arguments: Any) -> Any:
         if not arguments:
@@ -178,40 +204,49 @@ class Fence:
             self._gate.wait(f"asks for {arguments[0]}")
         return use(environ, *arguments)
 
-    def _watch_arguments(self) -> None:
-        for name in _USES_OF_A_LIST:
-            self._replace(_Arguments, name, self._before_argument)
-        sys.argv = self._gate.arguments = _Arguments(sys.argv)
-
     def _before_argument(self, use: Callable[..., Any], words: Any, *arguments: Any) -> Any:
         is_own_name = use.__name__.endswith("etitem__") and arguments[0] == 0
         if not is_own_name and not callers.is_importing():
             self._gate.wait("reads its arguments")
         return use(words, *arguments)
 
-    def _watch_calls(self, names: Iterable[str], module: Any) -> None:
-        if self._gate.holds:
-            natives.wrap_all(names, self._before_call, module)
-
-    def _watch_group(self, c10d: Any) -> None:
-        if self._gate.holds:
-            wrap(c10d, "is_initialized", self._before_asking_for_group)
-
     def _before_asking_for_group(self, ask: Callable[[], bool]) -> bool:
         self._gate.refuse_preload()  # a library would keep the answer, and take itself for rank 0
         return ask()
 
     def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-        self._gate.wait(f"calls {function.__name__}")
+        self._gate.wait(f"calls {'os.' * (function.__name__ in _CALLS['os'])}{function.__name__}")
         return function(*arguments, **named)
 
     def _on_release(self, *_: object) -> None:
-        self._gate.wait("is ready", run_ahead=False)
+        if self._is_ending:
+            self._end_signals()
+        else:
+            self._gate.wait("is ready", run_ahead=False)
+
+    def _end_signals(self) -> None:
+        """Stop the timer and put the handlers back, unless the script has set its own."""
+        self._is_ending = True
+        if signal.getsignal(signal.SIGVTALRM) == self._on_second_used:
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        if threading.current_thread() is threading.main_thread():
+            for number, handler in self._handlers.items():
+                if signal.getsignal(number) == handler:
+                    signal.signal(number, signal.SIG_IGN)  # which drops one that is pending
+                    signal.signal(number, self._earlier_handlers[number])
+        elif (
+            signal.getsignal(signal.SIGURG) == self._on_release
+        ):  # only the main thread can do that
+            signal.raise_signal(signal.SIGURG)
 
     def _on_second_used(self, *_: object) -> None:
         self._used_s += not callers.is_importing()
         if self._used_s >= BUDGET_S:
             self._gate.wait(f"computes for more than {BUDGET_S} s", run_ahead=False)
+
+
+def _is_probing() -> bool:
+    return callers.is_importing() or callers.is_within("platform")
 
 
 def _paths(arguments: Any) -> list[str]:

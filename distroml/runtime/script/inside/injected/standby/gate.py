@@ -14,10 +14,14 @@ import threading
 
 from .. import callers, streams
 from ..line import GATE, HELD_ERRORS, HELD_OUTPUT, IMPORTS, LAUNCHER, ORDERS
+from .guard import policy
+from .guard.link import Guard, NoGuard
+from .harmless import Screen
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from types import FrameType
     from typing import Any
 
     from ..hooks.imports import Imports
@@ -65,6 +69,14 @@ class Gate:
         if self._refused_count:
             with open(os.path.join(directory, _REFUSED)) as file:
                 imports.leave_out(file.read().split())
+            with contextlib.suppress(ChildProcessError):
+                while True:  # the last interpreter's guard, and the children that it has killed
+                    os.wait()
+        imports.leave_out(self.orders["left_out"])
+        self.guard = Guard(directory)
+        self._screen: Screen | None = None
+        """What stands in for the guard, if there is none."""
+        self._notes: int = self.orders["imports"]
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
         self._closed = True
@@ -73,6 +85,22 @@ class Gate:
         self._preload: tuple[str, int] | None = None
         """The module that the main thread is preloading, and the number of modules before it."""
         self._own = threading.local()
+
+    def close(self) -> None:
+        """Put this process under its guard. If there is none, it waits before the first line of the user's code."""
+        try:
+            self.guard.attach(
+                policy.STANDBY, gate=self._descriptor, has_input=self.orders["has_input"]
+            )
+        except NoGuard as reason:
+            self._line.tell("Unguarded", str(reason))
+            self._screen = Screen(self.refuse_preload)
+        if self._screen is not None or not self.orders["runs_script"]:
+            self._wait_before_script()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     @property
     def holds(self) -> bool:
@@ -111,6 +139,8 @@ class Gate:
                 self._is_released(None)
                 if not is_main and self._preloading.acquire(timeout=PRELOAD_TIMEOUT_S):
                     self._preloading.release()
+                if self._is_released(0) & select.POLLIN:  # or it is not needed, and exits
+                    self.guard.release()
                 self._open(*self._released())
 
     def refuse_preload(self) -> None:
@@ -137,13 +167,31 @@ class Gate:
                     os.truncate(os.path.join(self._directory, held), 0)
             os.unlink(os.path.join(self._directory, IMPORTS))
             os.chdir(self._folder)
+            self.guard.files_read()  # the new interpreter begins anew
+            self.guard.allow_restart()
             os.execvpe(command[0], command, {**self._environment, **variables})
         finally:
             os._exit(1)
 
+    def _wait_before_script(self) -> None:
+        """Wait when the first module that is not Python's own begins to run. Only then is ``sys.path`` the script's."""
+        earlier = sys.getprofile()
+
+        def on_call(frame: FrameType, event: str, _: object) -> None:
+            path, name = frame.f_code.co_filename, frame.f_globals.get("__name__")
+            if event != "call" or frame.f_code.co_name != "<module>":
+                return
+            is_generated = path.startswith("<") or callers.is_own_file(path)
+            if name == "__main__" or not (is_generated or callers.is_standard(path)):
+                sys.setprofile(earlier)
+                self.saw(os.path.abspath(path))
+                self.wait("begins")
+
+        sys.setprofile(on_call)
+
     def _import_while_waiting(self, before: str) -> None:
         """Import what the running script imports, now and later, until the release."""
-        notes, done_bytes = self.orders["imports"], -1
+        notes, done_bytes = self._notes, -1
         while self._refused_count < MAX_REFUSED and not self._is_released(
             0 if done_bytes < 0 else POLL_S
         ):
@@ -154,29 +202,41 @@ class Gate:
                     os.pread(notes, size_bytes, 0), lambda: not self._is_released(0), self._watched
                 )
                 self._line.tell("Waits", before[:200])
-        os.close(notes)
 
     @contextlib.contextmanager
     def _watched(self, name: str) -> Iterator[None]:
         """Refuse the preload in the block if it changes something that the script may set before its own import."""
+        if self._screen is not None and not self._screen.allows(name):
+            raise ImportError(f"{name} is not known to be harmless")
         before = _settings()
         self._preload = name, len(sys.modules)
+        self.guard.preloads(name)
+        screens: list[Any] = [self._screen] if self._screen else []
+        sys.meta_path[:0] = screens
         try:
             yield
         finally:
+            for screen in screens:
+                sys.meta_path.remove(screen)
+            self.guard.preloads("")
             after = _settings()
             if any(after.get(module) != state for module, state in before.items()):
                 self.refuse_preload()
             self._preload = None
 
-    def _is_released(self, timeout_s: float | None) -> bool:
+    def _is_released(self, timeout_s: float | None) -> int:
+        """Return the events of the gate's pipe, or 0 if the worker has neither written to it nor closed it in time."""
         release = select.poll()
         release.register(self._descriptor, select.POLLIN)
-        return bool(release.poll(None if timeout_s is None else 1000 * timeout_s))
+        return sum(
+            events for _, events in release.poll(None if timeout_s is None else 1000 * timeout_s)
+        )
 
     def _released(self) -> tuple[dict[str, str], list[str]]:
-        with open(self._descriptor, "rb", closefd=False) as pipe:
+        with open(self._descriptor, "rb") as pipe:
             message = pipe.read()
+        if self._notes >= 0:
+            os.close(self._notes)
         if not message:
             os._exit(0)  # exit handlers could have effects
         variables, words = json.loads(message)
@@ -185,8 +245,9 @@ class Gate:
     def _open(self, variables: dict[str, str], words: list[str]) -> None:
         for undo in self.on_open:
             undo()
+        seen = {**self._seen, **self.guard.files_read()}
         changed = self.edited_code() + [
-            path for path, signature in self._seen.copy().items() if _signature(path) != signature
+            path for path, signature in seen.items() if _signature(path) != signature
         ]
         with contextlib.suppress(OSError):
             self._take_streams(shows_held=not changed)

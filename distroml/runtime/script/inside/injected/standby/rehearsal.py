@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 
 from ..line import RECORDING
 from .gate import Gate
@@ -26,12 +27,16 @@ class Rehearsal(Gate):
             self.recording = file.read()
         """What a running rank has recorded of its collectives."""
         imports.set_variables(self.orders["variables"])
-        sandbox.enter(may_use_device=self.orders["has_device"])
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])  # only a fence needs it
+        orders = self.orders
+        sandbox.enter(
+            may_use_device=orders["has_device"], gate=descriptor, has_input=orders["has_input"]
+        )
 
     @property
     def is_needed(self) -> bool:
         """Whether the worker has released this process, which should then skip what only makes it faster."""
-        return self._is_released(0)
+        return not self._closed or bool(self._is_released(0))
 
     def wait(self, before: str, *, run_ahead: bool = True) -> None:
         """Do nothing: the sandbox holds back what the script is about to do."""

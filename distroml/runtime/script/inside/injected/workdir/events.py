@@ -202,7 +202,7 @@ def absolute(given: Any, directory: int | None = None) -> str:
     """Return the absolute path that the script has named, or "" for a descriptor or a buffer."""
     try:
         path = given if type(given) is str else os.fsdecode(given)
-        if path[:1] != "/":
+        if path and path[0] != "/":
             is_relative_to_cwd = directory is None or directory < 0
             folder = os.getcwd() if is_relative_to_cwd else _readlink(f"/proc/self/fd/{directory}")
             path = f"{folder}/{path}" if folder != "/" else f"/{path}"

@@ -12,6 +12,7 @@ from distroml.common.host.memory.claims import RESERVE_SHARE, Claim
 from distroml.common.host.process_tree import descendants_of, read_proc, state_of
 from distroml.common.host.usage import memory_in_use
 from distroml.common.text.sizes import size
+from distroml.runtime.script.inside.injected.standby.guard import link
 from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
 
 HEADROOM_SHARE: Final = 1 / 4
@@ -75,12 +76,17 @@ def group_of(limits: Capacity) -> str:
 
 def tree_bytes(pid: int) -> int:
     """Return the private memory of a process and its descendants. Pages that they share since a fork count once."""
-    if not (children := descendants_of(pid)):
-        return own_memory_bytes(pid)  # which is much quicker
+    children = descendants_of(pid)
+    if all(map(_is_guard, children)):
+        return sum(map(own_memory_bytes, (pid, *children)))  # which is much quicker
     return sum(
         _sizes(member, "smaps_rollup").get(b"Pss_Anon") or own_memory_bytes(member)
         for member in (pid, *children)
     )
+
+
+def _is_guard(pid: int) -> bool:
+    return link.START.encode() in read_proc(Path(f"/proc/{pid}/cmdline"))
 
 
 def peak_bytes(pid: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -18,6 +19,7 @@ from distroml.runtime.script.worker.processes.program import Launch, Program
 from distroml.runtime.script.worker.processes.standby.log_lines import log_line
 from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
 from distroml.runtime.script.worker.progress.failure import end_of_file, last_traceback
+from distroml.runtime.script.worker.progress.pipe import Held
 
 AFTER_STEP_S = 0.5
 """The delay from the script's first step to the standby start, so that slower ranks are not disturbed."""
@@ -29,6 +31,8 @@ MAX_STARTS = 3
 """The limit on starts per generation of a standby process that keeps being killed, as by the OOM killer."""
 MAX_HELD_BYTES = 8 * 2**20
 """The limit on the output of a standby process, which is held in files until its release."""
+MAX_HOLDS = 3
+"""The number of standby processes that the kernel may hold in native code, each of which costs the imports again."""
 _NOT_READY = "its standby process was not ready yet"
 
 
@@ -55,7 +59,8 @@ class StandbySlot:
         self._why_none = "this rank's worker is new on this node" if wanted else "standby is off"
         self._fact: Standby | None = None
         self.rehearsal = RehearsalSlot(root)
-        self._is_rehearsal_due = False
+        self._is_rehearsal_due = self._has_told_unguarded = False
+        self._holds: list[Held] = []
 
     @property
     def fact(self) -> Standby | None:
@@ -77,6 +82,10 @@ class StandbySlot:
     def pids(self) -> tuple[int, ...]:
         return (() if self._program is None else (self._program.pid,)) + self.rehearsal.pids
 
+    @property
+    def _may_start(self) -> bool:
+        return self._starts < MAX_STARTS and len(self._holds) < MAX_HOLDS
+
     def maintain(
         self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
@@ -90,7 +99,7 @@ class StandbySlot:
             self._starts = 0
         if self._program is not None:
             self._look(self._program)
-        elif not self._wanted or self._starts >= MAX_STARTS:
+        elif not self._wanted or not self._may_start:
             return
         elif not running.can_be_fenced:
             self._why_none = (
@@ -109,7 +118,7 @@ class StandbySlot:
             self._starts = 0
         if self._program is not None:
             self._look(self._program)
-        elif self._starts < MAX_STARTS:
+        elif self._may_start:
             self._start(imports, launch, code)
 
     def take(self, launch: Launch) -> tuple[Program | None, str]:
@@ -122,7 +131,7 @@ class StandbySlot:
             self._program.place(launch)
         program, reason = self._program, self._why_none
         self._program, self._fact, self._starts = None, None, 0
-        if self._wanted:
+        if self._wanted and self._may_start:
             self._why_none = _NOT_READY
         if program is None:
             return None, reason
@@ -140,7 +149,7 @@ class StandbySlot:
         self._starts += 1
         try:
             self._program = Program(launch, self._root)
-            self._program.stand_by(imports, code)
+            self._program.stand_by(imports, code, self._holds)
         except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"its standby process could not be started: {error}")
         else:
@@ -150,7 +159,12 @@ class StandbySlot:
         was_ready = bool(program.waits_before)
         program.listen()
         exit_code = program.exit_code()
-        if exit_code is not None and exit_code < 0:
+        if program.why_unguarded and not self._has_told_unguarded:
+            self._has_told_unguarded = True
+            _tell_unguarded(program)
+        if program.held is not None:
+            self._replace_held(program.held)
+        elif exit_code is not None and exit_code < 0:
             self.dismiss("its standby process was killed")
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.held_errors))
@@ -166,10 +180,40 @@ class StandbySlot:
                     f"{program.waits_before}"
                 )
 
+    def _replace_held(self, held: Held) -> None:
+        """Have the next process stop short of an effect in native code.
+
+        This one could go on at its release, but with what that code had found out long before, and without its variables.
+        """
+        self._holds.append(held)
+        culprit = f"the import of {held.preload}" if held.preload else "the script"
+        reason = f"its standby process was stopped before {culprit} {held.reason}"
+        if len(self._holds) >= MAX_HOLDS:
+            self._give_up(reason)
+            return
+        self.dismiss(reason)
+        self._starts -= 1
+        instead = "leaves that import to the script" if held.preload else "only imports libraries"
+        log_line(
+            f"a standby process was stopped before {culprit} {held.reason}; the next one {instead}"
+        )
+
     def _give_up(self, reason: str) -> None:
         self.dismiss(reason)
         self._starts, self._why_none = MAX_STARTS, reason
         log_line(f"this rank would start cold after a failure: {reason}")
+
+
+def _tell_unguarded(program: Program) -> None:
+    """Say in the rank's log, and once on the terminal of its host, that standby processes run none of the user's code."""
+    text = (
+        "standby processes only import torch and run none of your code, "
+        f"so a restart takes longer: {program.why_unguarded}"
+    )
+    log_line(text)
+    if program.launch.streams and program.launch.environment.get("LOCAL_RANK", "0") == "0":
+        with contextlib.suppress(OSError):
+            os.write(program.launch.streams[2], f"distroml-run: {text}\n".encode())
 
 
 def _held_bytes(program: Program) -> int:

@@ -20,7 +20,8 @@ from distroml.runtime.script.worker.processes.descendants import send
 
 SETTLE_S, POLL_S = 0.1, 0.001
 _LOCK_HOLDER: Final = re.compile(rb"^lock:.* (\d+) \w+:\w+:\d+ ", re.MULTILINE)
-_AT_REST: Final = ("T", "t", "Z", "")
+_GONE: Final = ("Z", "")
+_STOPPED: Final = ("T", "t")
 
 
 class Stopper:
@@ -39,7 +40,7 @@ class Stopper:
         Raises:
             OSError: this process is out of descriptors.
         """
-        running = [pid for pid in pids if state_of(pid) not in _AT_REST and not cleaner_of(pid)]
+        running = [pid for pid in pids if not self._is_at_rest(pid) and not cleaner_of(pid)]
         for pid in running:
             if pid not in self._pipes:
                 self._pipes[pid] = os.pipe()
@@ -50,6 +51,11 @@ class Stopper:
         while time.monotonic() < deadline_s and any(state_of(pid) == "R" for pid in running):
             time.sleep(POLL_S)
         return bool(running)
+
+    def _is_at_rest(self, pid: int) -> bool:
+        """Return whether a process needs no stop. A guarded one also looks stopped for a moment in each system call."""
+        state = state_of(pid)
+        return state in _GONE or (state in _STOPPED and pid in self._pipes)
 
     def resume(self) -> None:
         """Continue all processes, children first."""

@@ -22,6 +22,8 @@ from distroml.runtime.script.worker.processes.standby.stopping import Stopper, h
 LOOK_S: Final = 0.2
 WEIGH_S: Final = 10.0
 """The interval at which the memory of several processes is measured, which takes long."""
+ALONE: Final = 2
+"""The number of processes of a rehearsal that has no child but its guard."""
 MAX_RUN_S: Final = 3600.0
 """The time that a rehearsal may take, without that in which it stands still."""
 MAX_LOCKED_S: Final = 30.0
@@ -80,7 +82,7 @@ class Watchdog:
         now_s, is_warm = time.monotonic(), self._program.is_warm
         # Reading /proc for each thread takes the ranks' time too, so a process at rest is left alone.
         pids = [] if is_warm or now_s < self._paused_until_s else self._program.tree()
-        if len(pids) == 1 or now_s - self._weighed_s >= WEIGH_S:
+        if 0 < len(pids) <= ALONE or now_s - self._weighed_s >= WEIGH_S:
             self._weighed_s, self.held_bytes = now_s, room.tree_bytes(self._program.pid)
         if claims.is_revoked(self._directory):
             return "a snapshot needed its memory"

@@ -11,6 +11,7 @@ import pytest
 from distroml.common.host.capacity import capacity
 from distroml.common.host.memory import claims
 from distroml.common.host.process_tree import state_of
+from distroml.runtime.script.worker.processes.descendants import cpu_time_s
 from distroml.runtime.script.worker.processes.program import Launch, Recording
 from distroml.runtime.script.worker.processes.standby import pacing, room, watchdog
 from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
@@ -49,11 +50,13 @@ def test_a_rehearsal_on_a_ranks_core_is_stopped_and_runs_again_when_it_is_needed
             slot, _ = start(SPINS)
             for pid in (rank.pid, slot.program.pid):
                 os.sched_setaffinity(pid, [min(os.sched_getaffinity(0))])
-            until(lambda: state_of(slot.program.pid) == "T")
+            until(lambda: "T" in map(state_of, slot.program.tree()))  # a traced one shows "t"
         finally:
             rank.kill()
     program = slot.take()
-    assert state_of(program.pid) == "R"
+    assert "T" not in map(state_of, program.tree())
+    used_s = cpu_time_s([program.pid])
+    until(lambda: cpu_time_s([program.pid]) > used_s + 0.2)
     program.discard()
 
 

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from ... import streams
 from ...workdir import open_files
 from ...workdir.undo.versions import MAX_COPIED_BYTES
-from .places import SHARED_MEMORY
+from ..guard.places import SHARED_MEMORY
 from .shadow import copy_contents, place_of
 
 TYPE_CHECKING = False
@@ -140,7 +140,7 @@ class Muted:
             for item in found
             if (item.identity in shown and item.place != os.devnull)
             or item.number in streams.log_descriptors
-            or (self._is_output(item) and not _has_record_lock(item.number))
+            or (self._is_output(item) and b" POSIX " not in locks_of(item.number))
         ]
 
     def mute(self, outputs: list[Descriptor]) -> None:
@@ -193,7 +193,7 @@ class Muted:
         return write_bounded
 
     def _is_held(self, item: Descriptor) -> bool:
-        return item.is_named_file and self._stay.places.is_in_program(item.place)
+        return item.is_named_file and self._stay.is_in_program(item.place)
 
     def _is_output(self, item: Descriptor) -> bool:
         is_memory = item.place.startswith(SHARED_MEMORY + os.sep) and item.flags & os.O_RDWR
@@ -231,8 +231,8 @@ def _is_plain(file: Any) -> bool:
     return False
 
 
-def _has_record_lock(number: int) -> bool:
-    """Return whether a descriptor has a lock that the process would lose with it."""
+def locks_of(number: int) -> bytes:
+    """Return the kernel's list of a descriptor's locks. The process loses those marked POSIX with any descriptor of the file."""
     with contextlib.suppress(OSError), open(f"/proc/self/fdinfo/{number}", "rb") as file:
-        return b" POSIX " in file.read()
-    return False
+        return file.read().partition(b"lock:")[2]
+    return b""

@@ -1,4 +1,4 @@
-"""The replacements of the functions of ``os``, which lead a script's changes to the shadow and let it see them there."""
+"""What the functions of ``os`` do in the sandbox: they lead a script's changes to the shadow, and let it see them there."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import sys
 
 from ... import callers
 from ...workdir import open_files
+from ...workdir.events import WRITING
 from ...workdir.undo.versions import MAX_COPIED_BYTES
-from ..natives import WRITING
 from .listings import Entries, Entry
 from .shadow import CannotDivert, copy, failure, make_folders, mode_of
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     Function = Callable[..., Any]
 
 _LOOKUPS = ("stat", "lstat", "access", "readlink", "statvfs", "chdir", "listxattr", "getxattr")
-_CREATIONS = ("mkdir", "mkfifo", "mknod")
+_CREATIONS = ("mkfifo", "mknod")
 _ATTRIBUTES = ("chmod", "chown", "lchown", "utime", "setxattr", "removexattr")
 _OF_THE_LINK = ("lstat", "readlink", "lchown")
 """The functions that do not follow a link."""
@@ -38,34 +38,37 @@ class Files:
 
     def __init__(self, stay: Stay) -> None:
         self._stay = stay
-
-    def install(self) -> None:
         arounds: dict[str, Function] = {
-            **{name: functools.partial(self._look_up, name) for name in _LOOKUPS},
-            **{name: functools.partial(self._create, name) for name in _CREATIONS},
-            **{name: functools.partial(self._set_attribute, name) for name in _ATTRIBUTES},
             **dict.fromkeys(("remove", "unlink"), functools.partial(self._remove, False)),
             **dict.fromkeys(("rename", "replace"), self._rename),
-            **dict.fromkeys(("getcwd", "getcwdb"), self._getcwd),
+            "mkdir": functools.partial(self._create, "mkdir"),
             "rmdir": functools.partial(self._remove, True),
             "open": self.open,
             "truncate": self._truncate,
             "link": self._link,
             "symlink": self._symlink,
+        }
+        self.diversions: dict[str, Function] = {
+            f"os.{name}": functools.partial(self.call, around) for name, around in arounds.items()
+        }
+        """The replacements of the functions whose calls are file events."""
+
+    def install(self) -> None:
+        """Replace the other functions, which look at files or set their attributes."""
+        arounds: dict[str, Function] = {
+            **{name: functools.partial(self._look_up, name) for name in _LOOKUPS},
+            **{name: functools.partial(self._create, name) for name in _CREATIONS},
+            **{name: functools.partial(self._set_attribute, name) for name in _ATTRIBUTES},
+            **dict.fromkeys(("getcwd", "getcwdb"), self._getcwd),
             "listdir": self._listdir,
             "scandir": self._scandir,
         }
         for name, around in arounds.items():
             self._stay.patch(os, name, functools.partial(self.call, around))
         # Python has bound these by name.
-        self._stay.patch(
-            getattr(sys.modules.get("tempfile"), "_TemporaryFileCloser", None),
-            "close" if sys.version_info < (3, 12) else "cleanup",
-            lambda close, closer: close(closer, unlink=os.unlink),
-        )
         globber = getattr(sys.modules.get("glob"), "_StringGlobber", None)
         for name in ("lstat", "scandir") if sys.version_info[:2] == (3, 13) and globber else ():
-            self._stay.replace(globber, name, staticmethod(getattr(os, name)))
+            self._stay.patches.replace(globber, name, staticmethod(getattr(os, name)))
 
     def call(self, around: Function, function: Function, /, *arguments: Any, **named: Any) -> Any:
         """Call a replacement, and name the script's own path in an error."""
@@ -122,16 +125,11 @@ class Files:
     ) -> int:
         if not flags & WRITING:
             place = self.readable(path, dir_fd, follows=not flags & os.O_NOFOLLOW)
-            if not (is_path(place) and self._stay.shadow.holds(os.fsdecode(place))):
-                return posix.open(place, flags, mode, dir_fd=dir_fd)
-            with callers.Unseen():
-                return posix.open(place, flags, mode)
+            return posix.open(place, flags, mode, dir_fd=dir_fd)
         with self._stay.lock:
             if not self._stay.is_active:
                 return int(function(path, flags, mode, dir_fd=dir_fd))
-            place = self.writable(path, flags, dir_fd)
-            with callers.Unseen():
-                return posix.open(place, flags, mode)
+            return posix.open(self.writable(path, flags, dir_fd), flags, mode)
 
     def _passes(self, path: str, *, is_new: bool = False) -> bool:
         """Return whether a seen path may really be changed, and then make room for it."""
@@ -146,8 +144,7 @@ class Files:
             return True
         if path.endswith(".lock") or "/__pycache__" in path:
             return False  # its folder is the script's own
-        with callers.Unseen():
-            make_folders(parent)  # as ~/.cache on a new host
+        make_folders(parent)  # as ~/.cache on a new host
         return True
 
     def _getcwd(self, function: Function, /) -> Any:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import posix
 import sys
+import threading
 
 from ... import callers, line, streams
+from ...hooks.table import REHEARSAL
 from ...in_place import log_queues
-from . import backstop, descriptors, family, release
+from ...workdir import events
+from ..guard import policy
+from ..guard.link import NoGuard
+from . import descriptors, family, release
 from .files import Files
-from .places import current_folder
 from .services import contacts
 from .services.obstacles import Obstacles
 from .shadow import place_of, remove_tree, without_remark
@@ -50,11 +55,9 @@ class Sandbox:
         self._stay, self._is_saving = Stay(self._directory, refuse), is_saving
         self._files = Files(self._stay)
         self._writers = Writers(self._stay, self._files)
-        self._backstop = backstop.Backstop(self._stay, self._writers.opening)
         self._contacts = contacts.Contacts(self._stay)
         self._muted, self._buffers = descriptors.Muted(self._stay), descriptors.Buffers()
-        self._handlers: dict[str, Callable[[str, tuple[Any, ...]], None]] = {}
-        """The handlers of the audit events that matter now."""
+        self._diverting: events.Subscription | None = None
         self._obstacles: Obstacles | None = None
         self._parent: family.Parent | None = None
         self._child: family.Child | None = None
@@ -62,7 +65,6 @@ class Sandbox:
         self._handovers: Handovers | None = None
         self._has_hooks = False
         self._stays, self._owner, self._began_in = 0, 0, os.sep
-        self.save = self._writers.save
 
     @property
     def is_active(self) -> bool:
@@ -70,8 +72,20 @@ class Sandbox:
             self._stay.holds()
         return self._stay.is_active
 
-    def enter(self, *, may_use_device: bool, is_training: bool = False) -> None:
-        """Hold back all effects from now on. With ``is_training``, no other thread gets in before ``begin_steps``."""
+    def enter(
+        self,
+        *,
+        may_use_device: bool,
+        is_training: bool = False,
+        gate: int = -1,
+        has_input: bool = False,
+    ) -> None:
+        """Hold back all effects from now on, or refuse if there is no guard.
+
+        Args:
+            is_training: the process is a survivor, and no other thread gets in before ``begin_steps``.
+            gate, has_input: as for ``Guard.attach``.
+        """
         stay = self._stay
         stay.may_use_device = may_use_device
         self._install_hooks()
@@ -87,11 +101,18 @@ class Sandbox:
             stay.use_shadow(os.path.join(self._directory, f"shadow-{self._owner}-{self._stays}"))
             posix.mkdir(stay.shadow.top)
             self._parent = family.Parent(stay.shadow.top)
+            stay.guard.was_rank = is_training
             self._activate()
             self._muted.mute(self._muted.outputs())
             self._muted.bound_held()
-            if is_training:
-                self.begin_steps()
+            try:
+                if is_training:
+                    self.begin_steps()
+                    stay.guard.attach(policy.SURVIVOR, **_threads_of_rank())
+                else:
+                    stay.guard.attach(policy.REHEARSAL, gate=gate, has_input=has_input)
+            except NoGuard as reason:
+                stay.refuse(f"nothing could keep it from changing the run's files, since {reason}")
 
     def join(self) -> None:
         """Enter the sandbox of the process that has spawned this one, and leave it with that process."""
@@ -113,7 +134,12 @@ class Sandbox:
         if not stay.shadow.is_empty:
             log_queues.Queues().drain()
         with stay.lock, callers.Unseen(), self._refusing("prepared for steps"):
-            self._backstop.check_locks()
+            for item in descriptors.descriptors():
+                # The script would believe such a lock to be real after the release.
+                if stay.shadow.holds(item.place) and descriptors.locks_of(item.number):
+                    stay.refuse(
+                        f"the script keeps a lock on {stay.shadow.seen(item.place)} while it trains"
+                    )
             if not stay.shadow.is_empty:
                 self._flush(self._diverted())
             self._setup = release.Setup(stay.shadow)
@@ -153,8 +179,6 @@ class Sandbox:
         if self._obstacles is None:
             self._install_hooks()
             self._obstacles = Obstacles(self._stay, self._imports)
-            self._contacts.on_talk = self._obstacles.talks
-            self._choose_handlers()
 
     def obstacle(self) -> str:
         """Return why ``enter`` could not hold back the effects of this rank's step, or an empty string."""
@@ -163,16 +187,10 @@ class Sandbox:
         return "" if self._stay.is_active else self._obstacles.find()
 
     def _install_hooks(self) -> None:
-        """Install the hooks that cannot be removed. Outside of the sandbox, each costs one lookup."""
+        """Prepare the hooks on libraries, and install that on forks, which cannot be removed."""
         if self._has_hooks:
             return
-        self._has_hooks, handlers = True, self._handlers
-
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in handlers and (handler := handlers.get(event)):
-                handler(event, arguments)
-
-        sys.addaudithook(on_event)  # a bound method would cost twice as much
+        self._has_hooks = True
         self._writers.watch_libraries(self._imports)
         self._contacts.watch_libraries(self._imports)
         # The child's other hooks run first, and must not find the lock held by a thread that is gone.
@@ -181,27 +199,17 @@ class Sandbox:
             before=lock.acquire, after_in_parent=lock.release, after_in_child=self._forked
         )
 
-    def _choose_handlers(self) -> None:
-        events = contacts.SENDING if self._obstacles is not None else set()
-        wanted = dict.fromkeys(events, self._on_talk)
-        if self._stay.is_active:
-            wanted = dict.fromkeys([*backstop.EVENTS, *contacts.EVENTS], self._on_event)
-        self._handlers.update(wanted)
-        for event in set(self._handlers) - set(wanted):
-            del self._handlers[event]
-
-    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._stay.holds():
-            handler = self._backstop if event in backstop.EVENTS else self._contacts
-            handler.on_event(event, arguments)
-
-    def _on_talk(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._obstacles is not None:
-            self._obstacles.talks(arguments[0], arguments[1], event)
+    def _divert(self, event: events.Event) -> None:
+        """Lead a call to the shadow. What this leaves alone meets the guard."""
+        around = self._files.diversions.get(event.name) or self._writers.diversion(event)
+        if event.name == "Popen.__init__":
+            around = self._contacts.start
+        if around is not None and self._stay.holds():
+            event.function = functools.partial(around, event.function)
 
     def _activate(self) -> None:
         stay = self._stay
-        self._began_in = without_remark(current_folder())
+        self._began_in = _current_folder()
         stay.is_active = stay.has_patches = True
         stay.is_discarding = False
         self._files.install()
@@ -209,7 +217,10 @@ class Sandbox:
         stay.patch_modules()
         if not stay.may_use_device:  # only in a rehearsal, which enters once
             self._contacts.watch_devices(self._imports)
-        self._choose_handlers()
+        kinds = {*events.KINDS} - {events.LIST}
+        self._diverting = events.subscribe(
+            REHEARSAL, kinds, self._divert, steers=True, is_first=True, in_sandbox=True
+        )
         # Last, since the undo log must see each write that is still real.
         callers.is_sandboxed = True
         # The script's copies of ``os.environ`` lack it, so only ``multiprocessing`` and plain children inherit it.
@@ -222,14 +233,14 @@ class Sandbox:
             diverted = self._diverted()
             held = [item for item in self._muted.current() if item.identity in self._muted.held]
             self._flush([*diverted, *self._muted.current()])
+            stay.guard.release()
             self._muted.restore()
-            folder = without_remark(current_folder())
+            folder = _current_folder()
             if stay.shadow.holds(folder):
                 with contextlib.suppress(OSError):  # the guards begin where the script began
                     os.chdir(self._began_in)
         posix.unsetenv(line.SANDBOX)
         stay.is_active = stay.is_discarding = callers.is_sandboxed = False
-        self._choose_handlers()
         return [*diverted, *held], folder
 
     def _follow(self, diverted: list[Descriptor], folder: str) -> None:
@@ -244,7 +255,12 @@ class Sandbox:
             os.makedirs(shadow.seen(folder), exist_ok=True)
             os.chdir(shadow.seen(folder))
         self._buffers.forget_positions()
+        self._unhook()
+
+    def _unhook(self) -> None:
         self._stay.unpatch()
+        if self._diverting is not None:
+            self._diverting.cancel()
 
     def _diverted(self) -> list[Descriptor]:
         writing = (item for item in descriptors.descriptors() if item.writes and item.is_named_file)
@@ -267,16 +283,15 @@ class Sandbox:
     # --- child processes ---------------------------------------------------------------------------------------
 
     def _forked(self) -> None:
-        self._stay.lock.release()
-        self._writers.opening.clear()
-        if not self._stay.is_active:
-            return
-        with callers.Unseen():
-            for tie in (self._parent, self._child):
-                if tie is not None:
-                    tie.close()
-            self._parent = None
-            self._become_child()
+        # The lock comes last, or a new thread could take the closed tie for that of a parent which has left.
+        with contextlib.ExitStack() as held, callers.Unseen():
+            held.callback(self._stay.lock.release)
+            if self._stay.is_active:
+                for tie in (self._parent, self._child):
+                    if tie is not None:
+                        tie.close()
+                self._parent = None
+                self._become_child()
 
     def _become_child(self) -> None:
         self._child = family.Child(self._stay.shadow.top)
@@ -293,13 +308,13 @@ class Sandbox:
         diverted, folder = self._deactivate()
         with callers.Unseen(), contextlib.suppress(OSError):
             for number in descriptors.STANDARD:
-                if self._stay.places.is_in_program(place_of(number)):
+                if self._stay.is_in_program(place_of(number)):
                     self._take_stream(number)
             if line.LAUNCHER in os.environ and not streams.log_descriptors:
                 streams.copy_to_log(self._directory)
         with callers.Unseen(), contextlib.suppress(OSError):
             self._follow(diverted, folder)
-        self._stay.unpatch()
+        self._unhook()
         child.close()
 
     def _take_stream(self, number: int) -> None:
@@ -310,3 +325,19 @@ class Sandbox:
             os.set_blocking(stream, True)
             descriptors.point(number, stream)
             os.close(stream)
+
+
+def _current_folder() -> str:
+    return without_remark(posix.readlink("/proc/self/cwd"))
+
+
+def _threads_of_rank() -> dict[str, Any]:
+    """Return the threads that go on with DistroML's work, and those of native libraries, with which NCCL leaves its groups."""
+    frames, threads = sys._current_frames(), threading.enumerate()
+    others = [thread for thread in threads if thread is not threading.main_thread()]
+    own = [thread for thread in others if callers.is_runtime_thread(frames.get(thread.ident or 0))]
+    frames.clear()  # this frame is among them
+    native = {*map(int, posix.listdir("/proc/self/task"))} - {
+        thread.native_id for thread in threads
+    }
+    return {"exempt": [thread.native_id for thread in own], "networking": native}

@@ -7,8 +7,10 @@ import os
 import sys
 
 from ... import callers
+from ...hooks.table import REHEARSAL
 from ...hooks.wrappers import Builtin
-from .places import Places
+from ..guard.link import Guard
+from ..patches import Patches
 from .shadow import Marks, Shadow
 
 TYPE_CHECKING = False
@@ -17,20 +19,19 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
     from ...hooks.imports import Imports
+    from ..guard.places import Places
 
     Function = Callable[..., Any]
 
 MAX_SHADOW_BYTES = 2**30
-_INHERITED = object()
-_WITH_ALIASES = ("bz2", "tarfile", "tokenize")
-"""The modules of Python that bind ``open`` by name."""
 
 
 class Stay:
     """The state of one process's present or last stay in the sandbox."""
 
     def __init__(self, directory: str, refuse: Callable[[str], NoReturn]) -> None:
-        self.places, self.refuse = Places(directory), refuse
+        self.guard, self.refuse = Guard(directory), refuse
+        self._program = os.path.join(directory, "")
         self.lock = _thread.RLock()
         """Held during each change of the shadow, and while the process enters or leaves."""
         self.is_active = self.is_discarding = False
@@ -38,9 +39,16 @@ class Stay:
         self.may_use_device = True
         self.follow_parent: Callable[[], object] = bool
         """Brings a child process to the stage at which its parent is."""
-        self._patches: list[tuple[Any, str, Any, Any]] = []
+        self.patches = Patches(REHEARSAL)
         self._of_libraries: list[tuple[str, Callable[[Any], None]]] = []
         self.use_shadow(os.path.join(directory, "shadow"))
+
+    @property
+    def places(self) -> Places:
+        return self.guard.places
+
+    def is_in_program(self, path: str) -> bool:
+        return path.startswith(self._program)
 
     def use_shadow(self, top: str) -> None:
         self.shadow, self.fresh = Shadow(top, self.count), Marks(os.path.join(top, "fresh"))
@@ -83,14 +91,11 @@ class Stay:
             return function(*arguments, **named)
 
         if isinstance(owner, type):
-            self.replace(owner, name, lambda *given, **named: call(function, *given, **named))
+            self.patches.replace(
+                owner, name, lambda *given, **named: call(function, *given, **named)
+            )
         else:
-            self.replace(owner, name, Builtin(function, call, owner.__name__))
-
-    def replace(self, owner: Any, name: str, value: Any) -> None:
-        """Set an attribute until ``unpatch``."""
-        self._patches.append((owner, name, vars(owner).get(name, _INHERITED), value))
-        setattr(owner, name, value)
+            self.patches.replace(owner, name, Builtin(function, call, owner.__name__))
 
     def patch_library(self, imports: Imports, module: str, dotted: str, around: Function) -> None:
         """Arrange to patch a module's function or method in each stay, also if the module is imported during one.
@@ -111,28 +116,19 @@ class Stay:
         for name, patch in self._of_libraries:
             patch(sys.modules.get(name))
         patched: dict[int, Any] = {}
-        for *_, value in self._patches:
+        for *_, value in self.patches.of_modules:
             layer: Any = value if isinstance(value, Builtin) else None
             while layer := getattr(layer, "__wrapped__", None):
                 patched[id(layer)] = value
-        for name, module in list(sys.modules.items()):
+        for module in list(sys.modules.values()):
             names = vars(module) if type(module) is type(sys) else {}
             path = names.get("__file__")
-            if name in _WITH_ALIASES or (isinstance(path, str) and not callers.is_library(path)):
+            if isinstance(path, str) and not callers.is_library(path):
                 for alias, value in list(names.items()):
                     if id(value) in patched:
-                        self.replace(module, alias, patched[id(value)])
+                        self.patches.alias(module, alias, patched[id(value)])
 
     def unpatch(self) -> None:
         """Put the functions back. One that has been wrapped again stays, and passes its calls on."""
         self.has_patches = False
-        while self._patches:
-            owner, name, before, value = self._patches.pop()
-            if vars(owner).get(name) is not value:
-                continue
-            if before is _INHERITED:
-                delattr(owner, name)
-            else:
-                setattr(owner, name, before)
-            if isinstance(value, Builtin):
-                value.retire()
+        self.patches.remove()

@@ -14,6 +14,7 @@ import shutil
 from weakref import ref
 
 from ... import callers
+from ...workdir import events
 from .. import natives
 from .files import is_path
 from .shadow import mode_of, place_of
@@ -32,6 +33,12 @@ if TYPE_CHECKING:
 MAX_KEPT_BYTES = 16 * 2**20
 """How much of a binary file is kept once the steps have begun. A script may read a small one back."""
 MAX_APPENDED = 256
+_WRITERS = {
+    "cv2": {"imwrite": (0, "filename")},
+    "pyarrow.parquet.core": {"ParquetWriter.__init__": (1, "where")},
+    "torch.autograd.profiler": {"profile.export_chrome_trace": (1, "path")},
+}
+"""The native writers that a rehearsal gets past, each with the position and the name of its path. Any other ends it."""
 _OPENER = 5
 """The position of ``opener`` among the arguments of ``open`` that follow the mode."""
 _SAVE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
@@ -42,8 +49,6 @@ class Writers:
 
     def __init__(self, stay: Stay, files: Files) -> None:
         self._stay, self._files = stay, files
-        self.opening: set[int] = set()
-        """The threads whose next audit event of ``open`` names a file that will be diverted."""
         self.appended: dict[str, None] = {}
         """The seen paths that the setup has opened for appending."""
         self._opened: dict[int, tuple[ref[Any], str, int]] = {}
@@ -54,15 +59,10 @@ class Writers:
         def watch(module: str, name: str, around: Function, *leading: Any) -> None:
             self._stay.patch_library(imports, module, name, functools.partial(around, *leading))
 
-        for table, around in ((natives.READERS, self._reads), (natives.WRITERS, self._writes)):
+        for table, around in ((natives.READERS, self._reads), (_WRITERS, self._writes)):
             for module, functions in table.items():
                 for name, where in functions.items():
                     watch(module, name, around, where)
-        for module, positions in natives.DATABASES.items():
-            for name, position in positions.items():
-                watch(module, name, self._opens_database, position)
-        for module in natives.SERIALIZERS:
-            watch(module, "serialize_file", self.save)
         for module in ("numpy.lib.format", "numpy.lib._format_impl"):
             watch(module, "write_array", self._write_array)
         watch("torch.utils.file_baton", "FileBaton.try_acquire", self._take_baton)
@@ -71,12 +71,20 @@ class Writers:
     def install(self) -> None:
         stay, plain = self._stay, io.open
         self.appended = {}
-        stay.patch(io, "open", self._open)
+        stay.patch(io, "open", self._open_descriptor)
         if builtins.open is plain:
-            stay.replace(builtins, "open", io.open)
+            stay.patches.replace(builtins, "open", io.open)
         else:
-            stay.patch(builtins, "open", self._open)
+            stay.patch(builtins, "open", self._open_descriptor)
         stay.patch(shutil, "copyfile", self._copyfile)
+
+    def diversion(self, event: events.Event) -> Function | None:
+        """Return what takes the place of ``open``, or of a library's function that saves or loads."""
+        if event.mode:
+            return self._open
+        if event.kind == events.LOAD and event.name.startswith("safetensors"):
+            return functools.partial(self._reads, (0, "filename"))
+        return self._save if event.kind == events.SAVE else None
 
     def opened(self) -> list[tuple[Any, str, int]]:
         """Return the file objects that were opened for writing in the sandbox, each with its module and its thread."""
@@ -84,10 +92,8 @@ class Writers:
         alive = [(weak(), module, thread) for weak, module, thread in entries]
         return [entry for entry in alive if entry[0] is not None]
 
-    def save(self, save: Function, /, *arguments: Any, **named: Any) -> Any:
+    def _save(self, save: Function, /, *arguments: Any, **named: Any) -> Any:
         """Call a function like ``torch.save``. Once the steps have begun, it leaves an empty file."""
-        if not self._stay.holds():
-            return save(*arguments, **named)
         where = 1, "f" if "f" in named else "filename"
         target = _argument(where, arguments, named)
         place = self._writable(target) if is_path(target) else self._place_of(target)
@@ -105,17 +111,17 @@ class Writers:
     def _open(
         self, function: Function, /, file: Any, mode: Any = "r", *more: Any, **named: Any
     ) -> Any:
-        is_writing = isinstance(mode, str) and bool(set(mode) & set("wax+"))
-        if is_path(file):
-            own = more[_OPENER] if len(more) > _OPENER else named.get("opener")
-            more, named["opener"] = more[:_OPENER], own or self._opener
-            if is_writing:
-                self.opening.add(_thread.get_ident())
-        try:
-            opened = function(file, mode, *more, **named)
-        finally:
-            self.opening.discard(_thread.get_ident())
-        if is_writing:
+        named["opener"] = self._opener
+        opened = function(file, mode, *more[:_OPENER], **named)
+        self._note(opened, mode)
+        return opened
+
+    def _open_descriptor(
+        self, function: Function, /, file: Any, mode: Any = "r", *more: Any, **named: Any
+    ) -> Any:
+        """Note the file objects that make no event, since ``os.open`` has made it."""
+        opened = function(file, mode, *more, **named)
+        if id(opened) not in self._opened:
             self._note(opened, mode)
         return opened
 
@@ -123,6 +129,8 @@ class Writers:
         return int(self._files.call(self._files.open, posix.open, path, flags, 0o666))
 
     def _note(self, file: Any, mode: str) -> None:
+        if not set(mode) & set("wax+"):
+            return
         key, opened, stay = id(file), self._opened, self._stay
         module = os.path.splitext(os.path.basename(next(callers.files(), "")))[0]
         opened[key] = ref(file, lambda _: opened.pop(key, None)), module, _thread.get_ident()
@@ -183,21 +191,6 @@ class Writers:
             )
         return _call_with(write, where, self._writable(path), given, named)
 
-    def _opens_database(self, position: int, opens: Function, /, *given: Any, **named: Any) -> Any:
-        name = _argument((position, "name"), given, named)
-        mode = _argument((position + 1, "mode"), given, named)
-        if (
-            is_path(name)
-            and mode not in ("r", "rb")
-            and not self._stay.passes(self._files.resolve(name))
-        ):
-            library = opens.__module__.partition(".")[0]
-            self._stay.refuse(
-                f"the script opens {os.fsdecode(name)} for writing with {library}, which cannot be held back; "
-                "if it only reads, open it with mode 'r'"
-            )
-        return opens(*given, **named)
-
     def _take_baton(self, try_acquire: Function, baton: Any, /) -> bool:
         """Take turns with other rehearsals at building an extension, through a lock that ends with its process."""
         with callers.Unseen(), contextlib.suppress(OSError):
@@ -223,6 +216,8 @@ class Writers:
             )
 
     def _place_of(self, file: Any) -> str:
+        if events.status_of(file) is None:  # ``fileno`` would move a spooled file to the disk
+            return ""
         try:
             return place_of(file.fileno())
         except (AttributeError, OSError, TypeError, ValueError):  # it is in memory

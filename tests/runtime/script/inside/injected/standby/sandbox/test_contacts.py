@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from distroml.runtime.script.inside.injected.standby.sandbox.services import programs
 from tests.runtime.script.inside.injected.standby.sandbox.scripts import FILES, Run
 
 
@@ -32,12 +31,12 @@ def library(name: str, source: str) -> str:
     [
         ("socket.create_connection(address)", "contacts 127.0.0.1:"),
         ("socket.create_server(('127.0.0.1', 0))", "opens a server"),
-        ("os.system('touch made')", "runs 'touch made'"),
-        ("subprocess.run(['rm', '-r', 'out'])", "runs 'rm -r out'"),
+        ("os.system('touch made')", "/files/made"),
+        ("subprocess.run(['rm', '-r', 'out'])", "/files/out/checkpoint-"),
         ("os.kill(other.pid, 15)", "sends a signal"),
         (
             "from multiprocessing.shared_memory import *; SharedMemory('of-this-test')",
-            "shared memory",
+            "/dev/shm/of-this-test",
         ),
         ("huggingface_hub.get(socket, address)", "HF_HUB_OFFLINE=1"),
         ("wandb.get(socket, address)", "uses wandb"),
@@ -88,29 +87,15 @@ def test_git_reports_without_touching_its_index(run: Run) -> None:
     assert run.state() == before
 
 
-@pytest.mark.parametrize(
-    ("command", "only_reports"),
-    [
-        (["git", "-C", "..", "rev-parse", "HEAD"], True),
-        ("git log -1 2>/dev/null | head -1", True),
-        (["/bin/sh", "-c", "nvidia-smi --query-gpu=name --format=csv && uname -a"], True),
-        (["/sbin/ldconfig", "-p"], True),
-        (["ldconfig"], False),
-        (["nvidia-smi", "-pl", "200"], False),
-        (["git", "status"], False),
-        (["git", "branch", "new"], False),
-        (["git", "log", "--output=log.txt"], False),
-        ("git rev-parse HEAD > commit.txt", False),
-        ("echo $(touch x)", False),
-        ("uname; rm x", False),
-        ("echo x > /bin/cat", False),
-    ],
-)
-def test_which_programs_only_report(command: object, only_reports: bool) -> None:
-    commands = programs.commands_of(command)
-    assert (
-        all(programs.only_reports(words, has_own_index=False) for words in commands) == only_reports
-    )
+@pytest.mark.integration
+def test_any_program_may_run_that_changes_nothing(run: Run) -> None:
+    output = run.succeed("""
+        enter()
+        lines = subprocess.check_output(["bash", "-c", "sort log.txt > $(mktemp); tac log.txt"])
+        sandbox.leave()
+        print(lines)
+    """)
+    assert output == "b'2\\n1\\n'\n"
 
 
 @pytest.mark.integration("spawn")

@@ -132,11 +132,11 @@ def test_the_guards_of_a_restart_see_only_what_leaving_creates(run: Run) -> None
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ("posix.remove('log.txt')", "changes"),
+        ("posix.remove('log.txt')", "removes"),
         ("io.FileIO('latest/model.pt', 'w')", "changes"),
         ("os.fchmod(os.open('log.txt', os.O_RDONLY), 0o600)", "changes"),
-        ("sqlite3.connect('runs.db')", "opens the database runs.db"),
-        ("fcntl.flock(open('log.txt'), fcntl.LOCK_SH)", "locks"),
+        ("sqlite3.connect('runs.db')", "changes"),
+        ("fcntl.flock(open('log.txt'), fcntl.LOCK_EX)", "locks"),
         (
             "fcntl.flock(lock := open('lock', 'w'), fcntl.LOCK_EX); sandbox.begin_steps()",
             "keeps a lock",

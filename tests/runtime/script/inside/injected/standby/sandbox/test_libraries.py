@@ -1,4 +1,4 @@
-"""The native code of libraries, which raises no audit event, stays within the sandbox too."""
+"""The native code of libraries stays within the sandbox too."""
 
 import pytest
 
@@ -72,7 +72,9 @@ def test_a_rank_discards_its_saves_and_events_and_keeps_its_loaders(run: Run) ->
         torch.distributed.FileStore("store", 1)
         """,
     )
-    assert outcome.refusals == ["the script opens a FileStore of its own"], outcome
+    assert [f"changes {run.folder}/store" in refusal for refusal in outcome.refusals] == [True], (
+        outcome
+    )
     assert (outcome.output, run.texts()) == ("[1, 3]\n[3]\n", FILES)
 
 

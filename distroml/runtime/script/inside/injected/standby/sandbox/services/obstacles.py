@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import functools
 import os
 import posix
 import stat
@@ -11,18 +12,18 @@ import sys
 import threading
 
 from .... import callers
-from ....hooks.wrappers import wrap
+from ....hooks.table import REHEARSAL
+from ...guard.places import SHARED_MEMORY
 from ..descriptors import STANDARD, descriptors
-from ..places import SHARED_MEMORY
 from ..threads import other_frames
-from .contacts import TRACKER_ADVICE, TRACKERS, outside_address, packages_on, parent_of, shown
+from .contacts import SENDS, TRACKER_ADVICE, TRACKERS, outside_address, packages_on, shown
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from typing import Any
 
     from ....hooks.imports import Imports
+    from ....hooks.wrappers import Call
     from ..descriptors import Descriptor
     from ..stay import Stay
 
@@ -43,10 +44,17 @@ class Obstacles:
         """The pids of the child processes that are known to be no obstacle."""
         self._harmless_pipes: set[str] = set()
         imports.after(
-            "multiprocessing.process", lambda module: wrap(module.BaseProcess, "start", self._start)
+            "multiprocessing.process",
+            lambda module: REHEARSAL.observe(module.BaseProcess, "start", after=self._started),
         )
+        for module, names in SENDS.items():
+            imports.after(module, functools.partial(self._watch_sends, names))
 
-    def talks(self, connection: Any, address: Any = None, event: str = "socket.sendmsg") -> None:
+    def _watch_sends(self, names: tuple[str, ...], module: Any) -> None:
+        for kind, _, name in (dotted.partition(".") for dotted in names):
+            REHEARSAL.observe(getattr(module, kind), name, functools.partial(self._talks, name))
+
+    def _talks(self, method: str, call: Call) -> None:
         """Note that the calling thread sends. The training thread is stopped when it does so in the sandbox."""
         if _thread.get_ident() == threading.main_thread().ident:
             return
@@ -55,7 +63,7 @@ class Obstacles:
             if callers.is_runtime_thread(sys._getframe()):
                 self._talkers[thread] = None
             elif not callers.is_runtime() and (
-                found := outside_address(event, connection, address)
+                found := outside_address(method, call.arguments[0], call.arguments[1:])
             ):
                 self._talkers[thread] = found
 
@@ -65,13 +73,12 @@ class Obstacles:
             writing = [item for item in descriptors() if item.writes]
             return self._of_threads() or self._of_children(writing) or self._of_files(writing)
 
-    def _start(self, start: Callable[..., None], process: Any, /) -> None:
-        start(process)
+    def _started(self, call: Call) -> None:
         loaders = ("/torch/utils/data/", "/torchdata/")
         if callers.is_runtime() or any(
             part in path for path in callers.files() for part in loaders
         ):
-            self._harmless.add(process.pid)
+            self._harmless.add(call.arguments[0].pid)
 
     def _of_threads(self) -> str:
         for ended in [thread for thread in self._talkers.copy() if not thread.is_alive()]:
@@ -106,7 +113,7 @@ class Obstacles:
             with contextlib.suppress(OSError):  # it has ended
                 command, name = _read(f"/proc/{pid}/cmdline"), _read(f"/proc/{pid}/comm").strip()
                 command = b"" if command == _read("/proc/self/cmdline") else command  # a fork
-                if b"multiprocessing.forkserver" in command and parent_of(pid) == os.getpid():
+                if b"multiprocessing.forkserver" in command and _parent_of(pid) == os.getpid():
                     children += _children(pid)
                 elif name == _LOADER_NAME or any(part in command for part in _HELPERS):
                     self._harmless.add(pid)
@@ -137,12 +144,20 @@ def _children(pid: int) -> list[int]:
     tasks = f"/proc/{pid}/task"
     if not os.path.exists(f"{tasks}/{pid}/children"):  # not every kernel has the list
         pids = map(int, filter(str.isdigit, os.listdir("/proc")))
-        return [other for other in pids if parent_of(other) == pid]
+        return [other for other in pids if _parent_of(other) == pid]
     found: list[int] = []
     for task in os.listdir(tasks):
         with contextlib.suppress(OSError):
             found += map(int, _read(f"{tasks}/{task}/children").split())
     return found
+
+
+def _parent_of(pid: int) -> int:
+    """Return the pid of a process's parent, or 0 if the process is gone."""
+    try:
+        return int(_read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[1])
+    except (OSError, IndexError):
+        return 0
 
 
 def _reads(pid: int, pipes: set[str]) -> bool:
