@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import glob
 import os
@@ -84,7 +85,8 @@ class Overwritten:
         elif os.path.isdir(path):
             shutil.rmtree(path)
         elif self.tool == "c":
-            _in_c("unlink", path)
+            with contextlib.suppress(FileNotFoundError):  # as C++'s std::filesystem::remove does
+                _in_c("unlink", path)
         else:
             os.remove(path)
 
