@@ -21,6 +21,7 @@ import msgspec
 
 from chaos import leftovers, machine, mutants, run, schedule
 from chaos.cluster import CannotStart
+from chaos.files import mutants as files_mutants
 from chaos.files import plans as files_plans
 from chaos.files import runs as files_runs
 from chaos.kinds import BY_NAME, Family, Kind, Need, UnknownFault, chosen, possible
@@ -290,9 +291,10 @@ def _soak(args: argparse.Namespace) -> int:
 
 
 def _mutants(args: argparse.Namespace) -> int:
-    known: list[mutants.Mutant | launcher_mutants.Mutant] = [
+    known: list[mutants.Mutant | launcher_mutants.Mutant | files_mutants.Mutant] = [
         *mutants.MUTANTS,
         *launcher_mutants.MUTANTS,
+        *files_mutants.MUTANTS,
     ]
     if unknown := sorted(set(args.names) - {mutant.name for mutant in known}):
         raise run.Invalid(f"there is no mutant {', '.join(unknown)}; see 'mutants --list'")
@@ -310,6 +312,8 @@ def _mutants(args: argparse.Namespace) -> int:
         folder = _folder(args.keep, f"mutant-{mutant.name}")
         if isinstance(mutant, mutants.Mutant):
             verdict = asyncio.run(mutants.play(mutant, folder))
+        elif isinstance(mutant, files_mutants.Mutant):
+            verdict = files_mutants.play(mutant, folder)
         else:
             verdict = asyncio.run(launcher_mutants.play(mutant, folder))
         survivors += not verdict.caught

@@ -7,13 +7,14 @@ A mutant is an edit of the product's source that is made while the processes und
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
 from chaos import run
+from chaos.records import Violation
 from chaos.schedule import Planned, Schedule
 from chaos.specs import AUDITED, COMPARED
 from chaos.under_test.edits import Edit
@@ -54,6 +55,15 @@ class Verdict(Struct, frozen=True):
     caught: bool
     why: str
     took_s: float
+
+    @classmethod
+    def of(
+        cls, violations: Sequence[Violation], checker: str, folder: Path, took_s: float
+    ) -> Verdict:
+        """Return the verdict on a mutant that ``checker`` must catch."""
+        found = [violation.what for violation in violations if violation.checker == checker]
+        why = found[0] if found else f"nothing found; see {folder}"
+        return cls(bool(found), f"{checker}: {why}", took_s)
 
 
 async def play(mutant: Mutant, folder: Path) -> Verdict:

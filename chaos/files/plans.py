@@ -169,7 +169,9 @@ class Plan(Struct, frozen=True, kw_only=True):
         moved = dict.fromkeys(_OUTSIDE, Place.OUT) if self.kills else {Place.TIGHT: Place.VOLUME}
         outputs = [
             replace(
-                output, place=moved.get(output.place, output.place), link=output.link and Link.HARD
+                output,
+                place=moved.get(output.place, output.place),
+                link=None if self.kills else output.link,
             )
             for output in self.outputs
         ]
@@ -198,6 +200,7 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 _ROOMY = (Place.WORK, Place.OUT, Place.OUT, Place.LINKED, Place.VOLUME)
 _OUTSIDE = (Place.LINKED, Place.VOLUME, Place.TIGHT)
+_SAVES_WITH_LINKS = ("as_pickle", "with_c")
 _EARLY = (Moment.IMPORT, Moment.TOP, Moment.SETUP)
 _SHARED = (catalog.REQUESTS, *catalog.SCORES)
 
@@ -230,7 +233,16 @@ def draw(seed: int) -> Plan:
         visits_failures=rng.random() < 0.7,
         is_volume_apart=seed % 2 == 1,
     )
-    return replace(plan, kills=_kills(rng, plan)) if has_failures else plan
+    if not has_failures:
+        return plan
+    outputs = tuple(map(_without_hard_link_to_save, plan.outputs))
+    return replace(plan, outputs=outputs, kills=_kills(rng, plan))
+
+
+def _without_hard_link_to_save(output: Output) -> Output:
+    """Return an output that a restart may set aside. As the manual says, such a save loses its other hard links."""
+    is_save = output.link is Link.HARD and output.writer in _SAVES_WITH_LINKS
+    return replace(output, link=None) if is_save else output
 
 
 def _steps(rng: random.Random, earliest: int, periods: tuple[int, ...]) -> tuple[int, ...]:
@@ -272,7 +284,7 @@ def _output(
         output = replace(output, first=rng.choice(_EARLY))
     if not is_shared and rng.random() < 0.3:
         output = replace(output, last=rng.choice((Moment.END, Moment.EXIT)))
-    if not is_shared and (writer.appends or writer_name in ("as_text", "as_pickle", "with_c")):
+    if not is_shared and (writer.appends or writer_name in ("as_text", *_SAVES_WITH_LINKS)):
         output = replace(output, link=rng.choice((None, *Link)))
     return output
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from chaos.launcher import runs
 from chaos.launcher.schedule import Fault, Kind, Mode, Schedule, Successor
 from chaos.mutants import Verdict
-from chaos.under_test.edits import Edit
+from chaos.under_test.edits import Edit, returning
 
 
 class Mutant(Struct, frozen=True, kw_only=True):
@@ -33,20 +33,9 @@ async def play(mutant: Mutant, folder: Path) -> Verdict:
     verdict = await runs.run(
         mutant.schedule, folder, torchrun=mutant.needs_torchrun, edits=[mutant.edit]
     )
-    found = {violation.checker: violation.what for violation in verdict.violations}
-    why = found.get(mutant.caught_by) or f"nothing found; see {folder}"
-    return Verdict(
-        mutant.caught_by in found, f"{mutant.caught_by}: {why}", time.monotonic() - began_s
-    )
+    return Verdict.of(verdict.violations, mutant.caught_by, folder, time.monotonic() - began_s)
 
 
-def _returns(module: str, function: str, value: str, indent: str = "") -> Edit:
-    """Return the edit that makes a function do nothing but return a value."""
-    instead = f"def {function}(*_, **__): return {value}\n{indent}def _unused("
-    return Edit(f"distroml.{module}", f"def {function}(", instead)
-
-
-_METHOD = "    "
 _KILL = Schedule(hosts=1, fewest=1, most=1, faults=(Fault(kind=Kind.RANK_KILL, step=35),))
 _OUTAGE = Fault(kind=Kind.OUTAGE, step=15, slots=(0,), lasts_s=25)
 _PAIR = Schedule(hosts=2, fewest=2, most=2, faults=(replace(_OUTAGE, slots=(1,)),))
@@ -57,14 +46,14 @@ MUTANTS = (
     Mutant(
         name="cut-off-ranks-train",
         breaks="a host that is cut off does not suspend its ranks before a spare replaces them",
-        edit=_returns("launcher.ranks.suspension", "apply", "None", _METHOD),
+        edit=returning("launcher.ranks.suspension", "apply", "None", is_method=True),
         caught_by="one_rank_zero",
         schedule=Schedule(hosts=3, fewest=1, most=1, faults=(_OUTAGE,)),
     ),
     Mutant(
         name="on-restart-forgotten",
         breaks="a restarted script does not get the arguments of --on-restart",
-        edit=_returns("runtime.script.worker.processes.on_restart", "restart_arguments", "[]"),
+        edit=returning("runtime.script.worker.processes.on_restart", "restart_arguments", "[]"),
         caught_by="saves_kept",
         schedule=_KILL,
         short=True,
@@ -72,8 +61,11 @@ MUTANTS = (
     Mutant(
         name="unread-saves-lost",
         breaks="a restarted script overwrites the saves that it has not read",
-        edit=_returns(
-            "runtime.script.inside.injected.workdir.unread_saves", "_is_unread", "False", _METHOD
+        edit=returning(
+            "runtime.script.inside.injected.workdir.unread_saves",
+            "_is_unread",
+            "False",
+            is_method=True,
         ),
         caught_by="saves_kept",
         schedule=replace(_KILL, mode=Mode.NEVER_RESUMES),
@@ -81,21 +73,23 @@ MUTANTS = (
     Mutant(
         name="snapshots-not-taken",
         breaks="distroml.steps takes no snapshots, and does not say so",
-        edit=_returns("runtime.script.inside.memory.training", "_snapshot", "None", _METHOD),
+        edit=returning(
+            "runtime.script.inside.memory.training", "_snapshot", "None", is_method=True
+        ),
         caught_by="protection",
         schedule=replace(_KILL, mode=Mode.STEPS),
     ),
     Mutant(
         name="silent-hosts-given-up",
         breaks="a silent host is given up although nothing can replace it",
-        edit=_returns("runtime.coordinator.health.silence", "is_worth_waiting", "False"),
+        edit=returning("runtime.coordinator.health.silence", "is_worth_waiting", "False"),
         caught_by="patience",
         schedule=_PAIR,
     ),
     Mutant(
         name="restarts-refused",
         breaks="a killed rank ends the run although --max-restarts allows a restart",
-        edit=_returns("runtime.coordinator.lifecycle.scripts", "refused_restart", "'refused'"),
+        edit=returning("runtime.coordinator.lifecycle.scripts", "refused_restart", "'refused'"),
         caught_by="finishes",
         schedule=replace(_KILL, max_restarts=1),
         needs_torchrun=True,
@@ -103,7 +97,7 @@ MUTANTS = (
     Mutant(
         name="launchers-wait-for-ever",
         breaks="a launcher ignores its timeouts",
-        edit=_returns("launcher.rendezvous.waits", "overdue", "''", _METHOD),
+        edit=returning("launcher.rendezvous.waits", "overdue", "''", is_method=True),
         caught_by="waits_end",
         schedule=replace(
             _PAIR, impatient=True, faults=(Fault(kind=Kind.POWER_LOSS, step=15, slots=(1,)),)
@@ -119,15 +113,15 @@ MUTANTS = (
     Mutant(
         name="private-folder-stays",
         breaks="a launcher leaves its private folder behind",
-        edit=_returns("launcher.private_node.directory", "remove", "None"),
+        edit=returning("launcher.private_node.directory", "remove", "None"),
         caught_by="leftovers",
         schedule=_KILL,
     ),
     Mutant(
         name="signal-keeps-old-step",
         breaks="a signal has the last snapshot written, and no fresh one",
-        edit=_returns(
-            "runtime.script.inside.memory.training", "_snapshot_for_sure", "None", _METHOD
+        edit=returning(
+            "runtime.script.inside.memory.training", "_snapshot_for_sure", "None", is_method=True
         ),
         caught_by="endings",
         schedule=_ENDED,

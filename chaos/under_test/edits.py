@@ -31,6 +31,12 @@ class Edit(Struct, frozen=True):
     new: str
 
 
+def returning(module: str, function: str, value: str, *, is_method: bool = False) -> Edit:
+    """Return the edit that makes a function of a module in ``distroml`` do nothing but return a value."""
+    instead = f"def {function}(*_, **__): return {value}\n{'    ' * is_method}def _unused("
+    return Edit(f"distroml.{module}", f"def {function}(", instead)
+
+
 class Stale(Exception):
     """An edit no longer matches the source."""
 

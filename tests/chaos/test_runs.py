@@ -18,6 +18,9 @@ RUNS = {
 }
 LAUNCHER_SEEDS = "2,56,47,75,17"
 """A pair that loses its endpoint, a run that torchrun plays too, an outage with a spare, a script that starts over, and rehearsals."""
+FILES_SEEDS = "8,52,16,4,9,30,13"
+"""A rehearsal without a failure, a warm recovery on a tight disk, two kills with a rotation by ``rm``, SIGTERM with
+``--state-dir``, a kill in a save on a tight disk, and an unmarked script without and with a kill."""
 
 
 @pytest.fixture
@@ -54,3 +57,8 @@ def test_the_launcher_breaks_no_promise(chaos):
 def test_no_ending_loses_the_work(chaos):
     """Seed 5 ends a run on two hosts by Ctrl-C, by a kill of everything, and on a full disk."""
     assert chaos("launcher --endings --seed 5") == 0
+
+
+@pytest.mark.frameworks
+def test_no_file_comes_to_harm(chaos):
+    assert chaos(f"files --seed {FILES_SEEDS}") == 0

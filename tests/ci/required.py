@@ -14,6 +14,7 @@ REQUIRED = {
     "a chaos run": r"chaos/test_runs.py::\w+\[fixed-seed]",
     "the simulated launchers": "sim/launchers/test_seeds.py::test_random_faults",
     "chaos with distroml-run": "chaos/test_runs.py::test_the_launcher",
+    "chaos with files": "chaos/test_runs.py::test_no_file",
     "the last release's archive": rf"compat/test_stored_data.py::test_(?!two_elastic|checkpoints_of_frameworks)\w+{_LAST}",
     "the last release's saved states": rf"compat/kept/test_kept_states.py::\w+\[{LAST.commit}",
     "the last release's records": rf"compat/records/test_records.py::\w+\[{LAST.commit}",
