@@ -230,6 +230,7 @@ class Play:
             pids = set(filter(_runs_script, descendants_of(self._process.pid)))
             pids -= set(self._pids.values())
             standbys = max(standbys, len(pids))
+            pids |= {child for pid in pids for child in descendants_of(pid)}
             if (total_s := cpu_time_s(pids)) != used_s or {"R", "D"} & set(map(state_of, pids)):
                 used_s, busy_s = total_s, now_s
             said = (record.text for record in self._history if isinstance(record, Said))
