@@ -18,7 +18,7 @@ from . import versions, watches
 from .aside import Aside
 from .outputs import Outputs
 from .recording.calls import Calls
-from .recording.changes import TOUCH, Changes
+from .recording.changes import MAKING, TOUCH, Changes
 from .recording.hiding import Hiding
 from .recording.writer import Writer
 from .segments import SETUP, TALLIES, Run
@@ -141,7 +141,12 @@ class Recorder:
 
     def _on_event(self, event: Event) -> None:
         log, operation = self.log, None
-        if event.flags & os.O_TRUNC and log.interval and self._is_in_crowd(event.path):
+        if (
+            event.flags & MAKING
+            and log.interval
+            and not event.is_save
+            and self._is_in_crowd(event.path)
+        ):
             return
         is_idle = log.interval is None and not self.calls.repeats
         if is_idle or not event.path or os.getpid() != log.pid:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 MAX_CHANGES = 10_000
 """The changes per process and interval, beyond which only those of saves are recorded, and as many again of these."""
+MAKING = os.O_TRUNC | os.O_EXCL
+"""The flags of an ``open`` after which the file is empty."""
 TOUCH = "touch"
 """The kind of event for a change of a file's time, which is a part of its stamp."""
 
@@ -75,7 +77,8 @@ class Changes:
 
     def _opens(self, event: Event) -> Operation | None:
         path, flags = event.real, event.flags
-        if not self._is_followed(path):
+        is_plain = flags & MAKING and not event.is_save and self._log.interval != SETUP
+        if (is_plain and self._joins_a_crowd(event.path, path)) or not self._is_followed(path):
             return None
         is_new = not os.path.lexists(path)
         if flags & os.O_APPEND and not flags & os.O_TRUNC:
@@ -89,11 +92,8 @@ class Changes:
             return None  # the call is about to fail
         if not (is_new or flags & os.O_TRUNC):
             return self._continues(path) if path in self._log.written else None
-        if self._log.interval != SETUP:
-            if not event.is_save and self._joins_a_crowd(event.path, path):
-                return None
-            if event.is_save or self._is_essential(path, 0):
-                self._log.holding.leave_room()
+        if self._log.interval != SETUP and (event.is_save or self._is_essential(path, 0)):
+            self._log.holding.leave_room()
         # The script may map what it opens for reading too, so that must keep its inode.
         may_be_mapped = self._log.interval == SETUP and flags & os.O_RDWR
         return self._writes(path, may_swap=not may_be_mapped, is_save=event.is_save)
@@ -106,9 +106,10 @@ class Changes:
         # In a folder that is named like saves, each step may write one of those.
         if not self.crowds.add(given, self._log.step if names.suggests_state(name) else None):
             return False
-        operation = self._log.begin(path)
-        self._log.add(operation, CROWDED, folder, None, held=last.rpartition(".")[2])
-        self._log.write(operation)
+        if self._is_followed(path):
+            operation = self._log.begin(path)
+            self._log.add(operation, CROWDED, folder, None, held=last.rpartition(".")[2])
+            self._log.write(operation)
         return True
 
     def _appends(self, path: str, *, is_new: bool) -> Operation | None:
