@@ -47,6 +47,8 @@ class ExternalFolder(WorkingDirectory):
         self._presumes_save = False
         self.repair: Callable[[Restart, set[str]], None] = lambda *_: None
         """A callback for the undo log while no script runs. It gets the real paths of the unfinished saves."""
+        self.show: Callable[[str], None] = lambda text: None
+        """A callback that puts a sentence on the user's terminal, if there is one."""
         for directory in (self._run.files, self._run.journals, self._run.reads):
             directory.mkdir(parents=True, exist_ok=True)
         settings = {"folder": os.path.realpath(path), "originals": os.path.realpath(originals)}
@@ -150,6 +152,7 @@ class ExternalFolder(WorkingDirectory):
         except OSError as error:
             if not os.path.lexists(self.path / target):  # otherwise another node has moved it
                 return f"It cannot be moved to {target}: {error.strerror}."
+        self.show(f"the unfinished save {path} was moved to {target}")
         return f"It was moved to {target}."
 
 

@@ -81,7 +81,7 @@ class ProcessManager:
             )
         self._undo_log, self._generation = segments.Run(plan.run_dir), 0
         if isinstance(self.folder, ExternalFolder):
-            self.folder.repair = self._repair
+            self.folder.repair, self.folder.show = self._repair, self._show
         self._same_path = SamePath(Path(plan.run_dir), plan.node, plan.script_dir)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
@@ -254,7 +254,18 @@ class ProcessManager:
         )
 
     def _say(self, sentence: str) -> None:
-        say(f"distroml: {sentence.replace(os.path.realpath(self.folder.path) + os.sep, '')}")
+        """Name what a recovery has done to the user's files, in the log and on a launcher's terminal."""
+        text = sentence.replace(os.path.realpath(self.folder.path) + os.sep, "")
+        say(f"distroml: {text}")
+        self._show(text)
+
+    def _show(self, text: str) -> None:
+        if self.launcher is not None:
+            with contextlib.suppress(OSError):
+                os.write(
+                    self.launcher.streams[2],
+                    f"distroml: {text}\n".encode(errors="backslashreplace"),
+                )
 
     def maintain_standby(self, activity: Activity) -> None:
         if self.program is not None and self.launch is not None:

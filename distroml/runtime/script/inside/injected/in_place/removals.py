@@ -44,10 +44,10 @@ class Removals:
     def install(self) -> None:
         events.subscribe(IN_PLACE, (events.REMOVE, events.REMOVE_TREE), self._removes, steers=True)
 
-    def _removes(self, event: Event) -> None:
+    def _removes(self, event: Event) -> str | None:
         name = os.sep.join(event.path.split(os.sep)[-2:])
         if not (names.suggests_state(name) or names.numbered(name)):
-            return
+            return events.SKIP_ALIKE
         path = unfollowed(event.path)
         if not os.path.lexists(path):
             if path in self._repeated:
@@ -60,6 +60,7 @@ class Removals:
                 with open(draft := f"{self._path}.{os.getpid()}", "w") as file:
                     json.dump(self._removed, file)
                 os.replace(draft, self._path)
+        return None
 
 
 def _unless_gone(remove: Callable[..., None], /, *arguments: Any, **named: Any) -> None:

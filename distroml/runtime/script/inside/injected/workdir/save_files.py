@@ -76,6 +76,12 @@ class SaveFiles:
         return os.sep.join(path.split(os.sep)[-_PARTS_OUTSIDE:])
 
 
+def may_be_data(name: str) -> bool:
+    """Return whether a name is not that of a log, a program, a picture or the like."""
+    is_other = names.is_log(name) or names.is_program(name)
+    return not is_other and bool(names.suggests_state(f"state/{name}"))
+
+
 def status_of(path: str) -> os.stat_result | None:
     """Return the status of a regular file that is not empty, or None."""
     with contextlib.suppress(OSError):

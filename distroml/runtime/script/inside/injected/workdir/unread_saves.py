@@ -36,8 +36,6 @@ SAME_CLOCK_NS = 50_000_000
 MAX_EXAMINED_READS = 1000
 """The reads after which a process is taken for a data loader, and only files named like saves are examined."""
 MAX_SHOWN_CHARACTERS = 300
-_NO_SAVES = (".png", ".jpg", ".jpeg", ".wav", ".log", ".jsonl", ".csv")
-"""The suffixes of files that scripts write by the thousand, and that are passed without a look."""
 _HAS_STEPPED = "stepped"
 
 
@@ -89,9 +87,12 @@ class UnreadSaves:
             SET_ASIDE, (events.READ, events.LOAD), lambda event: self._note_read(event.path)
         )
 
-    def _changes(self, event: Event) -> None:
+    def _changes(self, event: Event) -> str | None:
         """Keep what an operation is about to destroy. If that is impossible, refuse it, which is better than the loss of a save."""
         kind, flags = event.kind, event.flags
+        is_plain_write = kind == events.WRITE and not event.is_save
+        if is_plain_write and not self._may_be_part_of_a_save(event.path):
+            return events.SKIP_ALIKE
         try:
             if kind in (events.WRITE, events.SAVE) and event.path:
                 if flags & os.O_RDWR and not flags & os.O_TRUNC:
@@ -113,6 +114,12 @@ class UnreadSaves:
                         self.removes(path)
         except OSError as error:
             event.error = error
+        return None
+
+    def _may_be_part_of_a_save(self, path: str) -> bool:
+        """Return whether a path is not that of a log, a picture or the like, unless it is in a checkpoint. It costs no I/O."""
+        name = self._files.name_of(path)
+        return save_files.may_be_data(name) or bool(save_files.names.checkpoint_of(name))
 
     def _note_read(self, path: str) -> None:
         if self._is_past_setup or not path or not self._files.may_be_save(path):
@@ -135,7 +142,7 @@ class UnreadSaves:
 
     def _rewrites(self, event: Event, *, is_emptied: bool) -> None:
         """Keep a file whose contents are about to change."""
-        if self.is_paused or (not event.is_save and event.path.endswith(_NO_SAVES)):
+        if self.is_paused:
             return
         with self._busy():
             path, is_save = event.real, event.is_save and is_emptied

@@ -163,7 +163,7 @@ def _has_lines_of(part: str, path: str) -> bool:
 
 def _remove(kept: str) -> None:
     """Remove a copy, and the directories that this leaves empty, up to the one for all that is set aside."""
-    with contextlib.suppress(FileNotFoundError):
+    with contextlib.suppress(OSError):
         os.unlink(kept)
     with contextlib.suppress(OSError):
         while os.path.basename(kept) not in (SET_ASIDE, "set-aside"):

@@ -69,13 +69,13 @@ def prepare(
         path: versions.scratch_beside(os.path.join(root, _STAGED, ""))
         for path in needed & changed.keys()
     }
-    moves = []
+    moves, coming = [], set(changed.values())
     for path, old in changed.items():
         source = sources[old] if old and old.kind != DIRECTORY else ""
         move = Move(
             path, present := now[path], old, staged.get(source, source), staged.get(path, "")
         )
-        is_elsewhere = present in changed.values()
+        is_elsewhere = present in coming
         if present and present.size and not (is_elsewhere or path in dropped):
             move = move._replace(kept=aside.reserve(path))
         if move.kept:

@@ -10,7 +10,15 @@ import re
 import stat
 
 from ... import callers
-from ..save_files import LARGE_BYTES, SET_ASIDE, SaveFiles, formats, is_binary_state, names
+from ..save_files import (
+    LARGE_BYTES,
+    SET_ASIDE,
+    SaveFiles,
+    formats,
+    is_binary_state,
+    may_be_data,
+    names,
+)
 from ..set_aside import is_within
 from .segments import PREFIX
 
@@ -133,12 +141,6 @@ def may_hold_state(path: str, name: str, size: int) -> bool:
         return not names.is_log(name)
     is_candidate = size > 0 and may_be_data(name)
     return is_candidate and (size >= LARGE_BYTES or is_binary_state(path))
-
-
-def may_be_data(name: str) -> bool:
-    """Return whether a name is not that of a log, a program, a picture or the like."""
-    is_other = names.is_log(name) or names.is_program(name)
-    return not is_other and bool(names.suggests_state(f"state/{name}"))
 
 
 def name_of(path: str, folder: str) -> str:

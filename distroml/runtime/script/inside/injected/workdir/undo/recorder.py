@@ -115,6 +115,7 @@ class Recorder:
     def begin_interval(self, interval: int | None) -> None:
         self.log.begin_interval(interval)
         self.changes.crowds.begin_interval()
+        events.end_skipping()
 
     def remove_links(self) -> None:
         if self._has_linked and os.getpid() == self.log.pid:
@@ -139,7 +140,7 @@ class Recorder:
                 with self.unseen(), contextlib.suppress(OSError):
                     self.run.link(new, old)
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> str | None:
         log, operation = self.log, None
         if (
             event.flags & MAKING
@@ -147,10 +148,11 @@ class Recorder:
             and not event.is_save
             and self._is_in_crowd(event.path)
         ):
-            return
-        is_idle = log.interval is None and not self.calls.repeats
-        if is_idle or not event.path or os.getpid() != log.pid:
-            return
+            return events.SKIP_ALIKE
+        if (log.interval is None and not self.calls.repeats) or os.getpid() != log.pid:
+            return events.SKIP_ALIKE
+        if not event.path:
+            return None
         if log.interval == SETUP and line.is_left_running(self._directory):
             self.begin_interval(None)  # a helper process has outlived the run
         if event.kind == events.COMMAND:
@@ -167,6 +169,7 @@ class Recorder:
                 log.mark_incomplete()
         if operation is not None or self.calls.repeats:
             event.function = functools.partial(self.calls.make, event, operation, event.function)
+        return None
 
     def _copies_times(
         self, copystat: Callable[..., None], /, src: Any, dst: Any, **named: Any

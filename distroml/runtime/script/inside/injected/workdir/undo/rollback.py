@@ -11,12 +11,12 @@ import os
 import shutil
 import stat
 
-from ..save_files import names
+from ..save_files import may_be_data, names
 from . import moves, outputs, repeats, segments, verdicts, versions
 from .aside import Aside, listing
 from .segments import APPENDED, CROWDED, PREFIX, TALLIES
-from .verdicts import Neighbour, Obstacle, Request, Scene, save_of
-from .versions import DIRECTORY, FILE, is_same, stamp_of
+from .verdicts import Neighbour, Request, Scene, save_of
+from .versions import FILE, is_same, stamp_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -99,7 +99,6 @@ class Rollback:
     def carry_out(self, decided: list[Verdict]) -> list[str]:
         """Undo what the verdicts allow, and return a sentence for each kind of thing that stays."""
         undone = [entry for verdict in decided for entry in verdict.undone]
-        obstacles = [(verdict, obstacle) for verdict in decided for obstacle in verdict.obstacles]
         try:
             warnings = self._undo(decided, undone) if undone else []
         except OSError as error:
@@ -111,7 +110,7 @@ class Rollback:
             repeats.note(self._run, self.entries, self.scene.flags)
         staying = [entry for verdict in decided for entry in verdict.staying]
         self._rescue(staying + undone * bool(warnings))
-        return warnings + _sentences(obstacles)
+        return warnings + _sentences(decided)
 
     def _undo(self, decided: list[Verdict], undone: list[Entry]) -> list[str]:
         scene, root = self.scene, undone[0].segment.root
@@ -193,7 +192,7 @@ class Rollback:
         if path in self._known or not (stat.S_ISREG(status.st_mode) and self._is_recent(status)):
             return False
         name = os.path.basename(path)
-        is_named = outputs.may_be_data(name) or names.suggests_state(name)
+        is_named = may_be_data(name) or names.suggests_state(name)
         return bool(is_named) and b"\0" in _head_of(path)
 
 
@@ -305,19 +304,20 @@ def _is_unfinished(entry: Entry) -> bool:
     )
 
 
-def _sentences(obstacles: list[tuple[Verdict, Obstacle]]) -> list[str]:
-    """Return one sentence for each reason, with all that stays for it."""
+def _sentences(decided: list[Verdict]) -> list[str]:
+    """Return one sentence for each reason, with all files that stay for it."""
     by_reason: dict[str, tuple[str, dict[str, None]]] = {}
-    for verdict, (cause, reason) in obstacles:
-        files = [
-            entry.change.path
-            for entry in reversed(verdict.staying)
-            if (now := stamp_of(entry.change.path)) and now.kind != DIRECTORY
-        ]
-        is_known = cause in (entry.change.path for entry in verdict.staying)
-        paths = [cause] * (is_known and os.path.lexists(cause)) + files
-        if paths:
-            by_reason.setdefault(reason, (cause, {}))[1].update(dict.fromkeys(paths))
+    for verdict in decided:
+        staying = dict.fromkeys(entry.change.path for entry in reversed(verdict.staying))
+        alone = {obstacle.path for obstacle in verdict.obstacles[1:]}
+        for number, (cause, reason) in enumerate(verdict.obstacles):
+            paths = [cause] * (cause in staying) + [
+                path for path in (() if number else staying) if path not in alone
+            ]
+            if files := [
+                path for path in paths if os.path.lexists(path) and not os.path.isdir(path)
+            ]:
+                by_reason.setdefault(reason, (cause, {}))[1].update(dict.fromkeys(files))
     return [
         f"the recovery does not undo {listing(list(paths))}, since {'it' if [*paths] == [cause] else cause} {reason}"
         for reason, (cause, paths) in by_reason.items()

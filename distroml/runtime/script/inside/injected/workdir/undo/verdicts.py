@@ -125,7 +125,8 @@ def doubt_about(history: Sequence[Entry], first: int, now: Stamp | None, *, is_h
     for entry, at_ns, stamp in met:
         if not (is_own(stamp) or _is_empty(stamp) or _was_open(history, entry, at_ns)):
             return BY_ANOTHER
-    if is_own(now):
+    is_emptied = any(_is_empty(stamp) for stamp in history[-1].left[-1:])
+    if is_own(now) or (is_emptied and _is_empty(now)):
         return ""
     if history[-1].closed_ns:
         return BY_ANOTHER
@@ -245,7 +246,7 @@ class _Judge:
                 entry.change.is_essential for entry in self.histories[path]
             ):
                 return {}, [], Obstacle(path, reason)
-            elif path not in scene.flags:
+            elif first.is_setup or path not in scene.flags:
                 alone.append(Obstacle(path, reason))
         is_whole = not any(save_of(entry) in request.interrupted for entry in later)
         obstacle = None if later[0].is_setup else self._left_behind(wanted)

@@ -36,7 +36,7 @@ class Calls:
         record_again: gets the event of a call that is about to be made a second time.
     """
 
-    def __init__(self, log: Writer, record_again: Callable[[Event], None]) -> None:
+    def __init__(self, log: Writer, record_again: Callable[[Event], object]) -> None:
         self._log, self._record_again = log, record_again
         self.repeats = Repeats()
         self._descriptors: dict[int, tuple[os.stat_result, Callable[[str, Stamp], None]]] = {}
