@@ -57,7 +57,8 @@ class Run:
     def start(self, source: str, *, ranks: int = 1, exits: int = 0, **more: str) -> str:
         """Run the script once more, and return what the terminal shows."""
         self._start += 1
-        remove(self.directory.reads), remove(self._program / line.PIPE)
+        for path in (self.directory.reads, self._program / line.PIPE, self._program / line.BELL):
+            remove(path)
         self.directory.reads.mkdir()
         ended_ns = time.time_ns()
         while file_time_ns() <= ended_ns:
