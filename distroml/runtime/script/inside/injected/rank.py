@@ -140,6 +140,11 @@ def install() -> None:
         else:
             gate.edited_code = sources.edited
             gate.on_release.append(sources.begin)
+    if gate is not None:
+        import signal
+
+        # A release may be pending already, and would have skipped what has been added to ``on_release`` since.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
 
 def _sources(line: Line) -> Sources | None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.inside.injected.line import IMPORTS, IN_PLACE
+from distroml.runtime.script.inside.injected.line import FROM_MEMORY, IMPORTS, IN_PLACE
 from distroml.runtime.script.worker.processes.on_restart import restart_arguments
 from distroml.runtime.script.worker.processes.program import Program
 from tests.runtime.script.worker.processes.scenes import LATE, until
@@ -298,6 +298,17 @@ def test_output_of_a_standby_released_early_is_forwarded(scene, capfd):
     program.start(2, LATE)
     assert program.is_cold
     until(lambda: "here" in capfd.readouterr().out, "its output arrives")
+
+
+def test_a_standby_that_is_released_before_its_hooks_are_in_place_gets_its_undo_log(scene):
+    before = scene.run(scene.program(""))
+    program = scene.program(
+        "import sys; assert sys.modules['_distroml_inside.rank'].current.has_undo_log"
+    )
+    program.stand_by(before.file(IMPORTS), [])
+    program.start(2, {**LATE, FROM_MEMORY: "2"})
+    until(lambda: program.exit_code() is not None, "the script ends")
+    assert program.exit_code() == 0
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,6 @@ class Fence:
         for number, handler in self._handlers.items():
             self._earlier_handlers[number] = signal.signal(number, handler)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
     def _watch(self, module: str, names: Iterable[str], around: Callable[..., Any]) -> None:
         self._imports.after(module, lambda found: self._steer(found, names, around))
