@@ -37,7 +37,7 @@ _INJECTED = "runtime.script.inside.injected"
 _UNDO, _POLICY = f"{_INJECTED}.workdir.undo", f"{_INJECTED}.standby.guard.policy"
 _CUTTING = "runtime.script.inside.memory.files.cutting"
 _ALL = tuple(range(STEPS))
-_SAVES = Series(name="checkpoint", writer="with_torch", rotation="Remembered", steps=(2, 6, 11, 16), size=2**20)  # fmt: skip
+_SAVES = Series(name="checkpoint", writer="with_torch", rotation="Remembered", steps=(0, 6, 11, 16), size=2**20)  # fmt: skip
 _LOG = Output(name="loss", writer="append", steps=_ALL)
 _CALM = Plan(outputs=(_LOG,), series=(_SAVES,), awaits_standby=False)
 _KILLED = replace(_CALM, every=10, kills=(Kill(step=9),), visits_failures=True)
@@ -119,14 +119,14 @@ MUTANTS = (
         breaks="a recovery takes a save away although native code has deleted the one before",
         edit=returning(f"{_UNDO}.verdicts", "_only_save", "None", is_method=True),
         caught_by="checkpoints_kept",
-        plan=replace(_KILLED, series=(replace(_SAVES, steps=(0, 6, 11, 16), tool="c"),)),
+        plan=replace(_KILLED, series=(replace(_SAVES, tool="c"),)),
     ),
     Mutant(
         name="rotation-cannot-repeat",
         breaks="a repeated step fails on deleting a save that a tight disk could not hold",
         edit=returning(f"{_UNDO}.repeats", "is_done", "False", is_method=True),
         caught_by="finishes",
-        plan=replace(_KILLED, resumes=True, series=(replace(_SAVES, steps=(0, 6, 11, 16), place=Place.TIGHT),)),
+        plan=replace(_KILLED, resumes=True, series=(replace(_SAVES, place=Place.TIGHT),)),
     ),
     Mutant(
         name="old-versions-pile-up",
