@@ -30,7 +30,7 @@ from distroml.runtime.script.inside.in_place import member, steps
 from distroml.runtime.script.inside.in_place.collectives import journal
 from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.shared.alone import without_collectives
 from tests.runtime.script.inside.in_place.traps import trap
 
@@ -54,11 +54,11 @@ def before_meeting(features: Collection[str]) -> None:
     if {"thread_exits", "thread_imports", "thread_hangs"} & set(features):
         member.LOOK_S = member.IMPORT_LOCK_LIMIT_S = member.FLUSH_TIMEOUT_S = 0.05
         member.ORDER_TIMEOUT_S = 0.5
-        wrap(Holdings, "exchange", exchange)
+        IN_PLACE.steer(Holdings, "exchange", exchange)
     if "stays_behind" in features:
         member.CATCH_UP_LIMIT_S = 0.05
     if "other_version" in features:
-        wrap(Holdings, "standing", _as_after_an_installation)
+        IN_PLACE.steer(Holdings, "standing", _as_after_an_installation)
 
 
 def _as_after_an_installation(

@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.in_place.state.trained import keeper
 from distroml.runtime.script.inside.in_place.state.trained.hooks import UpdateHooks
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 
 FOLDER = "TRAPS_FOLDER"
 AT_RISK = "at risk from"
@@ -42,14 +42,14 @@ def trap(place: str) -> None:
 
 def install() -> None:
     """The places that every script has."""
-    wrap(steps, "top_of_step", _top_of_step)
-    wrap(steps, "end_of_training", functools.partial(_before, "end"))
-    wrap(Holdings, "exchange", functools.partial(_before, "transfer"))
-    wrap(session, "exit", functools.partial(_before, "exit"))
-    wrap(session, "updated", _updated)
-    wrap(Channel, "_result", _result)
-    wrap(log, "at_risk", _at_risk)
-    wrap(UpdateHooks, "skip_update", _skip_update)
+    IN_PLACE.steer(steps, "top_of_step", _top_of_step)
+    IN_PLACE.steer(steps, "end_of_training", functools.partial(_before, "end"))
+    IN_PLACE.steer(Holdings, "exchange", functools.partial(_before, "transfer"))
+    IN_PLACE.steer(session, "exit", functools.partial(_before, "exit"))
+    IN_PLACE.steer(session, "updated", _updated)
+    IN_PLACE.steer(Channel, "_result", _result)
+    IN_PLACE.steer(log, "at_risk", _at_risk)
+    IN_PLACE.steer(UpdateHooks, "skip_update", _skip_update)
     if LIVE.items() <= os.environ.items():
         gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = 0
         keeper.MAX_COPIED_BYTES = 0

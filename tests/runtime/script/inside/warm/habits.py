@@ -14,7 +14,7 @@ from torch import nn
 
 import distroml
 from distroml.runtime.script.inside import rehearsal
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.memory.arenas import arena, keepers
 from distroml.runtime.script.inside.warm.rejoined import Rejoined
 
@@ -163,7 +163,7 @@ def damages_its_snapshot():
     trainer = shapes.Trainer()
     if rehearsal.is_rehearsing():
         size = next(trainer.model.parameters()).nbytes
-        wrap(Rejoined, "recover", lambda recover, *given: (damage(size), recover(*given)))
+        MEMORY.steer(Rejoined, "recover", lambda recover, *given: (damage(size), recover(*given)))
     return loop(trainer, lambda _: 1)
 
 

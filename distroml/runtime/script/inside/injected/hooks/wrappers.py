@@ -32,12 +32,6 @@ def wrapper_of(owner: Any, function: Function, around: Function) -> Function:
     return wrapped
 
 
-def wrap(owner: Any, name: str, around: Function) -> None:
-    """Replace the function ``owner.name`` with a call of ``around(original, *arguments)``, if it exists."""
-    if (function := getattr(owner, name, None)) is not None:
-        setattr(owner, name, wrapper_of(owner, function, around))
-
-
 class Builtin:
     """A replacement that calls ``around(function, *arguments)``. Like a built-in, it pickles by name and is never bound."""
 

@@ -25,7 +25,7 @@ from distroml.runtime.script.inside.in_place.collectives.operation import Kind
 from distroml.runtime.script.inside.in_place.hooks import gradients
 from distroml.runtime.script.inside.in_place.recovery import plan
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 from tests.runtime.script.inside.in_place.traps import hidden_draws, trap
@@ -91,11 +91,11 @@ def copied_sums() -> list[str]:
 
 
 gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = transport.MAX_UNDIVIDED_BYTES = 0
-wrap(DeviceGroup, "open", connect)
-wrap(DeviceSum, "enqueue", enqueue)
-wrap(HierarchicalSum, "reduce_rows", reduce_rows)
+IN_PLACE.steer(DeviceGroup, "open", connect)
+IN_PLACE.steer(DeviceSum, "enqueue", enqueue)
+IN_PLACE.steer(HierarchicalSum, "reduce_rows", reduce_rows)
 if "batches" in FEATURES:
-    wrap(Channel, "_batch", batch_of_all_buckets)
+    IN_PLACE.steer(Channel, "_batch", batch_of_all_buckets)
 if "as_if_large" in FEATURES:
     device_sum.MAX_FLAT_RANKS = plan.MAX_GLOO_BYTES = 0
 if "full" in FEATURES:

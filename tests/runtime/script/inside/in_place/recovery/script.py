@@ -20,7 +20,7 @@ from distroml.runtime.script.inside.in_place.collectives import device_rounds
 from distroml.runtime.script.inside.in_place.hooks import placement
 from distroml.runtime.script.inside.in_place.recovery import gpus, plan
 from distroml.runtime.script.inside.in_place.session import session
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from tests.runtime.script.inside.in_place.traps import trap
 
@@ -106,8 +106,8 @@ device_rounds.ROUND_BYTES, gpus.ROUND_SIZES = ROUND_BYTES, (ROUND_BYTES,)
 placement.MAX_HOST_BYTES = plan.MAX_GLOO_BYTES = 1024
 if "full" in FEATURES and os.environ["RANK"] == "0":
     gpus.ROOM_IN_ROUNDS = 10**9
-wrap(DeviceGroup, "enqueue_broadcast", broadcast_round)
-wrap(DeviceGroup, "post", transfer_round)
+IN_PLACE.steer(DeviceGroup, "enqueue_broadcast", broadcast_round)
+IN_PLACE.steer(DeviceGroup, "post", transfer_round)
 # A script may choose any GPU.
 device = torch.device(torch.accelerator.device_count() - 1 - int(os.environ["LOCAL_RANK"]))
 torch.accelerator.set_device_index(device)

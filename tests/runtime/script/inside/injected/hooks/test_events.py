@@ -79,7 +79,7 @@ print(os.listdir is listdir)
 @pytest.mark.parametrize(("answer", "count"), [("events.SKIP_ALIKE", 32), ("None", 100)])
 def test_many_calls_alike_are_sampled_only_if_each_policy_allows_it(python, answer, count):
     source = f"""
-events.SKIPPING_S, seen = 100, []
+events.stream.SKIPPING_S, seen = 100, []
 events.subscribe(UNDO, [events.WRITE], lambda event: seen.append(event.given) or {answer})
 for number in range(100):
     open(f"{{number}}.png", "w").close()

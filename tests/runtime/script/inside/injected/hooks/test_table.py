@@ -3,9 +3,11 @@
 import fnmatch
 import json
 import re
+from pathlib import Path
 
 import pytest
 
+from distroml.runtime.script import inside
 from distroml.runtime.script.inside.injected.hooks import switches
 from distroml.runtime.script.inside.injected.hooks.table import FEATURES
 
@@ -25,7 +27,7 @@ def replaced():
         if name.partition(".")[0] in ("torch", *sys.stdlib_module_names):
             for key, value in list(vars(module).items()):
                 if isinstance(value, type) and value.__module__ == name:
-                    yield from (inner for inner, member in vars(value).items() if is_ours(member))
+                    yield from (getattr(member, "__name__", inner) for inner, member in vars(value).items() if is_ours(member))
                 elif not isinstance(value, (type, types.ModuleType)) and is_ours(value):
                     yield value.__name__
 
@@ -82,6 +84,12 @@ def test_turning_a_feature_off_turns_off_those_that_need_it():
     assert switches.turned_off("all") == list(FEATURES)
 
 
+def test_there_is_no_audit_hook():
+    """One would stay for good, and slow every ``id()``."""
+    paths = Path(inside.__file__).parent.rglob("*.py")
+    assert not [path.name for path in paths if "addaudithook" in path.read_text()]
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "words",
@@ -102,7 +110,7 @@ def test_a_run_lists_all_of_its_hooks_and_the_table_has_them(launch, words):
         if not any(fnmatch.fnmatchcase(target, row) for row in FEATURES[name].targets[role])
     ]
     names = {target.rpartition(".")[2] for *_, target in hooks}
-    assert {"open", "save"} <= set(replaced) & names
+    assert {"open", "save"} <= set(replaced) <= names
 
 
 @pytest.mark.integration

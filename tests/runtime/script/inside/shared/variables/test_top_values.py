@@ -14,7 +14,7 @@ import networkx
 import pytest
 import torch
 
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.shared.variables.carried import NotCarried
 from tests.runtime.script.inside.shared.variables.conftest import ROOM_BYTES, Run
 
@@ -98,7 +98,7 @@ def test_a_function_that_a_hook_has_wrapped_is_not_named(
     library = torch.distributed.distributed_c10d
     monkeypatch.setattr(library, "init_process_group", library.init_process_group)
     job = run(lambda: SimpleNamespace(init_process_group=library.init_process_group))
-    wrap(library, "init_process_group", lambda function, *arguments: function(*arguments))
+    MEMORY.steer(library, "init_process_group", lambda function, *arguments: function(*arguments))
     job.replace()
     assert "keeps its own" not in "".join(capfd.readouterr())
 

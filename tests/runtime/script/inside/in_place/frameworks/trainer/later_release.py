@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 
 from distroml.runtime.script.inside import in_place
-from distroml.runtime.script.inside.injected.hooks.wrappers import wrap
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 
 
 def _change_first(install: Callable[[], None]) -> None:
@@ -24,4 +24,4 @@ def _change_first(install: Callable[[], None]) -> None:
     install()
 
 
-wrap(in_place, "install", _change_first)
+IN_PLACE.steer(in_place, "install", _change_first)
