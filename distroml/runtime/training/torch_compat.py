@@ -621,23 +621,11 @@ def store_of(group: c10d.ProcessGroup) -> c10d.Store | None:
     return None if get_store is None else get_store()
 
 
-_LOADER_SIGNALS: Final = _optional("torch.utils.data._utils.signal_handling")
-_SET_LOADER_HANDLERS: Final = _optional(
+LOADER_SIGNALS: Final = _optional("torch.utils.data._utils.signal_handling")
+set_loader_handlers = _optional(
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers"
 )
-
-
-def in_loader_workers(hook: Callable[[], None]) -> None:
-    """Call ``hook`` in each worker that a data loader forks from now on, after torch has set its signal handlers."""
-    if set_handlers := _SET_LOADER_HANDLERS:
-
-        def set_handlers_and_call() -> None:
-            set_handlers()
-            hook()
-
-        setattr(_LOADER_SIGNALS, set_handlers.__name__, set_handlers_and_call)
-
-
+"""The function of ``LOADER_SIGNALS`` with which a loader's worker sets its signal handlers, or None."""
 set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
 """The function by which scripts change a group's timeout, or None."""
 

@@ -149,7 +149,7 @@ MEMORY = _feature(
         _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin
         accelerate.data_loader.broadcast DataLoaderDispatcher.slice_fn DataLoaderDispatcher._fetch_batches
         torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.distributed_c10d.*_timeout
-        torch.distributed.*batch_isend_irecv
+        torch.distributed.*batch_isend_irecv torch.utils.data._utils.signal_handling._set_worker_signal_handlers
     """,
 )
 UNDO = _feature(
@@ -157,7 +157,7 @@ UNDO = _feature(
     "Takes the run's own files back to the memory snapshot from which it resumes.",
     needs="memory",
     observes="os.close",
-    steers="file-events os.listdir os.scandir shutil.copystat",
+    steers="file-events file-objects os.listdir os.scandir shutil.copystat",
 )
 REHEARSAL = _feature(
     "rehearsal",
@@ -169,7 +169,7 @@ REHEARSAL = _feature(
         os.* builtins.open io.open shutil.copyfile _StringGlobber.* socket.* SSLSocket.* *PoolExecutor.submit FileBaton.*
         numpy.lib.*.write_array cv2.imread cv2.imwrite pyarrow.memory_map ParquetWriter.__init__ profile.export_chrome_trace
         file-events optimizer-step torch.distributed._broadcast_coalesced DistributedDataParallel.register_comm_hook
-        DistributedDataParallel._register_builtin_comm_hook
+        DistributedDataParallel._register_builtin_comm_hook ProcessGroupVariable.is_process_group
     """,
 )
 IN_PLACE = _feature(
@@ -177,7 +177,7 @@ IN_PLACE = _feature(
     "Lets survivors wait for a replacement, and takes that through Trainer, Lightning, Accelerate or torchtitan.",
     needs="memory",
     steers="""
-        file-events optimizer-step gradient-hooks torch.save
+        file-events file-objects optimizer-step gradient-hooks torch.save
         torch.distributed.*init_process_group torch.distributed.*split_group torch.distributed.*shrink_group
         torch.distributed.*gather_object torch.distributed.*_object_list
         DistributedDataParallel.__init__ DistributedDataParallel._ddp_init_helper DistributedDataParallel.no_sync

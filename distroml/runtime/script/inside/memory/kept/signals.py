@@ -124,12 +124,14 @@ def shield_loaders(patience_s: float) -> None:
             signal.raise_signal(info.si_signo)
         threading.Event().wait()  # only this thread can receive further signals
 
-    def in_worker() -> None:
+    def in_worker(set_handlers: Callable[[], None]) -> None:
+        set_handlers()
         held = [number for number in HELD if signal.getsignal(number) is not signal.SIG_IGN]
         signal.pthread_sigmask(signal.SIG_BLOCK, held)
         threading.Thread(target=relay, args=(held,), name="distroml-signals", daemon=True).start()
 
-    torch_compat.in_loader_workers(in_worker)
+    if (set_handlers := torch_compat.set_loader_handlers) is not None:
+        MEMORY.steer(torch_compat.LOADER_SIGNALS, set_handlers.__name__, in_worker)
 
 
 def _caught_natively() -> set[int]:

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import REHEARSAL
 from distroml.runtime.script.inside.shared import mentions
 from distroml.runtime.script.inside.shared.groups import hooks as group_hooks
@@ -60,6 +61,7 @@ def _install() -> None:
     REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
     REHEARSAL.steer(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
     torch_compat.compile_as_group(DetachableGroup)
+    REHEARSAL.note("ProcessGroupVariable.is_process_group", STEERS)
 
 
 def _new_group(new: NewGroup) -> Made:

@@ -9,6 +9,7 @@ import sys
 from weakref import ref
 
 from ... import callers
+from ...hooks.features import STEERS
 from .versions import NO_ROOM, is_same, stamp_from
 
 TYPE_CHECKING = False
@@ -93,6 +94,7 @@ class Watch:
         if first.size and not is_same(first, expected):
             self._report(FOUND, first)
         self._stamp(LEFT)
+        self._feature.note("file-objects", STEERS)
         intercept(raw, "close", self._close)
         if raw is not file:
             intercept(raw, "write", self._write)
