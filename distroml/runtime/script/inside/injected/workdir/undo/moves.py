@@ -122,6 +122,10 @@ def finish(root: str) -> list[str]:
                 action(move)
             except OSError as error:
                 warnings.append(f"{move.path} could not be put back ({error.strerror})")
+    for move in moves:
+        if move.wanted and (time_ns := move.wanted.time_to_restore_ns):
+            with contextlib.suppress(OSError):
+                os.utime(move.path, ns=(time_ns, time_ns))
     for segment, numbers in () if warnings else offsets:
         with contextlib.suppress(OSError):
             Segment(*segment).forget(numbers)

@@ -102,19 +102,28 @@ class Tally:
         raw, key, is_finalizing = raw_file_of(file), key_of(path), sys.is_finalizing
 
         def write(plain: Callable[[Any], Any], data: Any) -> Any:
-            size = plain(data)
-            if size and not is_finalizing() and not callers.is_sandboxed:
-                UNDO.safely(self.add, key, memoryview(data).cast("B")[:size])
+            if is_finalizing() or callers.is_sandboxed:
+                return plain(data)
+            size, view = 0, memoryview(data).cast("B")
+            UNDO.safely(
+                self.add, key, view
+            )  # first, since the file for the tally may still have to be made
+            try:
+                size = plain(data)
+            finally:
+                if size != len(view):
+                    UNDO.safely(self.add, key, view[size or 0 :], -1)
             return size
 
         if raw is not None and raw is not file:
             intercept(raw, "write", write)
 
-    def add(self, key: int, data: Any) -> None:
+    def add(self, key: int, data: Any, sign: int = 1) -> None:
         if os.getpid() != self._pid or (key not in self._slots and len(self._slots) >= MAX_COUNTED):
             return
         with self._lock:
-            self.amounts[key] = _total([self.amounts.get(key, (0, 0)), amount_of([data])])
+            size, total = amount_of([data])
+            self.amounts[key] = _total([self.amounts.get(key, (0, 0)), (sign * size, sign * total)])
             self._store(key)
 
     def _store(self, key: int) -> None:

@@ -33,6 +33,8 @@ class Stamp(NamedTuple):
     modified_ns: int
     digest: int
     inode: int
+    time_to_restore_ns: int = 0
+    """The time of a directory that is removed. It does not tell versions apart, but scripts sort their saves by it."""
 
 
 A_DIRECTORY = Stamp(DIRECTORY, 0, 0, 0, 0)

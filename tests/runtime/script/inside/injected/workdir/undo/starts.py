@@ -36,7 +36,11 @@ class Start:
             self._recorder.begin_setup()
         if any(isinstance(kill, int) for kill in kills):
             numbers = itertools.count()
-            sys.addaudithook(lambda event, _: event in _CHANGES and self.may_die(next(numbers)))
+            sys.addaudithook(
+                lambda event, _: (
+                    event in _CHANGES and not _is_stamping() and self.may_die(next(numbers))
+                )
+            )
 
     def may_die(self, place):
         if place in self._kills:
@@ -185,6 +189,12 @@ class Run:
             traceback.print_exc()
         finally:
             os._exit(FAILED)
+
+
+def _is_stamping():
+    """Return whether a write is over and its stamp still missing. A kill there leaves the file in doubt, as a test of its own shows."""
+    frames = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(code.co_name in ("_stamp", "_has_succeeded") for code in frames)
 
 
 def _contents(path: Path):

@@ -297,6 +297,20 @@ def test_a_save_stays_if_another_has_changed_one_of_its_parts(tmp_path):
     assert [load(run.folder / name) for name in resumed(run)] == [4, 4]
 
 
+def test_a_directory_comes_back_with_its_time(tmp_path):
+    def script(start):
+        for step in start.steps(STEPS):
+            if step == 4:
+                shutil.rmtree("checkpoint-500")
+
+    run = Run(tmp_path, script)
+    (old := run.folder / "checkpoint-500").mkdir()
+    (old / "model.pt").write_text(PADDING)
+    os.utime(old, (5, 5))
+    assert run.start("step 4") == KILLED
+    assert ("checkpoint-500/model.pt" in resumed(run), old.stat().st_mtime) == (True, 5)
+
+
 def whole_saves(folder):
     steps = set()
     for path in folder.rglob("*.pt"):
@@ -336,7 +350,8 @@ def test_a_death_anywhere_in_the_recording_is_survived(tmp_path, script):
     for number in itertools.count():
         run = Run(tmp_path / str(number), script)
         assert run.start("step 2") == KILLED
-        if run.start(number) == 0:
+        assert run.start(number) == KILLED
+        if pickle.loads(run.snapshot.read_bytes())[0] == 4:
             break
         assert whole_saves(run.folder), number
         assert run.finish() == expected, (number, run.said)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ...events import Event
     from ...open_files import OpenFiles
     from ..outputs import Outputs
+    from ..versions import Stamp
     from .hiding import Hiding
     from .writer import Operation, Writer
 
@@ -42,6 +43,8 @@ class Changes:
         self._log, self._outputs, self._opened, self._hiding = log, outputs, opened, hiding
         self.crowds = Crowds()
         self.appended: set[str] = set()
+        self._times_ns: dict[str, int] = {}
+        """The times that the directories of the tree had before the script began to empty them."""
         self.before_taking: Callable[[str], object] = lambda path: None
         """A callback for a save that is about to move into a segment."""
 
@@ -70,7 +73,7 @@ class Changes:
         if kind == events.REMOVE_TREE or (
             kind == events.RMDIR and not is_within(path, self._log.tree)
         ):
-            self._log.tree = path
+            self._log.tree, self._times_ns = path, {}
         if kind != events.REMOVE:
             self._make_way(path)
         return None if kind == events.REMOVE_TREE else self._removes(path)
@@ -188,6 +191,7 @@ class Changes:
         if not self._is_followed(path) or (before := stamp_of(path)) is None:
             return None
         self._log.saves.pop(path, None)
+        before = self._dated(path, before)
         if is_flag(path, os.lstat(path), is_new=False) and not is_within(path, self._log.tree):
             return None
         if (
@@ -201,6 +205,16 @@ class Changes:
         held = self._log.hold(operation, path, before, is_essential=is_essential)
         self._log.add(operation, REMOVED, path, before, held=held, is_essential=is_essential)
         return self._log.write(operation)
+
+    def _dated(self, path: str, stamp: Stamp) -> Stamp:
+        """Return the stamp of what is about to be removed, for a directory with its time from before it was emptied."""
+        if is_within(parent := os.path.dirname(path), self._log.tree):
+            self._times_ns.setdefault(parent, os.stat(parent).st_mtime_ns)
+        if stamp.kind != DIRECTORY:
+            return stamp
+        return stamp._replace(
+            time_to_restore_ns=self._times_ns.pop(path, os.stat(path).st_mtime_ns)
+        )
 
     def _removes_tree(self, top: str) -> None:
         self._log.tree = top
@@ -236,7 +250,11 @@ class Changes:
             )
             if is_output:
                 self._log.add(
-                    operation, REMOVED, old, after, is_essential=is_essential and own is None
+                    operation,
+                    REMOVED,
+                    old,
+                    after and self._dated(old, after),
+                    is_essential=is_essential and own is None,
                 )
             self._log.saves.pop(old, None)
         sources = {
