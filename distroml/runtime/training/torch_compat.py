@@ -405,6 +405,8 @@ after_backward: Callable[[Callable[[], None]], None] = _object(
     Part.CALLBACKS, "torch.autograd:Variable._execution_engine.queue_callback"
 )
 """Queues a callback to run when the current backward pass finishes."""
+running_node: Callable[[], Node | None] = _object(Part.IN_PLACE, "torch._C:_current_autograd_node")
+"""Returns the autograd node that this thread is computing, or None, as in the callbacks at the end of a pass."""
 _RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
 _before_grad: ContextVar[Callable[[Sequence[Any]], None]] = ContextVar("before_grad")
 

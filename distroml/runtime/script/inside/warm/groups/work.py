@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import queue
+import sys
 import threading
+from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -55,7 +57,10 @@ class Work(c10d.Work):
             future.set_result(self._call.outputs)
             return future
         if self._call.is_on_cpu:
-            return _later(self._call.group, partial(self._finish, real.get_future().wait))
+            get_value = partial(self._finish, real.get_future().wait)
+            return (
+                _after_backward(get_value) if _is_reducer() else _later(self._call.group, get_value)
+            )
         if self._record is not None:
             self.wait()
         return real.get_future()  # only torch's own future orders the streams
@@ -98,11 +103,49 @@ for _each in vars(c10d.Work).keys() - vars(Work).keys() - {"boxed", "unbox"}:
         setattr(Work, _each, _passed_on(_each))
 
 
+_OF_WRAPPERS = ("torch._compile", "torch._dynamo.eval_frame")
+"""The modules of the frames that ``never_compiled`` puts above a function."""
 _Jobs = queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
 _jobs: dict[tuple[str, int], _Jobs] = {}
 """The queue of one thread for each group and depth. A callback may make a collective, and wait for its future."""
 _serving = threading.local()
 os.register_at_fork(after_in_child=_jobs.clear)
+
+
+def _is_reducer() -> bool:
+    """Return whether DDP's native reducer asks for a future, which it will not wait for before the pass has ended."""
+    asker = sys._getframe(1).f_back
+    while asker is not None and str(asker.f_globals.get("__name__")).startswith(_OF_WRAPPERS):
+        asker = asker.f_back
+    is_native = asker is not None and asker.f_code.co_name == "_engine_run_backward"
+    return is_native and torch_compat.running_node() is not None
+
+
+def _after_backward(get_value: Callable[[], Any]) -> Future[Any]:
+    """Return a future that this thread completes at the end of its backward pass, just before the reducer needs it.
+
+    On busy cores, the way through another thread would delay each step.
+    """
+    waiting = vars(_serving).setdefault("waiting", deque())
+    waiting.append((future := Future[Any](), get_value))
+    torch_compat.after_backward(_complete_waiting)
+    return future.then(Future.wait)
+
+
+@torch_compat.never_compiled
+def _complete_waiting() -> None:
+    # All of them, since the reducer may finish in a checkpointed block's pass, within the one that began the first.
+    while waiting := getattr(_serving, "waiting", None):
+        _complete(*waiting.popleft())
+
+
+def _complete(future: Future[Any], get_value: Callable[[], Any]) -> None:
+    try:
+        value = get_value()
+    except Exception as error:
+        future.set_exception(error)
+    else:
+        future.set_result(value)
 
 
 def _later(group: str, get_value: Callable[[], Any]) -> Future[Any]:
@@ -122,10 +165,5 @@ def _serve(jobs: _Jobs, depth: int) -> None:
     while True:
         future, get_value = jobs.get()
         with inside_torch():
-            try:
-                value = get_value()
-            except Exception as error:
-                future.set_exception(error)
-            else:
-                future.set_result(value)
-            future = get_value = value = None  # type: ignore[assignment]  # they hold tensors
+            _complete(future, get_value)
+            future = get_value = None  # type: ignore[assignment]  # they hold tensors
