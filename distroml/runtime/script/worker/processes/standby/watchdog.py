@@ -13,6 +13,7 @@ from distroml.common.host.capacity import Capacity
 from distroml.common.host.memory import claims
 from distroml.common.host.process_tree import cleaner_of, state_of
 from distroml.common.text.quantities import duration
+from distroml.common.wakeups import until_calm_round_s
 from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.processes.standby import room
@@ -20,6 +21,8 @@ from distroml.runtime.script.worker.processes.standby.pacing import Meter, balan
 from distroml.runtime.script.worker.processes.standby.stopping import Stopper, held_lock
 
 LOOK_S: Final = 0.2
+FILLING_BYTES_PER_S: Final = 10e9
+"""How fast ranks may fill the memory. A process at rest is looked at only as often as they could use up the room."""
 WEIGH_S: Final = 10.0
 """The interval at which the memory of several processes is measured, which takes long."""
 ALONE: Final = 2
@@ -52,6 +55,7 @@ class Watchdog:
         self._meter, self._stopper = Meter(limits.quota) if is_paced else None, Stopper()
         self._balance_s = self._ran_s = self._locked_s = 0.0
         self._weighed_s = self._paused_until_s = -math.inf
+        self._pause_s = LOOK_S
         self.held_bytes = 0
         """The private memory of the process and its descendants."""
         self.reason = ""
@@ -68,7 +72,7 @@ class Watchdog:
     def _run(self) -> None:
         try:
             while not (reason := self._look()):
-                if self._is_closed.wait(LOOK_S):
+                if self._is_closed.wait(self._pause_s):
                     return
         except OSError as error:
             reason = f"it cannot be kept from slowing the ranks ({error.strerror})"
@@ -86,8 +90,11 @@ class Watchdog:
             self._weighed_s, self.held_bytes = now_s, room.tree_bytes(self._program.pid)
         if claims.is_revoked(self._directory):
             return "a snapshot needed its memory"
-        if reason := room.why_give_way(self._needs, self.held_bytes, room.room_bytes(self._limits)):
+        room_bytes = room.room_bytes(self._limits)
+        if reason := room.why_give_way(self._needs, self.held_bytes, room_bytes):
             return reason
+        safe_s = (room_bytes - self._needs.headroom_bytes) / FILLING_BYTES_PER_S
+        self._pause_s = LOOK_S if pids else min(max(LOOK_S, safe_s), until_calm_round_s(now_s))
         if is_warm:
             self._stopper.resume()
         if not pids:
