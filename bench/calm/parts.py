@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bench.calm.runs import KINDS, Measured, measure
+from bench.calm.runs import KINDS, STANDBYS, Measured, measure
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.table import Aim, Row, alone, figure, median
 
@@ -33,9 +33,9 @@ class Scale(Struct, frozen=True, kw_only=True):
     steps: int
 
 
-FULL = Scale(rounds=5, steps=6000)
-"""Its runs last beyond the start of a rehearsal."""
-QUICK = Scale(rounds=3, steps=800)
+FULL = Scale(rounds=3, steps=7000)
+"""Its runs last beyond the end of a rehearsal."""
+QUICK = Scale(rounds=2, steps=1500)
 
 
 async def defaults(bench: Bench[Scale]) -> list[Row]:
@@ -105,11 +105,17 @@ def _cpu_rows(side: str, runs: Runs) -> list[Row]:
     unit = "% of a core"
     return [
         alone(
-            f"{side}: all processes beside the ranks",
-            [sum(share.values()) for share in shares],
+            f"{side}: our processes in the last sixth",
+            [run.late_cpu_percent for run in runs[side]],
             unit=unit,
             aim=CPU_AIM,
             note=f"torchrun's own process uses {figure(peer)} %",
+        ),
+        alone(
+            f"{side}: in the whole run, but for {STANDBYS}",
+            [sum(share.values()) - share[STANDBYS] for share in shares],
+            unit=unit,
+            aim=CPU_AIM,
         ),
         *(
             alone(f"{side}:   {kind}", [share[kind] for share in shares], unit=unit)

@@ -33,6 +33,8 @@ class Measured(NamedTuple):
     """The share of the time in which a training thread waited for a core."""
     cpu_percent: dict[str, float]
     """The share of one core, by the kind of process."""
+    late_cpu_percent: float
+    """The share of all of them in the last part of the run, by when the standby processes should only wait."""
     chores: dict[str, float]
     """The least CPU time of each of ``CHORES``, as a multiple of that of a loop of arithmetic."""
 
@@ -58,6 +60,8 @@ async def measure(launcher: str, place: Path, steps: int, *arguments: str) -> Me
             first = [await run.event() for _ in range(RANKS)]
             ranks = {event["pid"] for event in first}
             before = cpu_s_by_kind(run.pid, ranks)
+            late = [await run.event() for _ in range(RANKS)]
+            lately = cpu_s_by_kind(run.pid, ranks)
             last = [await run.event() for _ in range(RANKS)]
             after = cpu_s_by_kind(run.pid, ranks)
             chores = [await run.event() for _ in range(train.CHORE_STEPS)]
@@ -67,11 +71,13 @@ async def measure(launcher: str, place: Path, steps: int, *arguments: str) -> Me
         (sum(event[name] for event in last) - sum(event[name] for event in first)) / RANKS
         for name in ("at_s", "forward_s", "waited_s")
     )
+    late_s = sum(after.values()) - sum(lately.values())
     return Measured(
         step_s=lasted_s / steps,
         step_in_forwards=lasted_s / forward_s,
         waiting_percent=100 * waited_s / lasted_s,
         cpu_percent={kind: 100 * (after[kind] - before[kind]) / lasted_s for kind in KINDS},
+        late_cpu_percent=100 * late_s / (last[-1]["at_s"] - late[-1]["at_s"]),
         chores={name: _least(chores, name) / _least(chores, "arithmetic_s") for name in CHORES},
     )
 

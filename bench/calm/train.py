@@ -1,7 +1,7 @@
 """A usual DDP script with short steps, which times itself. It imports DistroML only with ``--marked``.
 
-Each rank prints an event after its first step and after its last timed one. In the steps after those, rank 0 times
-``deepcopy`` and the writing of small files, so that a marked loop's protection of files is at work.
+Each rank prints an event after its first step, before the last sixth of the timed ones, and after them. Rank 0 then
+times ``deepcopy`` and the writing of small files, so that a marked loop's protection of files is at work.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 WIDTH, CLASSES, BATCH_SIZE, BATCHES, EPOCHS, LOG_EVERY = 384, 10, 128, 200, 10_000, 20
-CHORE_STEPS, FILES = 15, 400
+CHORE_STEPS, FILES, LAST_PART = 15, 400, 6
 
 
 def main() -> None:
@@ -55,7 +55,7 @@ def main() -> None:
             step += 1
             if step % LOG_EVERY == 0 and dist.get_rank() == 0:
                 print(f"step {step}: loss {loss.item():.4f}", flush=True)
-            if step in (1, 1 + args.steps):
+            if step - 1 in (0, args.steps - args.steps // LAST_PART, args.steps):
                 _tell(at_s=time.monotonic(), forward_s=forward_s, waited_s=_waited_s())
             elif 0 < step - 1 - args.steps <= CHORE_STEPS and dist.get_rank() == 0:
                 _do_chores(Path(f"samples/{step}"))

@@ -1,7 +1,7 @@
 """Timer coalescing for a node's periodic loops.
 
 Waking a process next to busy workers costs more than most iterations of such a loop, so all loops wake at the same
-moments. While a node is calm, which only the sole node of a ``distroml-run`` can be, they wake once a second.
+moments. While a node is calm, which only the sole node of a ``distroml-run`` can be, they wake every ``CALM_S``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 GRIDS_S: Final = (0.2, 0.1)
-CALM_S: Final = 1.0
+CALM_S: Final = 2.0
 """The interval of the rounds of a calm host. They begin at its multiples on the monotonic clock, in all processes."""
 _calm: WeakKeyDictionary[asyncio.AbstractEventLoop, set[asyncio.Event]] = WeakKeyDictionary()
 """The event loops that are calm, each with the events whose waits have been prolonged."""

@@ -40,8 +40,8 @@ CALL_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.5
 URGENT_POLL_S, URGENT_S = 0.05, 1.0
 """How often and for how long the job is polled after a script has ended."""
-CALM_POLL_S, AFTER_NODE_S = 2.0, 0.01
-"""How often it is polled while all scripts are calm, and how long after the node has taken their steps."""
+AFTER_NODE_S: Final = 0.01
+"""While all scripts are calm, it is polled in the node's rounds, this long after the node has taken their steps."""
 GRACE_SHARE: Final = 1 / 3
 """How long SIGTERM may wait for spares, as a share of ``--shutdown-timeout``, which is taken for the scheduler's grace."""
 
@@ -170,7 +170,7 @@ class Run:
             self._teller.note_suspended(suspended)
             now_s = time.monotonic()
             pause_s = URGENT_POLL_S if now_s < urgent_until_s else usual_s
-            calm_s = until_calm_round_s(now_s, CALM_POLL_S) + AFTER_NODE_S
+            calm_s = until_calm_round_s(now_s) + AFTER_NODE_S
             if self._ranks.await_news(pause_s, pause_s if is_given else calm_s):
                 urgent_until_s = time.monotonic() + URGENT_S
         return job

@@ -16,7 +16,7 @@ from tests.launcher.launches import until
 
 pytestmark = pytest.mark.integration
 
-MAX_WAKEUPS_PER_S, MAX_READS_PER_S = 75, 110
+MAX_WAKEUPS_PER_S, MAX_READS_PER_S = 90, 75
 """The limits for the launcher, the node and two workers together. Outside of calm, both are exceeded."""
 WINDOW_S = 4.0
 SCRIPT = """

@@ -123,6 +123,7 @@ class Supervisor:
         """The (run id, generation) of planned changes whose new ranks have not reached rendezvous yet."""
         self._keys = KeyExchange()
         self._ticking: asyncio.Task[None] | None = None
+        self._calm_end: asyncio.TimerHandle | None = None
         self._stopping = False
         self._spoke = asyncio.Event()
         """An event set when a worker connects or exits, which wakes the wait for adopted workers."""
@@ -434,7 +435,8 @@ class Supervisor:
         if local is None or local.link is not link:
             return
         local.link = None
-        set_calm(False)
+        if self._calm_end is not None:
+            self._follow_calm()
         self._exits.disconnected(local, reason)
 
     def _on_message(self, worker: WorkerId, message: FromWorker) -> None:
@@ -448,8 +450,8 @@ class Supervisor:
             return
         local.last_message_s = self._monotonic()
         local.says_calm = isinstance(message, control.Progress) and message.is_calm
-        if not local.says_calm:
-            set_calm(False)
+        if local.says_calm or self._calm_end is not None:
+            self._follow_calm()
         message = self._confinement.checked(local.fact, message)
         if isinstance(
             message, control.Progress | control.Parked | control.Failed | control.Finished
@@ -507,7 +509,15 @@ class Supervisor:
             await pause(TICK_S / 2 if self._exits.needs_frequent_checks() else TICK_S)
             self.tick()
             self._prune_when_due()
-            set_calm(self._exits.are_all_calm())
+
+    def _follow_calm(self) -> None:
+        """Slow the node down while all its scripts are calm, and until a worker falls silent."""
+        if self._calm_end is not None:
+            self._calm_end.cancel()
+            self._calm_end = None
+        set_calm((calm_s := self._exits.calm_for_s()) > 0)
+        if calm_s > 0:
+            self._calm_end = asyncio.get_running_loop().call_later(calm_s, set_calm, False)
 
     def tick(self) -> None:
         """Read the logs and enforce timeouts."""

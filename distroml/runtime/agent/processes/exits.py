@@ -188,13 +188,12 @@ class Exits:
             if local.alive
         )
 
-    def are_all_calm(self) -> bool:
-        """Return whether there are workers, and each has just said that its script is calm."""
-        now_s = self._monotonic()
-        return bool(self._workers) and all(
-            local.says_calm and local.link is not None and now_s - local.last_message_s <= PULSE_S
-            for local in self._workers.values()
-        )
+    def calm_for_s(self) -> float:
+        """Return how long the workers need no check if none speaks, which is not at all unless all scripts are calm."""
+        workers = self._workers.values()
+        if not (workers and all(local.says_calm and local.link for local in workers)):
+            return 0.0
+        return min(local.last_message_s for local in workers) + 2 * PULSE_S - self._monotonic()
 
     def _check(self, local: LocalWorker, now_s: float) -> None:
         if not local.alive:

@@ -1,7 +1,7 @@
 """Decides when a script is calm: it makes steps, and has had nothing else to tell for a while. Pure.
 
 Beside busy cores, each wakeup of the worker, its node and its launcher delays a step. While all ranks are calm, these
-therefore look only once a second. Whatever is urgent wakes the worker at once, and ends the calm for all of them: the
+therefore look only every two seconds. Whatever is urgent wakes the worker at once, and ends the calm for all of them: the
 script's exit or suspension, a message of the agent, and the bell that the script rings (``injected.line``).
 """
 
@@ -10,14 +10,16 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from distroml.common.wakeups import CALM_S, until_calm_round_s
+from distroml.common.wakeups import until_calm_round_s
 
 QUIET_S: Final = 2.0
 """How long a script must have made steps without any news."""
+LEAST_PAUSE_S: Final = 0.5
+"""The time without a step that ends the calm, or twice a step's time if that is longer."""
 LEAD_S: Final = 0.03
 """How long before its node a calm worker wakes, so that the node's report has its newest step."""
-LEAST_HANG_LIMIT_S: Final = 30.0
-"""The hang limit below which a step that is noticed a second late would matter."""
+LEAST_HANG_LIMIT_S: Final = 120.0
+"""The hang limit below which a step that is noticed one round late would matter."""
 
 
 def may_be_calm(*, is_only_host: bool, hang_limit_s: float | None) -> bool:
@@ -42,7 +44,7 @@ class Calm:
         if self._step not in (None, step):
             self._stepped_s = now_s
         self._step = step
-        is_stepping = now_s - self._stepped_s < max(CALM_S / 2, 2 * step_s)
+        is_stepping = now_s - self._stepped_s < max(LEAST_PAUSE_S, 2 * step_s)
         if has_news or not is_stepping:
             self._quiet_since_s = now_s
         return now_s - self._quiet_since_s >= QUIET_S

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from distroml.common.host.memory.oom_kills import OomKills
+from distroml.common.host.process_tree import state_of
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.script_facts import Handover, ScriptFact
@@ -77,6 +78,8 @@ from distroml.runtime.workspace.workdir.restoring import Restart
 PARK_S = 90.0
 """The timeout for a survivor to finish its loop iteration."""
 MAX_KIND_CHARACTERS = 100
+_HALTED = ("T", "t", "Z", "")
+"""The states of a process that is suspended or has ended."""
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
@@ -432,7 +435,12 @@ class Membership:
         """Wait until the script is to be polled again, and return whether news has ended the wait."""
         alarm = self._context.alarm
         if self.status.position.is_calm:
-            return alarm.wait(calm_pause_s(time.monotonic()), [program.pipe.bell])
+            ends_s = (now_s := time.monotonic()) + calm_pause_s(now_s)
+            while (left_s := ends_s - time.monotonic()) > 0:
+                # SIGCHLD also comes each time that a rehearsal is paused.
+                if alarm.wait(left_s, [program.pipe.bell]) or state_of(program.pid) in _HALTED:
+                    return True
+            return False
         # Wake up early only for the first step, so that it is reported without delay.
         urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
         return alarm.wait(POLL_S, urgent)
@@ -480,8 +488,9 @@ class Membership:
         observer.poll(standby.pids, final=final)
         step_s = self.progress.timing.step_s if self.progress.timing else 0.0
         context.warm.watch(step_s)
+        has_news |= observer.is_chatty or bool(self._witness and self._witness.is_memory_growing)
         is_calm = self._calm.after_poll(
-            time.monotonic(), self.progress.step, step_s, has_news=has_news or observer.is_chatty
+            time.monotonic(), self.progress.step, step_s, has_news=has_news
         )
         if was_loading and not final:
             self.progress.forget_metrics()

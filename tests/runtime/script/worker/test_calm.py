@@ -32,7 +32,7 @@ def test_a_long_step_is_calm_until_it_has_taken_twice_its_time():
 
 @pytest.mark.parametrize(
     ("is_only_host", "hang_limit_s", "may"),
-    [(True, None, True), (True, 600, True), (True, 5, False), (False, None, False)],
+    [(True, None, True), (True, 600, True), (True, 60, False), (False, None, False)],
 )
 def test_calm_needs_one_host_and_no_tight_hang_limit(is_only_host, hang_limit_s, may):
     assert may_be_calm(is_only_host=is_only_host, hang_limit_s=hang_limit_s) is may
@@ -40,7 +40,7 @@ def test_calm_needs_one_host_and_no_tight_hang_limit(is_only_host, hang_limit_s,
 
 def test_calm_workers_poll_together_just_before_their_node():
     assert 7.2 + calm_pause_s(7.2) == pytest.approx(8 - LEAD_S)
-    assert 7.975 + calm_pause_s(7.975) == pytest.approx(9 - LEAD_S)
+    assert 7.975 + calm_pause_s(7.975) == pytest.approx(10 - LEAD_S)
 
 
 @pytest.fixture

@@ -62,7 +62,7 @@ STREAMS, HELD_ERRORS = "streams.json", "errors"
 """The files with the standard streams' targets and a standby process's stderr, under ``distroml-run``."""
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
 BELL = "bell"
-"""The pipe that wakes a calm worker, which otherwise reads the messages only once a second."""
+"""The pipe that wakes a calm worker, which otherwise reads the messages only every few seconds."""
 RECORDING = "recording"
 """The file with a rank's recorded collectives. A standby process that has one from its start rehearses."""
 COMPILED = "compiled"
@@ -117,7 +117,7 @@ _OF_STEPS = frozenset(
 """The messages that would be false in a step that is discarded."""
 _ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory"))
 """The messages of calm training, for which the bell does not ring."""
-MAX_UNRUNG_BYTES = 32 * 1024
+MAX_UNRUNG_BYTES = 24 * 1024
 """The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""
 
 

@@ -25,13 +25,15 @@ class Alarm:
             os.write(self._write, b"\0")
 
     def wait(self, timeout_s: float, also: Iterable[int] = ()) -> bool:
-        """Block until ``ring`` is called, a signal arrives, or one of ``also`` is readable. Return False on timeout."""
+        """Block until ``ring`` is called, a signal arrives, one of ``also`` is readable, or the timeout expires.
+
+        Return whether anything but the timeout and SIGCHLD has ended the wait.
+        """
         awaited = select.poll()
         for descriptor in (self._read, *also):
             awaited.register(descriptor, select.POLLIN)
-        if not awaited.poll(timeout_s * 1000):
-            return False
+        causes, ready = b"", dict(awaited.poll(timeout_s * 1000))
         with contextlib.suppress(BlockingIOError):
-            while len(os.read(self._read, READ_BYTES)) == READ_BYTES:
-                pass
-        return True
+            while self._read in ready:
+                causes += os.read(self._read, READ_BYTES)
+        return bool(ready.keys() - {self._read} or set(causes) - {signal.SIGCHLD})

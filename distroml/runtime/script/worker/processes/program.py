@@ -61,6 +61,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Waits,
     Warm,
 )
+from distroml.spec.scripts import rehearsal_delay_s
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
 _ERROR_FILE: Final = "TORCHELASTIC_ERROR_FILE"
@@ -318,8 +319,9 @@ class Program:
 
     def yield_to_rank(self, limit_s: float) -> None:
         """Leave a standby process only the CPU time that busy ranks do not use, until it is ready or needed."""
-        rank = [pid for pid in descendants([self.pid]) if not is_expendable(pid)]
-        self._yielding = Yielding(self.pid, rank, limit_s)
+        if rehearsal_delay_s(self.launch.environment) > 0:  # or the user wants it ready at once
+            rank = [pid for pid in descendants([self.pid]) if not is_expendable(pid)]
+            self._yielding = Yielding(self.pid, rank, limit_s)
 
     def stop_yielding(self) -> None:
         """Let the process run, or die, at full speed. Any thread may call this."""

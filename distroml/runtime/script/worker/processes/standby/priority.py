@@ -16,13 +16,18 @@ from typing import Final
 from distroml.runtime.script.worker.processes.descendants import cpu_time_s
 
 LOWEST, USUAL = b"19", b"0"
-BUSY_SHARE: Final = 0.6
-"""The share of a core from which a rank is worth yielding to. Otherwise only other programs would gain."""
-FIRST_LAP_S, LAP_S = 0.25, 1.0
+BUSY_SHARE, WORKING_SHARE, STARVING_SHARE = 0.6, 0.3, 0.05
+"""The shares of a core at which a rank keeps it busy, at which it may only be crowded, and at which a process starves."""
+LAP_S = 1.0
 MAX_YIELDING_S: Final = 60.0
 """How long a plain standby process yields at most, since ranks that leave no idle moment would keep it unready."""
 RETRY_S, MAX_RETRIES = 0.02, 1500
 """The kernel takes one change in 0.1 s from all unprivileged processes of a host together."""
+
+
+def is_worth_yielding(rank_share: float, own_share: float) -> bool:
+    """Return whether the rank would gain from it, and not only other programs, given the CPU time of the last lap."""
+    return rank_share >= (WORKING_SHARE if own_share >= STARVING_SHARE else BUSY_SHARE)
 
 
 class Yielding:
@@ -41,7 +46,7 @@ class Yielding:
             if rank and os.getsid(pid) == pid:
                 # Unlike the pid, the descriptor cannot come to mean another process.
                 self._group = os.open(f"/proc/{pid}/autogroup", os.O_WRONLY)
-                work = rank, time.monotonic() + limit_s
+                work = pid, rank, time.monotonic() + limit_s
                 threading.Thread(target=self._run, args=work, name="yielding", daemon=True).start()
 
     def end(self) -> None:
@@ -49,16 +54,18 @@ class Yielding:
         self._ended.set()
         self._set(is_low=False)
 
-    def _run(self, rank: Collection[int], ends_s: float) -> None:
-        is_busy, lap_s = True, FIRST_LAP_S
-        at_s, used_s = time.monotonic(), cpu_time_s(rank)
-        while at_s < ends_s:
-            self._insist(is_low=is_busy)
-            if self._ended.wait(lap_s):
+    def _run(self, pid: int, rank: Collection[int], ends_s: float) -> None:
+        def clocks() -> tuple[float, float, float]:
+            return time.monotonic(), cpu_time_s(rank), cpu_time_s([pid])
+
+        is_worth, last = True, clocks()
+        while last[0] < ends_s:
+            self._insist(is_low=is_worth)
+            if self._ended.wait(LAP_S):
                 break
-            before_s, used_before_s = at_s, used_s
-            at_s, used_s, lap_s = time.monotonic(), cpu_time_s(rank), LAP_S
-            is_busy = used_s - used_before_s >= BUSY_SHARE * (at_s - before_s)
+            before, last = last, clocks()
+            lap_s, rank_s, own_s = (now - then for now, then in zip(last, before, strict=True))
+            is_worth = is_worth_yielding(rank_s / lap_s, own_s / lap_s)
         self._insist(is_low=False)
         with self._lock:
             assert self._group is not None

@@ -119,8 +119,7 @@ class RehearsalSlot:
                 claim = claims.Claim(program.pid, needs.peak_bytes, room.group_of(limits))
                 claims.add(program.generation_lock.directory, claim)
             is_paced = rehearsal_delay_s(environment) > 0
-            if is_paced:
-                program.yield_to_rank(math.inf)
+            program.yield_to_rank(math.inf)
             self._watchdog = Watchdog(
                 program, limits, needs, is_paced=is_paced, before_kill=self.killed_pids.append
             )

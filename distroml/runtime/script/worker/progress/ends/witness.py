@@ -78,6 +78,10 @@ class Witness:
         """Follow the memory of the script's processes."""
         self._memory.poll([self._program.pid, *pids], standby, step)
 
+    @property
+    def is_memory_growing(self) -> bool:
+        return self._memory.is_growing
+
     def leaving(self) -> Raised | None:
         """Return the exception with which the script is leaving, or with which it has exited."""
         if (exit_code := self._program.exit_code()) is not None:

@@ -34,9 +34,17 @@ def rank(monkeypatch):
         return used[0]
 
     monkeypatch.setattr(priority, "cpu_time_s", cpu_time_s)
-    monkeypatch.setattr(priority, "FIRST_LAP_S", 0.01)
     monkeypatch.setattr(priority, "LAP_S", 0.01)
     return rate
+
+
+@pytest.mark.parametrize(
+    ("rank_share", "own_share", "is_worth"),
+    [(1.0, 0.01, True), (0.45, 0.45, True), (0.45, 0.01, False), (0.05, 0.9, False)],
+    ids=["no idle moment", "crowded by the standby", "crowded by others", "asleep"],
+)
+def test_it_yields_to_its_rank_and_not_to_other_programs(rank_share, own_share, is_worth):
+    assert priority.is_worth_yielding(rank_share, own_share) is is_worth
 
 
 def test_it_yields_only_while_the_rank_is_busy_and_never_after_the_end(standby, rank):
