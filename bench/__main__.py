@@ -40,7 +40,7 @@ BENCHMARKS = {
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
     "strategies": "memory, bytes, CPU time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",
-    "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code; the cost of watching",
+    "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "frameworks": "an unmodified Trainer script with --in-place: from a killed rank to the next step, beside torchrun; a step without failures",
     "steps": "a script's own loop, over epochs and batches and with a 135 M model under FSDP2: a step without failures, memory, a kill and a signal with --state-dir",
     "calm": "steps under 20 ms on busy cores, unmarked and marked, with every default: a step, our own processes, deepcopy and small files, beside torchrun",

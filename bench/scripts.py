@@ -1,4 +1,4 @@
-"""Benchmark of user scripts: recovery from a kill, startup time, and the costs of uploading code and of watching.
+"""Benchmark of user scripts: recovery from a kill, startup time, and the cost of uploading code.
 
 The same script of four ranks runs on three real nodes and under ``torchrun --standalone``, in turns.
 """
@@ -17,7 +17,6 @@ from bench import ours
 from bench.launchers import Launch, by_launcher, by_torchrun, by_us
 from bench.live_job import WORKERS, cluster_at
 from bench.parts import Bench, Part, Say, run_parts
-from bench.steps.watching import watching
 from bench.table import Aim, Row, alone, compare, median
 from distroml.client.code.package import pack
 from distroml.local_cluster import LocalCluster
@@ -163,7 +162,6 @@ PARTS: dict[str, Part[int]] = {
     "start": start,
     "launcher": launcher,
     "resubmit": resubmit,
-    "watching": watching,
 }
 
 
