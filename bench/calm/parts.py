@@ -35,7 +35,7 @@ class Scale(Struct, frozen=True, kw_only=True):
 
 FULL = Scale(rounds=3, steps=7000)
 """Its runs last beyond the end of a rehearsal."""
-QUICK = Scale(rounds=2, steps=1500)
+QUICK = Scale(rounds=1, steps=2800)
 
 
 async def defaults(bench: Bench[Scale]) -> list[Row]:
