@@ -71,8 +71,8 @@ def is_library(path: str) -> bool:
 
 
 def is_own_file(path: str) -> bool:
-    """Return whether a file is one of this package."""
-    return path.startswith(_HERE)
+    """Return whether a file is one of DistroML's."""
+    return path.startswith(_DISTROML)
 
 
 def is_classifying() -> bool:

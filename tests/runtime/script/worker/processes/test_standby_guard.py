@@ -99,6 +99,21 @@ def test_a_standby_starts_cold_if_a_file_that_native_code_read_has_changed(scene
     assert ("best has changed" in told, printed) == (True, "b'22' 7")
 
 
+@pytest.mark.parametrize(("changed", "is_cold"), [("out/step-2", True), ("log.txt", False)])
+def test_a_native_listing_counts_as_a_read_but_that_of_an_import_does_not(
+    scene, capfd, changed, is_cold
+):
+    (scene.folder / "out").mkdir()
+    (scene.folder / "model.py").touch()
+    os.utime(scene.folder / "out", (0, 0))
+    program = scene.standing_by(
+        "import model, os, posix; posix.listdir('out'); os.environ['MASTER_PORT']"
+    )
+    (scene.folder / changed).touch()
+    scene.run(program)
+    assert ("cold start" in capfd.readouterr().out) == is_cold
+
+
 FACTS = """
     import fcntl, os, re, signal, socket, sqlite3, sys, threading, time
     from os import fork, stat

@@ -132,7 +132,8 @@ STANDBY = _feature(
     observes="os.putenv",
     steers="""
         file-events standby-signals os.stat os.lstat os.access os.readlink os.fork* os.exec* os.kill* os.posix_spawn*
-        _Environ.* _Arguments.* socket.* fcntl.flock fcntl.lockf sqlite3.connect BaseProcess.start SharedMemory.__init__
+        _Environ.* _Arguments.* _StringGlobber.* _NormalAccessor.*
+        socket.* fcntl.flock fcntl.lockf sqlite3.connect BaseProcess.start SharedMemory.__init__
         cv2.imread pyarrow.memory_map pyarrow.fs._resolve_filesystem_and_path jax._src.distributed.initialize
         torch.autograd._engine_run_backward torch.distributed.distributed_c10d.is_initialized
     """

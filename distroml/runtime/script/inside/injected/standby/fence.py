@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import os
+import posix
 import signal
 import stat
 import sys
@@ -102,6 +103,12 @@ class Fence:
             "torch.distributed.distributed_c10d", ["is_initialized"], self._before_asking_for_group
         )
         stream = events.subscribe(STANDBY, events.KINDS, self._on_event, steers=True, is_first=True)
+        # Python 3.13 has bound these functions by name, and so has an earlier one if it has imported pathlib.
+        for module, kind in (("glob", "_StringGlobber"), ("pathlib", "_NormalAccessor")):
+            owner = getattr(sys.modules.get(module), kind, None)
+            for name in ("stat", "lstat", "listdir", "scandir"):
+                if getattr(owner, name, None) is getattr(posix, name):
+                    self._patches.replace(owner, name, getattr(os, name))
         forget = STANDBY.note("standby-signals", "steers")
         self._gate.on_open += stream.cancel, self._patches.remove, self._end_signals, forget
         for number, handler in self._handlers.items():

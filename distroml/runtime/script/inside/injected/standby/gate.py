@@ -167,7 +167,7 @@ class Gate:
                     os.truncate(os.path.join(self._directory, held), 0)
             os.unlink(os.path.join(self._directory, IMPORTS))
             os.chdir(self._folder)
-            self.guard.files_read()  # the new interpreter begins anew
+            self.guard.changed_files()  # the new interpreter begins anew
             self.guard.allow_restart()
             os.execvpe(command[0], command, {**self._environment, **variables})
         finally:
@@ -245,10 +245,10 @@ class Gate:
     def _open(self, variables: dict[str, str], words: list[str]) -> None:
         for undo in self.on_open:
             undo()
-        seen = {**self._seen, **self.guard.files_read()}
-        changed = self.edited_code() + [
-            path for path, signature in seen.items() if _signature(path) != signature
+        seen = [
+            path for path, signature in self._seen.copy().items() if _signature(path) != signature
         ]
+        changed = self.edited_code() + seen + self.guard.changed_files()
         with contextlib.suppress(OSError):
             self._take_streams(shows_held=not changed)
             if changed:

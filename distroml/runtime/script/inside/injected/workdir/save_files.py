@@ -104,17 +104,6 @@ def is_truncated(path: str, status: os.stat_result) -> bool:
     return False
 
 
-def absolute(given: Any, directory: int | None = None) -> str:
-    """Return the absolute path that the script has named, or "" for a descriptor or a buffer."""
-    try:
-        path = os.fsdecode(given)
-        if directory is not None and directory >= 0:
-            path = os.path.join(os.readlink(f"/proc/self/fd/{directory}"), path)
-        return "" if "\0" in path else os.path.join(os.getcwd() if path[:1] != os.sep else "", path)
-    except (TypeError, OSError):
-        return ""
-
-
 def unfollowed(path: str) -> str:
     """Resolve all links in a path but the last part, as a removal does."""
     parent, name = os.path.split(path.rstrip(os.sep))

@@ -114,9 +114,10 @@ class Decoder:
             return []
         found = mode_of(path)
         if not flags & WRITING:
-            if not found or stat.S_ISREG(found):
-                return [Effect(DRAINS if policy.is_nameless(path) else policy.READS, path)]
-            return [] if stat.S_ISDIR(found) else [Effect(DRAINS, path)]
+            is_plain = not found or stat.S_ISREG(found) or stat.S_ISDIR(found)
+            return [
+                Effect(policy.READS if is_plain and not policy.is_nameless(path) else DRAINS, path)
+            ]
         is_private = is_exclusive and not found and _is_private(thread, path, mode)
         return [Effect(MAKES_PRIVATE if is_private else CHANGES, path)]
 

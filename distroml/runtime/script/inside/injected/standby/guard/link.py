@@ -13,7 +13,7 @@ import sys
 import time
 
 from ... import callers, line
-from . import places, policy, system_calls
+from . import notes, places, policy, system_calls
 from .places import Places
 
 TYPE_CHECKING = False
@@ -131,16 +131,19 @@ class Guard:
         """Let this process replace its interpreter. The guard ends with the old one, and kills all children."""
         _order("restart")
 
-    def files_read(self) -> dict[str, object]:
-        """Return the size and the time that each file had when a standby process first opened it, or None if it was missing."""
-        found: dict[str, object] = {}
-        with contextlib.suppress(EOFError, FileNotFoundError):
-            path = os.path.join(self._directory, NOTES)
-            with callers.Unseen(), open(path, "rb") as notes:
-                os.unlink(path)
-                while True:
-                    found.update([marshal.load(notes)])
-        return found
+    def changed_files(self) -> list[str]:
+        """Return the files and folders that have changed since a standby process opened them, and forget all.
+
+        Folders with modules do not count. Imports list them, and the run may write there all the time.
+        """
+        with callers.Unseen():
+            if not (changed := notes.take_changed(os.path.join(self._directory, NOTES))):
+                return []
+            searched = [*sys.path, *sys.path_importer_cache]
+            folders = self._real(
+                str(each) or "." for each in searched if not callers.is_in_environment(str(each))
+            )
+        return [path for path in changed if os.path.join(path, "") not in folders]
 
     def _start(self, settings: bytes) -> str:
         import ctypes

@@ -10,7 +10,7 @@ import marshal
 import os
 import select
 
-from . import decoding, kernel, policy, system_calls
+from . import decoding, kernel, notes, policy, system_calls
 from .places import Places
 
 TYPE_CHECKING = False
@@ -25,6 +25,7 @@ _ADVICE = {
     policy.MAPS: "; if it only reads, open it with mode 'r'",
     policy.LOCKS: ", which could block the running ranks",
 }
+_OF_THE_KERNEL = ("/proc/", "/sys/", "/dev/")
 _STOPPING = (_signal.SIGSTOP, _signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
 _FAILS_ITSELF = (errno.ENOENT, errno.ESRCH, errno.EIO)
 """The errors for a closed descriptor, a killed thread and a bad pointer, with which a call can do nothing."""
@@ -193,19 +194,15 @@ class Tracer:
             self._is_restarting = True
 
     def _note(self, thread: kernel.Thread, path: str) -> None:
-        """Record the state of a file that a standby process reads, for ``link.Guard.files_read``."""
-        if path in self._noted or path.startswith(("/proc/", "/sys/", *self._settings["settled"])):
+        """Record the state of a file or folder that a standby process reads, for ``link.Guard.changed_files``."""
+        if path in self._noted or (path + "/").startswith(
+            (*_OF_THE_KERNEL, *self._settings["settled"])
+        ):
             return
         if len(self._noted) >= MAX_NOTED:
             self._stop(thread, f"reads more than {MAX_NOTED} files", "")
         self._noted.add(path)
-        try:
-            status = os.stat(path)
-            signature = status.st_size, status.st_mtime_ns
-        except OSError:
-            signature = None
-        with open(self._settings["notes"], "ab") as notes:
-            marshal.dump((path, signature), notes)
+        notes.add(self._settings["notes"], path)
 
     def _stop(self, thread: kernel.Thread, reason: str, advice: str) -> NoReturn:
         """Keep a call from happening: end a rehearsal, and hold a standby process until its worker replaces it."""
