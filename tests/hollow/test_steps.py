@@ -2,7 +2,15 @@
 
 import pytest
 
-from tests.hollow.runs import BROKEN_GPU, FAULT_STEP, ONE_HOST, TWO_HOSTS, UNDISTURBED, matrix
+from tests.hollow.runs import (
+    BROKEN_GPU,
+    FAULT_STEP,
+    ONE_HOST,
+    TWO_HOSTS,
+    UNDISTURBED,
+    WAIT_S,
+    matrix,
+)
 from tests.launcher.launches import until
 from tests.launcher.ranks.test_terminal import ready_standbys
 from tests.launcher.rendezvous.copies import kill_tree
@@ -171,7 +179,7 @@ def test_a_standby_process_preloads_nothing_that_depends_on_its_gpu_or_rank(star
     run = start("script.py", LATE_IMPORTS, ONE_HOST, "dead-peer", env=variables)
     run.reaches_fault_step()
     with run.launchers[0].client() as client:
-        until(lambda: len(ready_standbys(client)) == 2)
+        until(lambda: len(ready_standbys(client)) == 2, WAIT_S)
     run.disturb()
     run.ends()
     assert "cold start" not in run.err

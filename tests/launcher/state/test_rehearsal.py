@@ -10,7 +10,9 @@ from tests.launcher.launches import OURS, TORCHRUN, until
 from tests.launcher.state.conftest import results_in
 from tests.launcher.state.test_frameworks import program_of
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(900)]
+WARMING_S = 300
+"""Four processes import a framework at once, under guards that double the time of that."""
 WARM = "a standby process has rehearsed, and is warm"
 TAKES_OVER = "the standby process that has rehearsed takes over"
 NONE = "no standby process rehearses: "
@@ -40,7 +42,7 @@ class Run:
     def kill_after(self, text, times=1):
         self._kills += 1
         self.ours.prints("awaits its kill", self._kills)
-        until(lambda: self.log().count(text) >= times)
+        until(lambda: self.log().count(text) >= times, WARMING_S)
         os.kill(int(re.findall(r"process (\d+) awaits", self.ours.out)[-1]), signal.SIGKILL)
 
     def ends_like_torchrun(self):
