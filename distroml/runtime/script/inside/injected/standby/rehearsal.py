@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 
 from ..line import RECORDING
 from .gate import Gate
@@ -27,7 +26,6 @@ class Rehearsal(Gate):
             self.recording = file.read()
         """What a running rank has recorded of its collectives."""
         imports.set_variables(self.orders["variables"])
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])  # only a fence needs it
         orders = self.orders
         sandbox.enter(
             may_use_device=orders["has_device"], gate=descriptor, has_input=orders["has_input"]
