@@ -20,8 +20,8 @@ from distroml.runtime.script.worker.progress.ends.curve import MIB, Curve, Sampl
 
 SAMPLE_S: Final = 0.9
 """The least time between two samples. Each poll of a calm script is late enough."""
-GROWTH: Final = 1.01
-"""The factor between two samples from which a script is not calm, so that its curve has a sample of each second."""
+GROWTH: Final = 1.03
+"""The factor over its earlier peak from which a script is not calm, so that its curve has a sample of each second."""
 SURE_S: Final = 5.0
 """The longest time between two looks at a counter in which a rise and a death count as one event."""
 NOTICED_S: Final = 30.0
@@ -84,7 +84,7 @@ class MemoryWatch:
         self._counts, self._counted_s = kills.counts(), time.monotonic()
         self._capacity: Capacity = capacity()
         self._curve, self._sampled_s = Curve(), 0.0
-        self._rank_bytes, self.is_growing = 0, False
+        self._peak_bytes, self.is_growing = 0, False
         self._known: dict[int, _Process] = {}
         self._living: set[int] = set()
         self._vanished: set[int] = set()
@@ -190,7 +190,8 @@ class MemoryWatch:
             rank_bytes += own_bytes - inherited
         self._vanished -= self._living
         self._known = dict(list(self._known.items())[-MAX_KNOWN:])
-        self._rank_bytes, self.is_growing = rank_bytes, rank_bytes > GROWTH * self._rank_bytes
+        self.is_growing = rank_bytes > GROWTH * self._peak_bytes
+        self._peak_bytes = max(self._peak_bytes, rank_bytes)
         if rank_bytes:
             self._curve.add(Sample(now_s, step, rank_bytes, memory_in_use(self._capacity)))
 
