@@ -51,14 +51,14 @@ class Cutter:
             if warning:
                 yield f"{path} {warning}"
 
-    def take_back_appends(self, path: str, size: int | None) -> list[str]:
-        """Cut a log that the snapshot does not know to ``size``, or remove it if it is new. Return any warning."""
+    def take_back_appends(self, path: str, size: int) -> list[str]:
+        """Cut a log that the snapshot does not know to ``size``, or remove it for -1. Return any warning."""
         try:
-            if not os.path.isfile(path) or (size is not None and os.path.getsize(path) <= size):
+            if not os.path.isfile(path) or os.path.getsize(path) <= size:
                 return []
-            if not self._cut(path, size or 0):
+            if not self._cut(path, max(size, 0)):
                 return [f"{path} {_TWICE}"] * bool(tallies.since(self._now, self._before, path))
-            if size is None and not os.path.getsize(path):
+            if size < 0 and not os.path.getsize(path):
                 os.unlink(path)  # scripts write a header if there is no file yet
         except OSError as error:
             return [f"{path} could not be put back ({error.strerror})"]

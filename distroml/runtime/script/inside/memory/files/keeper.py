@@ -282,9 +282,9 @@ class Files:
         decided = self._decide(undo, Request(removed=facts.removed))
         warnings = undo.carry_out(decided)
         known = {path for path, *_ in facts.ends}
-        for path, before in undo.first_appends().items():
+        for path, size in undo.first_appends().items():
             if path not in known:
-                warnings += cutter.take_back_appends(path, None if before is None else before.size)
+                warnings += cutter.take_back_appends(path, size)
         for entry in (entry for verdict in decided for entry in verdict.undone):
             if entry.is_setup and entry.change.before is not None:
                 set_aside.release(entry.change.path, self._recorder.folder, self._run_id)

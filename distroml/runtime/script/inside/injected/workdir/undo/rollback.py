@@ -154,12 +154,14 @@ class Rollback:
                 with contextlib.suppress(OSError):
                     self._aside.keep(self._held[old], path)
 
-    def first_appends(self) -> dict[str, Stamp | None]:
-        """Return each log that was first appended to here, with its version before that."""
-        appends = (
-            entry.change for entry in reversed(self.entries) if entry.change.kind == APPENDED
-        )
-        return {change.path: change.before for change in appends if not change.in_background}
+    def first_appends(self) -> dict[str, int]:
+        """Return each log that was first appended to here, with its least size before that, or -1 if it is new."""
+        sizes: dict[str, int] = {}
+        for change in (entry.change for entry in self.entries):
+            if change.kind == APPENDED and not change.in_background:
+                size = change.before.size if change.before else -1
+                sizes[change.path] = min(size, sizes.get(change.path, size))
+        return sizes
 
     def _name(self, path: str) -> str:
         return outputs.name_of(path, self._aside.folder)
