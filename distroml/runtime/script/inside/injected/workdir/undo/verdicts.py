@@ -33,6 +33,8 @@ ELSEWHERE = "belongs to a save of which a part must stay on another disk"
 UNSEEN = "was written in a way that cannot be undone"
 ONLY_SAVE = "would leave no earlier save behind"
 NO_ROOM = "would not fit on the disk a second time"
+_DRAFT = re.compile(r"(^|[._-])te?mp([._-]|$)")
+"""The name of a save that was still to be renamed."""
 
 
 class Neighbour(NamedTuple):
@@ -341,7 +343,12 @@ class _Judge:
             while wanted.get(os.path.dirname(top), True) is None:
                 top = os.path.dirname(top)
             folder = os.path.dirname(top)
-            if top in followed or any(other.startswith(folder + os.sep) for other in back):
+            is_draft = _DRAFT.search(os.path.basename(top))
+            if (
+                is_draft
+                or top in followed
+                or any(other.startswith(folder + os.sep) for other in back)
+            ):
                 continue
             others = [
                 other.path for other in scene.neighbours.get(folder, ()) if other.path not in wanted

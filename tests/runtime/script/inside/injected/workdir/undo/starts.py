@@ -8,6 +8,7 @@ import pickle
 import posix
 import shutil
 import sys
+import time
 import traceback
 import warnings
 from pathlib import Path
@@ -19,6 +20,7 @@ from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
+from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 
 KILLED, FAILED = 9, 1
 _HOOKED = ("gzip", "shutil", "subprocess")
@@ -67,6 +69,9 @@ class Start:
         for step in range(first, count):
             yield step
             self.may_die(f"step {step}")
+            ended_ns = time.time_ns()
+            while file_time_ns() <= ended_ns:  # or this step's files seem to be the next one's
+                time.sleep(0.001)
             files.stepped(step + 1)
             if (step + 1) % self._run.every == 0:
                 self._take(files, step + 1)
