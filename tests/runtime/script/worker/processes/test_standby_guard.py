@@ -169,6 +169,17 @@ def test_the_table_has_the_hooks_of_a_standby_and_torch_keeps_none(scene, capfd,
     assert capfd.readouterr().out == "[]\nTrue [False, False, False, False]\n"
 
 
+@pytest.mark.slow
+def test_the_compiler_that_a_standby_has_imported_still_knows_the_functions_of_torch(scene):
+    program = scene.standing_by("""
+        import torch, torch._dynamo
+        open('out', 'w')
+        add = lambda x: x + torch.distributed.is_initialized()
+        torch.compile(add, backend='eager', fullgraph=True)(torch.ones(1))
+    """)
+    assert scene.run(program).exit_code() == 0
+
+
 @pytest.mark.integration("script")
 @pytest.mark.parametrize("words", [["train.py"], ["-m", "train"]], ids=["script", "module"])
 def test_without_a_guard_a_standby_imports_only_what_is_known_to_be_harmless(scene, capfd, words):

@@ -20,6 +20,8 @@ class Patches:
     def __init__(self, feature: Feature) -> None:
         self._feature = feature
         self._removals: list[Callable[[], None]] = []
+        self._of_torch: list[tuple[Callable[[], None], Any]] = []
+        """The removal and the replacement of each function of torch that is steered."""
         self.of_modules: list[tuple[str, Any, Any]] = []
         """The name, the original and the replacement of each function of a module."""
 
@@ -39,13 +41,22 @@ class Patches:
             kind, _, name = dotted.rpartition(".")
             owner = getattr(module, kind, None) if kind else module
             if owner is not None and (function := getattr(owner, name, None)) is not None:
-                self.replace(owner, name, wrapper_of(owner, function, around))
+                self.replace(owner, name, wrapper := wrapper_of(owner, function, around))
+                if getattr(module, "__name__", "").partition(".")[0] == "torch":
+                    self._of_torch.append((self._removals.pop(), wrapper))
 
     def remove(self) -> None:
         """Put the originals back, also in modules that have imported a replacement by its name.
 
-        One that has been wrapped again, or that the script keeps elsewhere, stays, and must pass its calls on.
+        One that has been wrapped again, or that the script keeps elsewhere, stays, and must pass its calls on. So do those in
+        torch once its compiler is imported, which has then learned to know torch's functions by these objects.
         """
+        of_torch, self._of_torch = self._of_torch, []
+        if "torch._dynamo" in sys.modules:
+            kept = {id(wrapper) for _, wrapper in of_torch}
+            self.of_modules = [entry for entry in self.of_modules if id(entry[2]) not in kept]
+        else:
+            self._removals += (removal for removal, _ in of_torch)
         while self._removals:
             self._removals.pop()()
         replaced, self.of_modules = self.of_modules, []
