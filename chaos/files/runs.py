@@ -122,13 +122,19 @@ def run(
 
 def run_all(
     plans: Mapping[Path, Plan], *, jobs: int, programs: Path, torchrun: bool | None, keeps_all: bool
-) -> list[Verdict]:
-    """Run plans in their folders, and print each verdict as it comes."""
+) -> list[Verdict | None]:
+    """Run plans in their folders, and print each verdict as it comes. A run that the harness spoiled has None."""
     ending = threading.Event()
 
-    def run_and_tell(folder: Path) -> Verdict:
+    def run_and_tell(folder: Path) -> Verdict | None:
         began_s = time.monotonic()
-        verdict = run(plans[folder], folder, programs=programs, torchrun=torchrun, ending=ending)
+        try:
+            verdict = run(
+                plans[folder], folder, programs=programs, torchrun=torchrun, ending=ending
+            )
+        except (Invalid, OSError) as error:
+            print(f"seed {plans[folder].seed}: could not run: {error}\n", end="", flush=True)
+            return None
         text = f"seed {verdict.plan.seed}, {time.monotonic() - began_s:.0f} s: {verdict}\n"
         if verdict.violations or keeps_all:
             text += f"  see {folder}\n"
@@ -144,13 +150,14 @@ def run_all(
             ending.set()
 
 
-def summary(verdicts: Sequence[Verdict]) -> str:
+def summary(outcomes: Sequence[Verdict | None]) -> str:
     """Count the verdicts, and what happened in their runs."""
+    verdicts = list(filter(None, outcomes))
     plans = [verdict.plan for verdict in verdicts]
     writers = [output.writer for plan in plans for output in plan.outputs]
     writers += [series.writer for plan in plans for series in plan.series]
     tallies: dict[str, Sequence[str]] = {
-        "seeds": [verdict.word.lower() for verdict in verdicts],
+        "seeds": [verdict.word.lower() if verdict else "not run" for verdict in outcomes],
         "loops": [plan.loop for plan in plans],
         "writers": [WRITERS[name].library for name in writers],
         "seen": [what for verdict in verdicts for what in verdict.seen],

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.__main__ import HELD, main
-from chaos.files import catalog, composer, plans, site
+from chaos.files import catalog, composer, plans, runs, site
 from chaos.files.catalog import WRITERS, Shape
 from chaos.files.plans import Link, Loop, Moment, Place, draw
 from chaos.files.scripts import formats, pace, rotations, streams, updates
@@ -23,6 +23,14 @@ def test_a_seed_determines_its_plan(capsys: pytest.CaptureFixture[str]) -> None:
     assert draw(7) == PLANS[7] != PLANS[8]
     assert main(["files", "--seed", "7", "--count", "2", "--list"]) == HELD
     assert capsys.readouterr().out == f"seed 7: {PLANS[7]}\nseed 8: {PLANS[8]}\n"
+
+
+def test_a_seed_that_cannot_run_does_not_pass_or_end_the_others(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(runs, "LIBRARIES", ("no_such_library",))
+    assert runs.run_all({tmp_path / "a": PLANS[1], tmp_path / "b": PLANS[2]}, jobs=1, programs=runs.PROGRAMS, torchrun=None, keeps_all=False) == [None, None]  # fmt: skip
+    assert "seed 2: could not run: the scripts need no_such_library" in capsys.readouterr().out
 
 
 def test_200_seeds_draw_every_choice() -> None:
