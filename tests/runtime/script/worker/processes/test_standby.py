@@ -165,6 +165,22 @@ def test_standby_starts_cold_if_submitted_files_that_it_read_changed(scene, capf
     assert printed == "newer 7"
 
 
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_standby_starts_cold_if_a_folder_that_a_library_listed_changed(scene, capfd, is_taken):
+    (queue := scene.root / "queue").mkdir()
+    for shard in "ab":
+        (queue / shard).touch()
+    (scene.site / "shards.py").write_text(f"import os; first = min(os.listdir({str(queue)!r}))")
+    program = scene.standing_by("import os, shards; print(shards.first, os.environ['MASTER_PORT'])")
+    assert program.waits_before == "asks for MASTER_PORT"
+    if is_taken:
+        (queue / "a").unlink()
+    scene.run(program)
+    *told, printed = capfd.readouterr().out.splitlines()
+    assert printed == ("b 7" if is_taken else "a 7")
+    assert ["cold start" in line for line in told] == [True] * is_taken
+
+
 def test_a_module_that_a_library_generates_is_no_change(scene, capfd):
     """torch 2.8 does this as FSDP is imported."""
     (scene.site / "generating.py").write_text(

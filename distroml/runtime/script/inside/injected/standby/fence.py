@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 BUDGET_S = 30
 """The CPU time that a standby process may use outside of imports."""
 _SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
+_SEARCHERS = ("gettext", "importlib", "inspect", "linecache", "pkgutil", "platform")
+"""The standard modules that look for code."""
 _SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
 _CONTACTS = {
     "fcntl": ("flock", "lockf"),
@@ -150,8 +152,12 @@ class Fence:
         return function(*arguments, **named)
 
     def _before_listing(self, path: str) -> None:
-        if not (callers.is_in_environment(path + os.sep) or self._is_lookup_of_code()):
+        if callers.is_in_environment(path + os.sep):
+            return
+        if not self._is_lookup_of_code():
             self._gate.wait(f"lists {self._shown(path)}")
+        elif not (callers.is_within(*_SEARCHERS) or self._gate.guard.places.is_lasting(path)):
+            self._gate.saw(path + os.sep)  # a library may act on what it has found at its import
 
     def _before_reading(self, path: str) -> None:
         if callers.is_in_environment(path):
@@ -187,9 +193,7 @@ class Fence:
         return is_own and (is_tempfiles or callers.is_importing())
 
     def _is_lookup_of_code(self) -> bool:
-        return callers.is_importing() or callers.is_within(
-            "gettext", "importlib", "inspect", "linecache", "pkgutil", "platform"
-        )
+        return callers.is_importing() or callers.is_within(*_SEARCHERS)
 
     def _shown(self, path: str) -> str:
         return path.replace(self._folder, "", 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import posix
 import select
 import shutil
 import signal
@@ -294,8 +295,13 @@ def _settings() -> dict[str, object]:
 
 
 def _signature(path: str) -> object:
-    """Return a value that changes when a file does. For a directory, only its existence counts."""
+    """Return a value that changes when a file does. For a directory, only its existence counts.
+
+    If the path ends with a separator, the names in the directory count too.
+    """
     try:
+        if path.endswith(os.sep):
+            return set(posix.listdir(path)) - {"__pycache__"}
         status = _stat(path)
     except (OSError, ValueError):
         return None
