@@ -59,3 +59,14 @@ def test_a_hook_waits_for_a_module_that_is_still_running(
     command = [sys.executable, "-c", IMPORTER, tmp_path]
     output = subprocess.check_output(command, cwd=ROOT, timeout=30, text=True)
     assert output.split() == printed.split()
+
+
+def test_a_hook_runs_for_a_module_that_was_imported_before_the_finder_was_installed() -> None:
+    script = """if True:
+        from distroml.runtime.script.inside.injected.hooks.imports import Imports
+        (imports := Imports("")).after("colorsys", lambda module: print(module.__name__))
+        import colorsys
+        imports.install()
+    """
+    command = [sys.executable, "-c", script]
+    assert subprocess.check_output(command, cwd=ROOT, timeout=30) == b"colorsys\n"

@@ -60,6 +60,10 @@ class Imports:
         if table.IMPORTS.is_on:
             sys.meta_path.insert(position, self)
             table.IMPORTS.note("sys.meta_path", STEERS)
+            # DistroML's own start may have imported a module since a hook was added for it.
+            for name in [name for name in self._hooks if name in sys.modules]:
+                for hook in self._hooks.pop(name):
+                    self.after(name, hook)
 
     def after(self, name: str, hook: Callable[[Any], object]) -> None:
         """Call ``hook`` with module ``name`` as soon as it has been executed, or now if it already has."""
