@@ -21,6 +21,7 @@ from distroml.runtime.checkpoint.export import write_plain
 from distroml.runtime.checkpoint.format.manifest import decode_manifest
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.reader import read_manifest
+from distroml.runtime.control.messages import Join
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.training.checkpointing import checkpointer as snapshot
 from distroml.runtime.training.checkpointing import portable_sha256
@@ -96,7 +97,9 @@ def saved(
     link: Any = SimpleNamespace(send=sent.append)
     step = base.step + 1 if base else 1
     for rank, pieces in enumerate(owned):
-        join: Any = SimpleNamespace(generation=1, rank=rank, world_size=len(owned), checkpoint=None)
+        join = Join(
+            generation=1, rank=rank, local_rank=rank, world_size=len(owned), checkpoint=None
+        )
         checkpointer = Checkpointer(plan, store, link, lambda: base)
         checkpointer.join(join)
         checkpointer.make_room(common, pieces)
