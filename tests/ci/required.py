@@ -17,7 +17,6 @@ REQUIRED = {
     "chaos with files": "chaos/test_runs.py::test_no_file",
     "the last release's archive": rf"compat/test_stored_data.py::test_(?!two_elastic|checkpoints_of_frameworks)\w+{_LAST}",
     "the last release's saved states": rf"compat/kept/test_kept_states.py::\w+\[{LAST.commit}",
-    "the last release's records": rf"compat/records/test_records.py::\w+\[{LAST.commit}",
     "the last release's log": rf"consensus/test_levels.py::\w+{_LAST}",
     "the upgrade from the last release": rf"compat/test_rolling.py::test_a_job_trains\w+{_LAST}",
     "a plain script's recovery": "launcher/test_run.py::test_a_standby_process_takes_over",
@@ -33,7 +32,7 @@ REQUIRED = {
 }
 """What every build runs, with a regular expression for the beginning of its tests' ids below ``tests``.
 
-The recoveries of a submitted script, of `distroml.elastic` and of adapters are in the quick tier.
+The archived records, and the recoveries of a submitted script, of `distroml.elastic` and of adapters, are in the quick tier.
 """
 HOLLOW_GPUS = "tests/hollow/"
 """The folder whose whole integration tier every build runs."""
