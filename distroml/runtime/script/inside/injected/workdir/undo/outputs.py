@@ -26,6 +26,7 @@ MAX_FLAG_BYTES = 64
 MAX_FOLLOWED_ALIKE = 32
 """How many files with one suffix a process may write into one folder in one interval, before they count as a crowd."""
 MAX_LINKED = 256
+_WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 _OF_OTHERS = re.compile(
     rf"^/(proc|sys|dev|run)/|/({re.escape(PREFIX)}[^/]*|{re.escape(SET_ASIDE)}|distroml-launcher-[^/]*|__pycache__|torchinductor_[^/]*"
     r"|\.cache|\.git|\.triton|wandb|mlruns|\.aim|\.neptune)(/|$)|\.(lock|pid)$"
@@ -78,7 +79,10 @@ class Outputs:
 
 
 class Crowds:
-    """Finds the folders into which a process writes many files that are no saves, such as samples. Those are left alone."""
+    """Finds the folders into which a process writes many files that are no saves, such as samples. Those are left alone.
+
+    A crowd includes the folders that differ from its own only in their numbers, since each evaluation may make a new one.
+    """
 
     def __init__(self) -> None:
         self._crowds: set[tuple[str, str]] = set()
@@ -87,7 +91,7 @@ class Crowds:
     def includes(self, given: str) -> bool:
         """Return whether an absolute path, as the script has written it, is in a crowd. It costs no I/O."""
         folder, _, name = given.rpartition("/")
-        is_alike = (folder, name.rpartition(".")[2]) in self._crowds
+        is_alike = (folder.translate(_WITHOUT_DIGITS), name.rpartition(".")[2]) in self._crowds
         return is_alike and not names.suggests_state(name)
 
     def add(self, given: str, step: int | None) -> bool:
@@ -101,9 +105,10 @@ class Crowds:
         counted, written = self._written.get(kind, (step, set()))
         self._written[kind] = step, (written := written if counted == step else set())
         written.add(name)
+        crowd = folder.translate(_WITHOUT_DIGITS), kind[1]
         if len(written) > MAX_FOLLOWED_ALIKE:
-            self._crowds.add(kind)
-        return kind in self._crowds
+            self._crowds.add(crowd)
+        return crowd in self._crowds
 
     def begin_interval(self) -> None:
         self._written.clear()

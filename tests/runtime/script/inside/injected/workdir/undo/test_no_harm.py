@@ -524,6 +524,14 @@ def test_old_versions_give_way_to_a_write_that_finds_no_room(tmp_path, tight):
     assert sorted(Run(tmp_path, script, 1, tight).finish()) == ["export.bin", "last.pt"]
 
 
+def test_a_crowd_includes_the_folders_of_later_evaluations():
+    crowds = outputs.Crowds()
+    for number in range(outputs.MAX_FOLLOWED_ALIKE + 1):
+        crowds.add(f"/run/samples/100/{number}.png", None)
+    paths = "samples/200/0.png", "samples/200/0.json", "plots/200/0.png"
+    assert [crowds.includes(f"/run/{path}") for path in paths] == [True, False, False]
+
+
 def test_many_small_files_are_left_alone(tmp_path):
     def script(start):
         os.makedirs("samples", exist_ok=True)
