@@ -286,6 +286,8 @@ never_compiled: Callable[[Callable[..., Any]], Callable[..., Any]] = _object(
     Part.IN_PLACE, "torch:_disable_dynamo"
 )
 """Like ``torch.compiler.disable``, but imports Dynamo only in the first call."""
+NEVER_COMPILED_MODULES: Final = never_compiled.__module__, f"{COMPILER_PACKAGE}.eval_frame"
+"""The modules of the frames that ``never_compiled`` puts above a function."""
 
 
 def _compiled_module() -> object:
@@ -407,7 +409,7 @@ after_backward: Callable[[Callable[[], None]], None] = _object(
 """Queues a callback to run when the current backward pass finishes."""
 running_node: Callable[[], Node | None] = _object(Part.IN_PLACE, "torch._C:_current_autograd_node")
 """Returns the autograd node that this thread is computing, or None, as in the callbacks at the end of a pass."""
-_RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
+RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
 _before_grad: ContextVar[Callable[[Sequence[Any]], None]] = ContextVar("before_grad")
 
 
@@ -424,14 +426,14 @@ def before_autograd_grad(prepare: Callable[[Sequence[Any]], None]) -> Iterator[N
 
 @cache
 def _wrap_backward() -> None:
-    run = getattr(torch.autograd, _RUN_BACKWARD)
+    run = getattr(torch.autograd, RUN_BACKWARD)
 
     def run_prepared(outputs: Sequence[Any], *arguments: Any, **named: Any) -> Any:
         if not named.get("accumulate_grad") and (prepare := _before_grad.get(None)):
             prepare(outputs)
         return run(outputs, *arguments, **named)
 
-    setattr(torch.autograd, _RUN_BACKWARD, run_prepared)
+    setattr(torch.autograd, RUN_BACKWARD, run_prepared)
 
 
 # --- optimizers, schedulers and loaders ----------------------------------------------------------------------------
@@ -768,6 +770,7 @@ _late(Part.SCRIPTS, "torch._C._distributed_c10d:_dump_fr_trace")
 _late(Part.SCRIPTS, "torch.distributed.distributed_c10d:_world")
 _late(Part.SCRIPTS, "torch.autograd:_engine_run_backward")
 _late(Part.SCRIPTS, "torch.autograd:_make_grads")
+_late(Part.SCRIPTS, "torch:_C._current_graph_task_id")
 _late(Part.SCRIPTS, "torch:_C._len_torch_dispatch_stack")
 _late(Part.SCRIPTS, "torch:_ops._len_torch_dispatch_stack_pre_dispatch")
 _late(Part.SCRIPTS, "torch:_C.DisableTorchFunction")

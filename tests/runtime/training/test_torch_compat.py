@@ -30,7 +30,7 @@ OF_PYTHON = re.compile(
     r"(os\._exit|sys\._getframe|sys\._current_frames|_current_exceptions|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
     r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst"
     r"|_thread|_weakref|parser\._actions|_active|_execute_child|_initializing"
-    r"|_exit|_shutdown|_NormalAccessor|_run_module_as_main)"
+    r"|_exit|_shutdown|_NormalAccessor|_run_module_as_main|_signal|_socket|_StringGlobber)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
 OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
@@ -72,10 +72,6 @@ NOT_OF_TORCH = {
         "_record_writer",
         "_target",
         "writer._writer",
-    },
-    "runtime/script/inside/injected/standby/sandbox/files.py": {
-        "_StringGlobber",
-        "_TemporaryFileCloser",
     },
     "runtime/script/worker/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},

@@ -103,8 +103,6 @@ for _each in vars(c10d.Work).keys() - vars(Work).keys() - {"boxed", "unbox"}:
         setattr(Work, _each, _passed_on(_each))
 
 
-_OF_WRAPPERS = ("torch._compile", "torch._dynamo.eval_frame")
-"""The modules of the frames that ``never_compiled`` puts above a function."""
 _Jobs = queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
 _jobs: dict[tuple[str, int], _Jobs] = {}
 """The queue of one thread for each group and depth. A callback may make a collective, and wait for its future."""
@@ -115,9 +113,11 @@ os.register_at_fork(after_in_child=_jobs.clear)
 def _is_reducer() -> bool:
     """Return whether DDP's native reducer asks for a future, which it will not wait for before the pass has ended."""
     asker = sys._getframe(1).f_back
-    while asker is not None and str(asker.f_globals.get("__name__")).startswith(_OF_WRAPPERS):
+    while asker is not None and str(asker.f_globals.get("__name__")).startswith(
+        torch_compat.NEVER_COMPILED_MODULES
+    ):
         asker = asker.f_back
-    is_native = asker is not None and asker.f_code.co_name == "_engine_run_backward"
+    is_native = asker is not None and asker.f_code.co_name == torch_compat.RUN_BACKWARD
     return is_native and torch_compat.running_node() is not None
 
 
