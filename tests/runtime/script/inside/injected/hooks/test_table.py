@@ -44,6 +44,7 @@ for step, batch in enumerate(distroml.batches(loader, every=2) if "marked" in sy
         os.kill(os.getpid(), signal.SIGKILL)
 if rank == 0:
     say(json.dumps([model.module.weight.tolist(), sorted(set(replaced()))]))
+dist.barrier()  # Gloo aborts a process that exits while it still releases its last tensors
 dist.destroy_process_group()
 """
 
