@@ -36,7 +36,7 @@ torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 loader = torch.utils.data.DataLoader(torch.arange(24.0).view(12, 2) / 24)
-for step, batch in enumerate(distroml.batches(loader, every=2) if "marked" in sys.argv else loader):
+for step, batch in distroml.batches(enumerate(loader), every=2) if "marked" in sys.argv else enumerate(loader):
     model(batch).square().sum().backward()
     optimizer.step()
     optimizer.zero_grad()
