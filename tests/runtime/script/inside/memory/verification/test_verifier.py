@@ -122,6 +122,7 @@ def test_a_step_without_a_snapshot_involves_no_other_rank(job, monkeypatch):
 def test_digests_count_as_a_cost_of_snapshots(job, monkeypatch):
     now = threading.local()
     clock = SimpleNamespace(monotonic=lambda: getattr(now, "s", 0.0))
+    clock.thread_time = clock.monotonic
 
     def pass_time(seconds):
         now.s = clock.monotonic() + seconds
