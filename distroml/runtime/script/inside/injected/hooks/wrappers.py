@@ -22,8 +22,8 @@ _CAPABILITIES = (
 
 def wrapper_of(owner: Any, function: Function, around: Function) -> Function:
     """Return a replacement for a function of ``owner`` that calls ``around(function, *arguments)``."""
-    if isinstance(function, (Builtin, type(len))) and isinstance(owner, type(sys)):
-        return Builtin(function, around, owner.__name__)
+    if is_builtin(function) and isinstance(owner, type(sys)):
+        return Builtin.of(owner, function, functools.partial(around, function))
 
     @functools.wraps(function)
     def wrapped(*arguments: Any, **named: Any) -> Any:
@@ -32,13 +32,32 @@ def wrapper_of(owner: Any, function: Function, around: Function) -> Function:
     return wrapped
 
 
-class Builtin:
-    """A replacement that calls ``around(function, *arguments)``. Like a built-in, it pickles by name and is never bound."""
+def disguised(owner: Any, function: Function, call: Function) -> Function:
+    """Return the Python function ``call`` in a form that passes for a function of ``owner``."""
+    if is_builtin(function) and isinstance(owner, type(sys)):
+        return Builtin.of(owner, function, call)
+    return functools.wraps(function)(call)
 
-    def __init__(self, function: Function, around: Function, module: str = "os") -> None:
+
+def is_builtin(function: Function) -> bool:
+    return isinstance(function, (Builtin, type(len)))
+
+
+class Builtin:
+    """A replacement that, like a built-in function, pickles by name, is never bound, and has no frame of its own."""
+
+    __call__: Function
+
+    @staticmethod
+    def of(module: Any, function: Function, call: Function) -> Builtin:
+        """Return a replacement for a function of ``module`` whose calls go to ``call``."""
+        kind = type("Builtin", (Builtin,), {"__call__": staticmethod(call)})
+        replacement: Builtin = kind(function, module.__name__)
+        return replacement
+
+    def __init__(self, function: Function, module: str) -> None:
         functools.update_wrapper(self, function, updated=())
-        self.__module__ = module
-        self._function, self._around = function, around
+        self.__module__, self._function = module, function
         for supported in _CAPABILITIES:
             if function in supported:
                 supported.add(self)
@@ -51,14 +70,6 @@ class Builtin:
         present = getattr(sys.modules[self.__module__], name, self)
         # A script may have bound this replacement before it was removed.
         return name if present is self else (operator.getitem, ((present,), 0))
-
-    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
-        try:
-            return self._around(self._function, *arguments, **named)
-        except BaseException as error:
-            # Leave this frame out of the traceback. A helper function may be gone while the interpreter ends.
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
-            raise
 
     def retire(self) -> None:
         """Remove this replacement from the sets in which ``os`` lists what its functions support."""
@@ -98,17 +109,4 @@ def observer_of(owner: Any, function: Function, before: Function, after: Functio
             raise
         return call.result
 
-    if isinstance(function, (Builtin, type(len))) and isinstance(owner, type(sys)):
-        return _ObservedBuiltin(function, observed, owner.__name__)
-    return functools.wraps(function)(observed)
-
-
-class _ObservedBuiltin(Builtin):
-    """A ``Builtin`` whose ``around`` already knows the function."""
-
-    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
-        try:
-            return self._around(*arguments, **named)
-        except BaseException as error:
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
-            raise
+    return disguised(owner, function, observed)

@@ -76,6 +76,22 @@ print(os.listdir is listdir)
     assert python(STREAM + source).stdout == "write a; write b; True\n"
 
 
+def test_calls_are_alike_by_their_paths_however_those_are_passed(python):
+    source = """
+import pathlib
+events.stream.SKIPPING_S, seen = 100, []
+events.subscribe(UNDO, [events.WRITE], lambda event: seen.append(event.given) or events.SKIP_ALIKE)
+for number in range(100):
+    pathlib.Path(f"{number}.png").write_bytes(b"")
+print(len(seen))
+for number in range(100):
+    open(file=f"{number}.png", mode="wb").close()
+open(file="model.pt", mode="wb").close()
+print(seen[-1])
+"""
+    assert python(STREAM + source).stdout == "32\nmodel.pt\n"
+
+
 @pytest.mark.parametrize(("answer", "count"), [("events.SKIP_ALIKE", 32), ("None", 100)])
 def test_many_calls_alike_are_sampled_only_if_each_policy_allows_it(python, answer, count):
     source = f"""

@@ -85,17 +85,13 @@ class Stay:
         if owner is None or function is None:
             return
 
-        def call(function: Function, /, *arguments: Any, **named: Any) -> Any:
+        def call(*arguments: Any, **named: Any) -> Any:
             if self.holds():
                 return around(function, *arguments, **named)
             return function(*arguments, **named)
 
-        if isinstance(owner, type):
-            self.patches.replace(
-                owner, name, lambda *given, **named: call(function, *given, **named)
-            )
-        else:
-            self.patches.replace(owner, name, Builtin(function, call, owner.__name__))
+        is_method = isinstance(owner, type)
+        self.patches.replace(owner, name, call if is_method else Builtin.of(owner, function, call))
 
     def patch_library(self, imports: Imports, module: str, dotted: str, around: Function) -> None:
         """Arrange to patch a module's function or method in each stay, also if the module is imported during one.

@@ -13,7 +13,7 @@ import time
 from ... import callers
 from ...hooks import table
 from ...hooks.features import OBSERVES, STEERS
-from ...hooks.wrappers import Builtin
+from ...hooks.wrappers import disguised, is_builtin
 from .decoding import CALLS, LISTINGS, UNSAMPLED
 from .event import KINDS, LIST
 
@@ -151,13 +151,8 @@ def _hook_python() -> None:
 def _hook(owner: Any, name: str, decode: Function) -> Callable[[], None]:
     if (function := getattr(owner, name, None)) is None:
         return lambda: None
-    is_builtin = isinstance(function, (Builtin, type(len)))
-    call = _streamed(function, f"{owner.__name__}.{name}", decode, is_builtin)
-    if not is_builtin:
-        return table.FILES.replace(owner, name, functools.wraps(function)(call))
-    # As a static method of its own class, the call costs no second frame.
-    kind = type("Builtin", (Builtin,), {"__call__": staticmethod(call), "__module__": __name__})
-    return table.FILES.replace(owner, name, kind(function, call, owner.__name__))
+    call = _streamed(function, f"{owner.__name__}.{name}", decode, is_builtin(function))
+    return table.FILES.replace(owner, name, disguised(owner, function, call))
 
 
 def _streamed(function: Function, name: str, decode: Function, takes_paths: bool) -> Function:
@@ -168,21 +163,24 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
             decoder, since the script's ``__fspath__`` may have an effect.
     """
     is_finalizing, own_thread, unseen = sys.is_finalizing, _thread.get_ident, callers.unseen
-    are_plain, now_s = frozenset((str, int)).issuperset, time.monotonic
-    may_sample, skipped_until_s = decode not in UNSAMPLED, _skipped_until_s
+    may_sample, skipped_until_s, now_s = decode not in UNSAMPLED, _skipped_until_s, time.monotonic
 
     def call(*arguments: Any, **named: Any) -> Any:
         try:
             # While the interpreter ends, this module's names may be gone.
             if is_finalizing() or own_thread() in unseen:
                 return function(*arguments, **named)
-            is_plain, shape = takes_paths and are_plain(map(type, arguments)), b""
-            if takes_paths and not is_plain:
-                arguments = tuple(map(_as_path, arguments))
-                is_plain = are_plain(map(type, arguments))
-            if is_plain and may_sample:
-                text = f"{name}{arguments}{named.get('mode')}"
-                shape = text.encode().translate(None, _NUMERALS)
+            shape = b""
+            if takes_paths and arguments:
+                # After a system call the CPU's caches are cold, so each operation here costs a percent of a small write.
+                path, how = arguments[0], arguments[-1]
+                if not (type(path) is str is type(how) and len(arguments) == 2):
+                    arguments = tuple(map(_as_path, arguments))
+                    path, how = _path_and_how(arguments, named)
+                if may_sample and path:
+                    shape = f"{name} {path} {how}".encode("utf-8", "ignore").translate(
+                        None, _NUMERALS
+                    )
                 if now_s() < skipped_until_s.get(shape, 0):
                     return function(*arguments, **named)
             try:
@@ -221,6 +219,13 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
 
 def _as_path(given: Any) -> Any:
     return os.fspath(given) if hasattr(type(given), "__fspath__") else given
+
+
+def _path_and_how(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[str, str]:
+    """Return a call's path and its mode or second path, or no path if the call is not to be sampled."""
+    how = arguments[1] if len(arguments) > 1 else named.get("mode", named.get("dst", ""))
+    how = "" if type(how) is int else how
+    return (arguments[0], how) if type(arguments[0]) is str is type(how) else ("", "")
 
 
 def _count(shape: bytes) -> None:
