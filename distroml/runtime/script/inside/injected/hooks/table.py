@@ -36,7 +36,7 @@ FILES = _feature(
     needs="imports",
     steers="""
         builtins.open io.open os.open os.truncate os.remove os.unlink os.rename os.replace os.mkdir os.rmdir os.link
-        os.symlink os.listdir os.scandir os.system shutil.rmtree shutil.copytree Popen.__init__
+        os.symlink os.listdir os.scandir os.system shutil.rmtree shutil.copytree shutil.copystat Popen.__init__
         torch.serialization.save torch.serialization.load RecursiveScriptModule.save safetensors.*.save_file
         safetensors.*.load_file h5py._hl.files.make_fid
     """,
@@ -158,7 +158,7 @@ UNDO = _feature(
     "Takes the run's own files back to the memory snapshot from which it resumes.",
     needs="memory",
     observes="os.close",
-    steers="file-events file-objects os.listdir os.scandir shutil.copystat",
+    steers="file-events file-objects os.listdir os.scandir",
 )
 REHEARSAL = _feature(
     "rehearsal",

@@ -217,7 +217,7 @@ class Sandbox:
         stay.patch_modules()
         if not stay.may_use_device:  # only in a rehearsal, which enters once
             self._contacts.watch_devices(self._imports)
-        kinds = {*events.KINDS} - {events.LIST}
+        kinds = {*events.KINDS} - {events.LIST, events.TOUCH}
         self._diverting = events.subscribe(
             REHEARSAL, kinds, self._divert, steers=True, is_first=True, in_sandbox=True
         )

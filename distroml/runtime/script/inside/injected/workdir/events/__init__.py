@@ -19,7 +19,7 @@ An event costs about as much as writing a small file. So calls that differ only 
 ``samples/1.png`` and ``samples/2.png``, are sampled once there have been many, if all of their policies allow that.
 """
 
-from .decoding import WRITING, absolute
+from .decoding import WRITING
 from .event import (
     CHANGES,
     COMMAND,
@@ -35,6 +35,7 @@ from .event import (
     RENAME,
     RMDIR,
     SAVE,
+    TOUCH,
     TRUNCATE,
     WRITE,
     Event,
@@ -58,12 +59,12 @@ __all__ = [
     "RMDIR",
     "SAVE",
     "SKIP_ALIKE",
+    "TOUCH",
     "TRUNCATE",
     "WRITE",
     "WRITING",
     "Event",
     "Subscription",
-    "absolute",
     "end_skipping",
     "install",
     "status_of",

@@ -18,6 +18,7 @@ from .event import (
     RENAME,
     RMDIR,
     SAVE,
+    TOUCH,
     TRUNCATE,
     WRITE,
     Event,
@@ -149,6 +150,7 @@ CALLS: dict[str, dict[str, Function]] = {
     "shutil": {
         "rmtree": functools.partial(_touches, REMOVE_TREE),
         "copytree": functools.partial(_names, COPY_TREE),
+        "copystat": functools.partial(_names, TOUCH),
     },
     "subprocess": {"Popen.__init__": _runs},
     "torch.serialization": {"save": _saves, "load": _loads},

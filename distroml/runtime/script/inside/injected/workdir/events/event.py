@@ -18,10 +18,12 @@ TRUNCATE, REMOVE, RENAME, LINK = "truncate", "remove", "rename", "link"
 MKDIR, RMDIR, LIST = "mkdir", "rmdir", "list"
 REMOVE_TREE, COPY_TREE = "remove-tree", "copy-tree"
 """``shutil`` begins on a folder. The events of its single files follow."""
+TOUCH = "touch"
+"""A file gets the times and the mode of another."""
 COMMAND = "command"
 """A program is started. ``given`` is its shell line or its words, and the path is the folder in which it runs."""
 CHANGES = (WRITE, SAVE, TRUNCATE, REMOVE, RENAME, LINK, MKDIR, RMDIR, REMOVE_TREE, COMMAND)
-KINDS = (READ, LOAD, LIST, COPY_TREE, *CHANGES)
+KINDS = (READ, LOAD, LIST, COPY_TREE, TOUCH, *CHANGES)
 
 
 class Event:

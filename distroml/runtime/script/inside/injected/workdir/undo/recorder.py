@@ -6,8 +6,6 @@ import contextlib
 import functools
 import itertools
 import os
-import pathlib
-import shutil
 
 from ... import callers, line
 from ...hooks.table import UNDO
@@ -18,7 +16,7 @@ from . import versions, watches
 from .aside import Aside
 from .outputs import Outputs
 from .recording.calls import Calls
-from .recording.changes import MAKING, TOUCH, Changes
+from .recording.changes import MAKING, Changes
 from .recording.hiding import Hiding
 from .recording.writer import Writer
 from .segments import SETUP, TALLIES, Run
@@ -26,7 +24,7 @@ from .tallies import Tally
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
     from typing import Any
 
     from ...hooks.imports import Imports
@@ -73,9 +71,8 @@ class Recorder:
         if self.generation > 1:
             self.hiding.hide(SET_ASIDE)
         self.hiding.install()
-        events.subscribe(UNDO, events.CHANGES, self._on_event, steers=True)
+        events.subscribe(UNDO, (*events.CHANGES, events.TOUCH), self._on_event, steers=True)
         UNDO.observe(os, "close", before=self.calls.closes)
-        UNDO.steer(shutil, "copystat", self._copies_times)
 
     def count_appends(self, file: Any, path: str) -> None:
         """Count what the script appends through a file object, if the file is a log."""
@@ -170,13 +167,3 @@ class Recorder:
         if operation is not None or self.calls.repeats:
             event.function = functools.partial(self.calls.make, event, operation, event.function)
         return None
-
-    def _copies_times(
-        self, copystat: Callable[..., None], /, src: Any, dst: Any, **named: Any
-    ) -> None:
-        is_plain = isinstance(dst, (str, pathlib.PurePath))
-        event = events.Event(TOUCH, dst, events.absolute(dst) if is_plain else "")
-        event.function = copystat
-        if self.log.written and not callers.is_unseen():
-            UNDO.safely(self._on_event, event)
-        event.function(src, dst, **named)

@@ -32,8 +32,6 @@ MAX_CHANGES = 10_000
 """The changes per process and interval, beyond which only those of saves are recorded, and as many again of these."""
 MAKING = os.O_TRUNC | os.O_EXCL
 """The flags of an ``open`` after which the file is empty."""
-TOUCH = "touch"
-"""The kind of event for a change of a file's time, which is a part of its stamp."""
 
 
 class Changes:
@@ -59,7 +57,7 @@ class Changes:
                 if os.path.lexists(event.real)
                 else None
             )
-        if kind == TOUCH:
+        if kind == events.TOUCH:
             return self._continues(event.real) if event.real in self._log.written else None
         if kind == events.COMMAND:
             for top in removed_by(event):
