@@ -200,7 +200,6 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 _ROOMY = (Place.WORK, Place.OUT, Place.OUT, Place.LINKED, Place.VOLUME)
 _OUTSIDE = (Place.LINKED, Place.VOLUME, Place.TIGHT)
-_SAVES_WITH_LINKS = ("as_pickle", "with_c")
 _EARLY = (Moment.IMPORT, Moment.TOP, Moment.SETUP)
 _SHARED = (catalog.REQUESTS, *catalog.SCORES)
 
@@ -235,14 +234,7 @@ def draw(seed: int) -> Plan:
     )
     if not has_failures:
         return plan
-    outputs = tuple(map(_without_hard_link_to_save, plan.outputs))
-    return replace(plan, outputs=outputs, kills=_kills(rng, plan))
-
-
-def _without_hard_link_to_save(output: Output) -> Output:
-    """Return an output that a restart may set aside. As the manual says, such a save loses its other hard links."""
-    is_save = output.link is Link.HARD and output.writer in _SAVES_WITH_LINKS
-    return replace(output, link=None) if is_save else output
+    return replace(plan, kills=_kills(rng, plan))
 
 
 def _steps(rng: random.Random, earliest: int, periods: tuple[int, ...]) -> tuple[int, ...]:
@@ -284,7 +276,7 @@ def _output(
         output = replace(output, first=rng.choice(_EARLY))
     if not is_shared and rng.random() < 0.3:
         output = replace(output, last=rng.choice((Moment.END, Moment.EXIT)))
-    if not is_shared and (writer.appends or writer_name in ("as_text", *_SAVES_WITH_LINKS)):
+    if not is_shared and (writer.appends or writer_name in ("as_text", "as_pickle", "with_c")):
         output = replace(output, link=rng.choice((None, *Link)))
     return output
 

@@ -134,6 +134,13 @@ def test_keeping_copies_nothing_and_leaves_the_new_save_as_it_would_be(run):
     assert os.listdir(run.folder / "out") == ["last.pt"]
 
 
+def test_a_hard_link_of_the_users_follows_the_new_save(run):
+    run.start(SAVES + "; os.link('out/last.pt', 'latest')")
+    run.start(OVERWRITES)
+    assert run.kept() == {"start-1/out/last.pt": 4}
+    assert (run.folder / "latest").samefile(run.folder / "out/last.pt")
+
+
 @integration
 @pytest.mark.parametrize("on_a_spare", [False, True])
 @pytest.mark.parametrize(

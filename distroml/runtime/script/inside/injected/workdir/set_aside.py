@@ -252,16 +252,33 @@ def is_unchanged(path: str, old: os.stat_result) -> bool:
     return os.path.samestat(now, old) and now.st_mtime_ns == old.st_mtime_ns
 
 
-def detach(path: str, old: os.stat_result, *, is_emptied: bool) -> None:
-    """Give ``path`` a new inode if it shares ``old``'s with a kept link, so that writing to it spares that link."""
-    if not is_unchanged(path, old) or os.stat(path).st_nlink < 2:
+def detach(path: str, old: os.stat_result, places: Iterable[str], *, is_emptied: bool) -> None:
+    """Part ``path`` from the links that keep ``old`` in these places, so that writing to it spares them.
+
+    It gets a new inode, unless the user has other hard links to it, which must see what the script writes.
+    """
+    if not is_unchanged(path, old) or (count := os.stat(path).st_nlink) < 2:
         return
+    if count > 1 + len(kept := _links_to(old, places)):
+        with contextlib.suppress(OSError):  # without room for a copy, the kept save matters more
+            for link in kept:
+                versions.copy(link, link)
+            return
     if not is_emptied:
         versions.copy(path, path)
         return
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
     versions.create_like(path, old)
+
+
+def _links_to(old: os.stat_result, places: Iterable[str]) -> list[str]:
+    found = []
+    for place in places:
+        for parent, _, names in os.walk(os.path.join(place, SET_ASIDE)):
+            paths = (os.path.join(parent, name) for name in names)
+            found += [path for path in paths if is_unchanged(path, old)]
+    return found
 
 
 def _is_taken(target: str, old: os.stat_result) -> bool:

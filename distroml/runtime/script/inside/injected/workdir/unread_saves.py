@@ -149,7 +149,8 @@ class UnreadSaves:
             if os.path.lexists(path) and not os.access(path, os.W_OK):
                 return  # the script cannot change it either
             if old := self._keep(path, is_save=is_save):
-                set_aside.detach(path, old, is_emptied=is_emptied)
+                places = {*set_aside.places(path, self._folder, self._removed), self._folder}
+                set_aside.detach(path, old, places, is_emptied=is_emptied)
 
     def resumes_from_memory(self) -> None:
         """Guard only what the run had left behind when it last started over, since memory continues that start."""
