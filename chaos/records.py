@@ -6,6 +6,7 @@ observes. ``at_s`` counts from the start of the run on a single monotonic clock,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,9 @@ import msgspec
 from msgspec import Struct
 
 from chaos.under_test.failpoints import Hurts
+
+COUNTS = "counts"
+"""The checker which finds that a run proves nothing, as when its fault has not struck."""
 
 
 class Outcome(StrEnum):
@@ -440,6 +444,21 @@ class Violation(Struct, frozen=True, kw_only=True):
     job_id: str | None = None
     evidence: tuple[str, ...] = ()
     """The history lines that demonstrate the violation."""
+
+
+class Judged:
+    """What the violations of a run amount to."""
+
+    __slots__ = ()
+    violations: Sequence[Violation]
+
+    @property
+    def is_broken(self) -> bool:
+        return any(violation.checker != COUNTS for violation in self.violations)
+
+    @property
+    def word(self) -> str:
+        return "FAILED" if self.is_broken else "INCONCLUSIVE" if self.violations else "passed"
 
 
 class HistoryWriter:

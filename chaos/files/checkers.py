@@ -30,9 +30,8 @@ from chaos.files.records import (
     When,
     Wrote,
 )
-from chaos.records import Violation
+from chaos.records import COUNTS, Violation
 
-COUNTS = "counts"
 HELD_ROUNDS = 3
 """The bound on old versions that are held for a recovery, in multiples of the most that the script has at a time."""
 KEPT_ROUNDS = 2

@@ -19,7 +19,7 @@ from chaos.files.catalog import WRITERS
 from chaos.files.plans import Plan
 from chaos.files.records import Readied, Record, Struck
 from chaos.launcher.schedule import OURS, TORCHRUN
-from chaos.records import Violation
+from chaos.records import Judged, Violation
 from chaos.run import Invalid
 from chaos.tally import tallied
 from chaos.under_test.edits import Edit, copy_edited
@@ -32,21 +32,13 @@ _SEEN = {"warm rehearsals": "are warm", "ended rehearsals": "no standby process 
 """What the summary counts, by the terminal's words. No verdict depends on them."""
 
 
-class Verdict(Struct, frozen=True):
+class Verdict(Struct, Judged, frozen=True):
     """A judged run."""
 
     plan: Plan
     violations: Sequence[Violation]
     seen: Sequence[str]
     """What has happened in it, for the summary."""
-
-    @property
-    def is_broken(self) -> bool:
-        return any(violation.checker != checkers.COUNTS for violation in self.violations)
-
-    @property
-    def word(self) -> str:
-        return "FAILED" if self.is_broken else "INCONCLUSIVE" if self.violations else "passed"
 
     def __str__(self) -> str:
         lines = [f"VIOLATION {found.checker}: {found.what}" for found in self.violations]

@@ -45,7 +45,6 @@ from chaos.launcher.schedule import (
 from chaos.launcher.scripts.model import undisturbed
 from chaos.records import Violation
 
-COUNTS = "counts"
 REPEATED_STEPS = {Mode.STEPS: 2, Mode.EPOCHS: 2, Mode.IN_PLACE: 1}
 """How many steps the modes that keep their state in memory promise to repeat at most."""
 _WARNINGS = (

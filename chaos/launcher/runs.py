@@ -16,25 +16,17 @@ from chaos.launcher import checkers, folders
 from chaos.launcher.records import Started, Struck, finishers, only, starts
 from chaos.launcher.schedule import OURS, TORCHRUN, Schedule
 from chaos.processes import ROOT
-from chaos.records import Violation
+from chaos.records import Judged, Violation
 from chaos.run import Invalid
 from chaos.tally import tallied
 from chaos.under_test.edits import Edit, copy_edited
 
 
-class Verdict(Struct, frozen=True):
+class Verdict(Struct, Judged, frozen=True):
     """A judged run."""
 
     run: checkers.Run
     violations: Sequence[Violation]
-
-    @property
-    def is_broken(self) -> bool:
-        return any(violation.checker != checkers.COUNTS for violation in self.violations)
-
-    @property
-    def word(self) -> str:
-        return "FAILED" if self.is_broken else "INCONCLUSIVE" if self.violations else "passed"
 
     def __str__(self) -> str:
         run = self.run
