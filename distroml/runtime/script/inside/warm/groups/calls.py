@@ -51,6 +51,9 @@ class Call(NamedTuple):
 
     @property
     def is_on_cpu(self) -> bool:
+        first = self.arguments[0] if self.name in IN_PLACE else None
+        if type(first) is list and len(first) == 1 and type(first[0]) is Tensor:  # DDP's buckets
+            return first[0].is_cpu
         return all(tensor.is_cpu for tensor in tensors_among(self.arguments[:2]))
 
     @property

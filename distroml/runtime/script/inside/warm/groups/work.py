@@ -19,6 +19,9 @@ from distroml.runtime.script.inside.warm.groups.calls import Call
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.threads import inside_torch
 
+_new_future: Callable[[], Future[Any]] = Future
+"""A call of ``Future[Any]`` would go through ``typing`` in each step."""
+
 
 class Outcomes(Protocol):
     """What decides about a collective that has failed."""
@@ -53,7 +56,7 @@ class Work(c10d.Work):
     @torch_compat.never_compiled
     def get_future(self) -> Future[Any]:
         if (real := self._real) is None:
-            future = Future[Any]()
+            future = _new_future()
             future.set_result(self._call.outputs)
             return future
         if self._call.is_on_cpu:
@@ -127,7 +130,7 @@ def _after_backward(get_value: Callable[[], Any]) -> Future[Any]:
     On busy cores, the way through another thread would delay each step.
     """
     waiting = vars(_serving).setdefault("waiting", deque())
-    waiting.append((future := Future[Any](), get_value))
+    waiting.append((future := _new_future(), get_value))
     torch_compat.after_backward(_complete_waiting)
     return future.then(Future.wait)
 
@@ -155,7 +158,7 @@ def _later(group: str, get_value: Callable[[], Any]) -> Future[Any]:
         threading.Thread(
             target=_serve, args=(jobs, depth), name="distroml-futures", daemon=True
         ).start()
-    jobs.put((future := Future[Any](), get_value))
+    jobs.put((future := _new_future(), get_value))
     # Native code takes an exception that Python has set for a value. That of a callback is an error for it too.
     return future.then(Future.wait)
 
