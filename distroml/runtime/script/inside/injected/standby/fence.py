@@ -160,7 +160,8 @@ class Fence:
             self._gate.saw(path + os.sep)  # a library may act on what it has found at its import
 
     def _before_reading(self, path: str) -> None:
-        if callers.is_in_environment(path):
+        # An import of torch resolves the path of each module, and so looks at the same folders thousands of times.
+        if self._gate.has_seen_folder(path) or callers.is_in_environment(path):
             return
         is_code = path in self._code or path.endswith(".py")
         settled = path.startswith(_SETTLED) and not path.startswith(self._folder)

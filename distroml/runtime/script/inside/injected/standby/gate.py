@@ -113,6 +113,9 @@ class Gate:
         if path not in self._seen:
             self._seen[path] = _signature(path)
 
+    def has_seen_folder(self, path: str) -> bool:
+        return self._seen.get(path) is True
+
     def writes(self, path: str) -> None:
         """Exempt a private file that this process writes, such as a generated module, from the change check."""
         self._seen.pop(path, None)
