@@ -111,6 +111,15 @@ def test_a_script_sees_what_it_sees_without_hooks(python, name):
     assert seen(python(PLAIN[name])) == seen(python(PLAIN[name], hooked=False))
 
 
+@pytest.mark.parametrize("name", ["signal", "json"])
+def test_a_script_gets_its_own_module_of_a_name_that_the_hooks_have_imported(
+    python, tmp_path, name
+):
+    (tmp_path / f"{name}.py").write_text("RATE = 44100")
+    source = f"import {name}; print({name}.RATE)"
+    assert seen(python(source)) == seen(python(source, hooked=False))
+
+
 @pytest.mark.integration
 def test_torch_saves_to_and_loads_from_any_file_object(python):
     hooked, plain = python(WITH_TORCH), python(WITH_TORCH, hooked=False)
