@@ -11,6 +11,7 @@ from .. import set_aside
 from ..save_files import SET_ASIDE
 from . import versions
 from .segments import PREFIX
+from .versions import ROOM_FACTOR
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,9 +64,9 @@ class Aside:
                 return place
         raise PermissionError(0, f"no directory for {SET_ASIDE} is writable", path)
 
-    def reserve(self, path: str, offset: int = 0) -> str:
+    def reserve(self, path: str, offset: int = 0, place: str = "") -> str:
         """Return a free name for a version of ``path``, or for its end from ``offset`` on, and list it."""
-        place = self.place_for(path)
+        place = place or self.place_for(path)
         run_id = self._run.name[len(PREFIX) :]
         top = os.path.join(place, SET_ASIDE, run_id, f"undone-{self.generation}")
         if place == self._run.own:
@@ -81,6 +82,11 @@ class Aside:
         self._untold.setdefault(top, []).append(kept)
         return kept
 
+    def has_room_apart(self, device: int, size_bytes: int) -> bool:
+        """Return whether the user's working directory is not on ``device``, and can easily take so many bytes."""
+        is_apart = self._is_external and os.stat(self.folder).st_dev != device
+        return is_apart and shutil.disk_usage(self.folder).free >= ROOM_FACTOR * size_bytes
+
     def copies_of(self, path: str) -> list[str]:
         return [
             kept
@@ -88,7 +94,7 @@ class Aside:
             if not offset and os.path.lexists(kept)
         ]
 
-    def keep(self, source: str, path: str) -> None:
+    def keep(self, source: str, path: str, place: str = "") -> None:
         """Keep the file ``source`` as a version of ``path``, unless that version is kept already."""
         stamp = versions.stamp_of(source)
         others = self.copies_of(path)
@@ -97,7 +103,7 @@ class Aside:
             and stamp.size
             and not any(versions.is_same(versions.stamp_of(kept), stamp) for kept in others)
         ):
-            versions.keep(source, self.reserve(path), max_bytes=stamp.size)
+            versions.keep(source, self.reserve(path, place=place), max_bytes=stamp.size)
 
     def keep_end(self, path: str, start: int, end: int) -> None:
         """Copy these bytes of a log, unless another rank has cut them off meanwhile."""

@@ -11,6 +11,7 @@ import errno
 import os
 
 from .. import events, save_files
+from ..set_aside import is_within
 from . import versions
 from .segments import MOVED_HERE, REMOVED, WRITTEN
 from .versions import DIRECTORY, is_same, stamp_of
@@ -62,6 +63,7 @@ class Repeats:
         rows = list(done)
         self._gone = {path for path, _, left in rows if left is None and not os.path.lexists(path)}
         self._made = {path: left for path, at, left in rows if left is not None and at >= step}
+        self._steps = {path: at for path, at, _ in rows}
 
     def __bool__(self) -> bool:
         return bool(self._gone or self._made)
@@ -91,20 +93,48 @@ class Repeats:
         is_in_the_way = error.errno in (errno.EEXIST, errno.ENOTEMPTY) and path in self._made
         if not is_in_the_way or kind not in (events.WRITE, events.LINK, events.RENAME):
             return False
-        below = [
-            os.path.join(top, name)
-            for top, *names in os.walk(path)
+        if not (paths := self._whole(path)):
+            return False
+        self._set_aside(paths, aside)
+        return True
+
+    def make_room(self, path: str, step: int, aside: Aside) -> bool:
+        """Set aside the saves of lost steps from ``step`` on that fill the disk of ``path``. Return whether there were any.
+
+        The undisturbed run had none of them yet. They go to the working directory, if that is another disk with room.
+        """
+        device = os.stat(os.path.dirname(path)).st_dev
+        paths = [
+            part
+            for top in self._made
+            if self._steps[top] >= step and os.path.dirname(top) not in self._made
+            if not is_within(path, top)
+            for part in self._whole(top)
+            if os.lstat(part).st_dev == device
+        ]
+        size_bytes = sum(self._made[part].size for part in paths)
+        if size_bytes < save_files.LARGE_BYTES or not aside.has_room_apart(device, size_bytes):
+            return False
+        self._set_aside(paths, aside, aside.folder)
+        return True
+
+    def _whole(self, top: str) -> list[str]:
+        """Return the paths at and below ``top``, if all are as the lost steps have made them."""
+        below = (
+            os.path.join(parent, name)
+            for parent, *names in (os.walk(top) if self._made[top].kind == DIRECTORY else ())
             for part in names
             for name in part
-        ]
-        paths = [path, *below] if self._made[path].kind == DIRECTORY else [path]
-        if not all(
+        )
+        paths = [top, *below]
+        is_whole = all(
             part in self._made and is_same(stamp_of(part), self._made[part]) for part in paths
-        ):
-            return False
-        files = [part for part in paths if self._made[part].kind != DIRECTORY]
-        for file in files:
-            aside.keep(file, file)
+        )
+        return paths if is_whole else []
+
+    def _set_aside(self, paths: list[str], aside: Aside, place: str = "") -> None:
+        for part in paths:
+            if self._made[part].kind != DIRECTORY:
+                aside.keep(part, part, place)
         for part in sorted(paths, reverse=True):
             (os.rmdir if self._made.pop(part).kind == DIRECTORY else os.unlink)(part)
-        return True

@@ -22,6 +22,8 @@ FILE, LINK, DIRECTORY, SPECIAL = range(4)
 UNREAD = -1
 """The digest of a file that was not read."""
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+ROOM_FACTOR = 4
+"""How many times the size of its old versions a process leaves free. The script may be deleting them to make room."""
 _BLOCK_BYTES, _PAGE_BYTES = 2**20, 4096
 
 

@@ -514,6 +514,24 @@ def test_a_rotating_script_recovers_on_a_disk_with_room_for_two_saves(tmp_path, 
     assert list(run.finish("step 4", "step 7")) == ["step-7.pt"]
 
 
+@pytest.mark.parametrize("killed_after", [5, 6])
+def test_a_save_of_the_lost_steps_leaves_a_tight_disk_for_the_repeated_ones(
+    tmp_path, tight, killed_after
+):
+    def script(start):
+        for step in start.steps(8):
+            (tight / "next").write_bytes(b"\x80\x02" + bytes(4 * MIB))
+            os.rename(tight / "next", tight / f"step-{step}.pt")
+            if step:
+                os.remove(tight / f"step-{step - 1}.pt")
+
+    run = Run(tmp_path, script, 4)
+    run.finish(f"step {killed_after}")
+    assert os.listdir(tight) == ["step-7.pt"]
+    assert f"step-{killed_after}.pt in {run.folder}/.set-aside" in run.said
+    assert not run.set_aside
+
+
 def test_old_versions_give_way_to_a_write_that_finds_no_room(tmp_path, tight):
     def script(start):
         for step in start.steps(3):

@@ -11,6 +11,7 @@ from ....hooks.features import say
 from ....hooks.table import UNDO
 from ... import events
 from ...save_files import LARGE_BYTES, unfollowed
+from ...set_aside import is_within
 from .. import versions, watches
 from ..repeats import Repeats
 from ..segments import FAILED, REMOVED, SETUP
@@ -107,7 +108,7 @@ class Calls:
                 else watches.MAX_STAMPED_WRITES
             )
             watch = watches.Watch(
-                UNDO, report, functools.partial(self._log.make_room, first.path), writes
+                UNDO, report, functools.partial(self._make_room, first.path), writes
             )
             watch.begin(result, None if event.flags & os.O_TRUNC else first.before)
         elif event.kind == events.WRITE:
@@ -124,15 +125,29 @@ class Calls:
             with contextlib.suppress(OSError):
                 self._take_back(event, operation)
         if _lacks_room(error, path if event.kind == events.SAVE else ""):
-            return _AGAIN * self._log.make_room(path)
+            return _AGAIN * self._make_room(path)
         if not isinstance(error, OSError):
             return ""
         if self.repeats.is_done(event.kind, path, unfollowed(event.source), error):
             return _DONE
         is_clear = self.repeats.clear_way(event.kind, path, error, self._log.aside)
+        self._tell_news()
+        return _AGAIN * is_clear
+
+    def _make_room(self, path: str) -> bool:
+        """Free space for a write that has found none, and return whether there was any to free."""
+        log = self._log
+        if log.make_room(path):
+            return True
+        # The only whole save never leaves its place.
+        has_saved = any(os.path.lexists(save) and not is_within(path, save) for save in log.saves)
+        is_moved = has_saved and self.repeats.make_room(path, log.step, log.aside)
+        self._tell_news()
+        return is_moved
+
+    def _tell_news(self) -> None:
         for sentence in self._log.aside.news():
             say(sentence)
-        return _AGAIN * is_clear
 
     def _take_back(self, event: Event, operation: Operation) -> None:
         first = operation.changes[0]

@@ -15,13 +15,12 @@ from typing import NamedTuple
 from ...save_files import LARGE_BYTES
 from .. import segments
 from ..segments import SETUP
+from ..versions import ROOM_FACTOR
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-ROOM_FACTOR = 4
-"""How many times the size of its old versions a process leaves free. The script may be deleting them to make room."""
 CHECK_ROOM_S = 1.0
 STEPS_TO_FINISH = 2
 """The steps after which a save is whole on all ranks, so that no rollback needs the version that it has replaced."""
