@@ -12,7 +12,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 GRIDS_S: Final = (0.2, 0.1)
-CALM_S: Final = 2.0
+CALM_S: Final = 3.0
 """The interval of the rounds of a calm host. They begin at its multiples on the monotonic clock, in all processes."""
 _calm: WeakKeyDictionary[asyncio.AbstractEventLoop, set[asyncio.Event]] = WeakKeyDictionary()
 """The event loops that are calm, each with the events whose waits have been prolonged."""

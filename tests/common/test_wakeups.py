@@ -29,7 +29,7 @@ def test_other_intervals_are_kept(interval_s: float) -> None:
 
 @pytest.mark.parametrize(
     ("now_s", "interval_s", "ends_s"),
-    [(12.3, 0.1, 14), (13.3, 2.0, 14), (12.3, 3.0, 16), (13.99999, 0.2, 16)],
+    [(12.3, 0.1, 15), (14.3, 3.0, 15), (12.3, 4.0, 18), (14.99999, 0.2, 18)],
 )
 def test_a_calm_pause_ends_with_a_round(now_s: float, interval_s: float, ends_s: int) -> None:
     assert now_s + until_calm_round_s(now_s, interval_s) == pytest.approx(ends_s)

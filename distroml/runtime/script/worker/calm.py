@@ -1,7 +1,7 @@
 """Decides when a script is calm: it makes steps, and has had nothing else to tell for a while. Pure.
 
 Beside busy cores, each wakeup of the worker, its node and its launcher delays a step. While all ranks are calm, these
-therefore look only every two seconds. Whatever is urgent wakes the worker at once, and ends the calm for all of them: the
+therefore look only every three seconds. Whatever is urgent wakes the worker at once, and ends the calm for all of them: the
 script's exit or suspension, a message of the agent, and the bell that the script rings (``injected.line``).
 """
 

@@ -39,8 +39,8 @@ def test_calm_needs_one_host_and_no_tight_hang_limit(is_only_host, hang_limit_s,
 
 
 def test_calm_workers_poll_together_just_before_their_node():
-    assert 7.2 + calm_pause_s(7.2) == pytest.approx(8 - LEAD_S)
-    assert 7.975 + calm_pause_s(7.975) == pytest.approx(10 - LEAD_S)
+    assert 7.2 + calm_pause_s(7.2) == pytest.approx(9 - LEAD_S)
+    assert 8.975 + calm_pause_s(8.975) == pytest.approx(12 - LEAD_S)
 
 
 @pytest.fixture
