@@ -33,7 +33,7 @@ SKIP_ALIKE = "skip alike"
 """What a policy returns before a call if it can do without the calls like it that follow within ``SKIPPING_S``."""
 MIN_ALIKE, MAX_SHAPES = 32, 256
 """The number of calls of one shape from which they may be sampled, and the limit on the shapes that are counted."""
-SKIPPING_S = 0.005
+SKIPPING_S = 0.02
 _NUMERALS = b"0123456789abcdef"
 _OF_PYTHON = ("io", "os")
 
