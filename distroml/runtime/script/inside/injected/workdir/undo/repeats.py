@@ -63,7 +63,7 @@ class Repeats:
         rows = list(done)
         self._gone = {path for path, _, left in rows if left is None and not os.path.lexists(path)}
         self._made = {path: left for path, at, left in rows if left is not None and at >= step}
-        self._steps = {path: at for path, at, _ in rows}
+        self._steps = {path: at for path, at, left in rows if left is not None and at >= step}
 
     def __bool__(self) -> bool:
         return bool(self._gone or self._made)
@@ -137,4 +137,6 @@ class Repeats:
             if self._made[part].kind != DIRECTORY:
                 aside.keep(part, part, place)
         for part in sorted(paths, reverse=True):
-            (os.rmdir if self._made.pop(part).kind == DIRECTORY else os.unlink)(part)
+            # Another rank may have written it again, or taken it, during a long copy.
+            if is_same(stamp_of(part), left := self._made.pop(part)):
+                (os.rmdir if left.kind == DIRECTORY else os.unlink)(part)
