@@ -263,8 +263,10 @@ outputs.append(trainer.train(resume_from_checkpoint=last).metrics)
 if "train twice" in features:
     trainer.save_model("first")
     outputs.append(trainer.train().metrics)
-if "tidy" in features and trainer.is_world_process_zero():
-    shutil.rmtree("out")
+if "tidy" in features:
+    trainer.accelerator.wait_for_everyone()  # another rank may still be loading the best model
+    if trainer.is_world_process_zero():
+        shutil.rmtree("out")
 if "masking" in features:
     outputs += [trainer.evaluate(), trainer.evaluate()]
 trap("before the last evaluation")
