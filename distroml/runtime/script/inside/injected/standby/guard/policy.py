@@ -63,6 +63,15 @@ class Scope:
         return bool(place)
 
 
+def registrations_of(pid: int, uid: int) -> list[str]:
+    """Return the files in which the OpenMP of LLVM or Intel, as in conda's torch, notes that a process has loaded it.
+
+    They are that process's own even if they exist, which they do after a fork of a worker that has imported torch.
+    """
+    names = f"__KMP_REGISTERED_LIB_{pid}", f"__KMP_REGISTERED_LIB_{pid}_{uid}"
+    return [f"{folder}/{name}" for folder in ("/dev/shm", "/tmp") for name in names]
+
+
 def is_nameless(place: str) -> bool:
     """Return whether an open file is a pipe, a socket or the like, or has been removed, also on NFS."""
     if place.startswith("/"):

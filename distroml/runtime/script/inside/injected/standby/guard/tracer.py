@@ -62,6 +62,7 @@ class Tracer:
         self._scope = policy.Scope(
             settings["role"], Places(*settings["places"]), foreign, has_input=settings["has_input"]
         )
+        self._scope.claimed.update(policy.registrations_of(root, os.getuid()))
         self._threads: dict[int, kernel.Thread] = {}
         self._stopped: dict[int, int] = {}
         """The threads that wait for this process, each with its status."""

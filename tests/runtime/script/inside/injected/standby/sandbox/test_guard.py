@@ -108,6 +108,21 @@ def test_a_reader_of_a_database_takes_no_lock_and_stops_at_a_writers(run: Run) -
         assert ["locks" in refusal for refusal in run.execute(C, reads).refusals] == [True]
 
 
+def test_openmp_may_replace_the_registration_that_a_fork_has_left_for_its_pid(run: Run) -> None:
+    output = run.succeed(
+        C,
+        """
+        path = f"/dev/shm/__KMP_REGISTERED_LIB_{os.getpid()}_{os.getuid()}"
+        open(path, "w").close()
+        enter()
+        results = c.open(path.encode(), os.O_RDWR) > 0, c.unlink(path.encode())
+        sandbox.leave()
+        print(*results)
+        """,
+    )
+    assert output == "True 0\n"
+
+
 def test_the_death_of_the_guard_kills_the_script_and_its_children(run: Run) -> None:
     outcome = run.execute(
         C,
