@@ -4,6 +4,7 @@
 appends the updates that it makes and the samples that it loads.
 """
 
+import gc
 import itertools
 import os
 import random
@@ -445,6 +446,9 @@ def main():
     trainer = globals()[sys.argv[1]]()
     weights = [tensor.tolist() for tensor in trainer.model.state_dict().values()]
     note(f"result {trainer.step} {weights} {trainer.results} {torch.rand(1).item()}")
+    # If DDP is the last to hold Gloo's group, torch joins that group's threads with the GIL, for which one may be waiting.
+    del trainer
+    gc.collect()
     dist.destroy_process_group()
 
 
