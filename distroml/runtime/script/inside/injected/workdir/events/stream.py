@@ -181,8 +181,8 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
                     shape = f"{name} {path} {how}".encode("utf-8", "ignore").translate(
                         None, _NUMERALS
                     )
-                if now_s() < skipped_until_s.get(shape, 0):
-                    return function(*arguments, **named)
+                    if now_s() < skipped_until_s.get(shape, 0):
+                        return function(*arguments, **named)
             try:
                 event = decode(*arguments, **named)
             except (TypeError, ValueError):  # the function is about to say what is wrong
