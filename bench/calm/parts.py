@@ -34,7 +34,7 @@ class Scale(Struct, frozen=True, kw_only=True):
 
 
 FULL = Scale(rounds=3, steps=7000)
-"""Its runs last beyond the end of a rehearsal."""
+"""Its runs last beyond the imports of the standby processes."""
 QUICK = Scale(rounds=1, steps=2800)
 
 
