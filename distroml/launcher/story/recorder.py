@@ -21,7 +21,7 @@ from distroml.cli.report.record import format, liveness
 from distroml.cli.report.record.fetching import each_bulk_request
 from distroml.cli.report.record.format import Answer, Ending, Launcher, Record
 from distroml.cli.report.record.joining import all_incidents
-from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments, words_in
+from distroml.cli.report.record.secrets import without_arguments, words_in
 from distroml.cli.report.verdicts import Omitted
 from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
@@ -29,6 +29,7 @@ from distroml.launcher import console
 from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.story import copies
 from distroml.runtime.control.masking import Mask
+from distroml.security.secret_values import Secrets, values_in
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from distroml.cli.report.page.requests import bulk_requests, job_request, story_requests
 from distroml.cli.report.record.format import Answer, Record, timestamp
-from distroml.cli.report.record.secrets import Secrets, values_in_spec, without_arguments
+from distroml.cli.report.record.secrets import values_in_spec, without_arguments
 from distroml.errors import DistroMLError, InvalidRequest, NotFound
+from distroml.security.secret_values import Secrets
 
 if TYPE_CHECKING:
     from distroml.client import AsyncClient

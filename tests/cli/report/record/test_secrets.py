@@ -2,7 +2,8 @@
 
 import pytest
 
-from distroml.cli.report.record.secrets import Secrets, values_in, without_arguments
+from distroml.cli.report.record.secrets import without_arguments
+from distroml.security.secret_values import Secrets, values_in
 
 LONG = "Zm9vYmFy0123456789abcdefghij"
 

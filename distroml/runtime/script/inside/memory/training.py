@@ -36,6 +36,7 @@ from distroml.runtime.script.inside.memory.state.tensors import State, position_
 from distroml.runtime.script.inside.memory.verification.records import Records
 from distroml.runtime.script.inside.memory.verification.verifier import Verifier
 from distroml.runtime.script.inside.shared import timeouts
+from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
@@ -347,7 +348,7 @@ class Training:
                 saved = position_in(*self._snapshots.blobs())[1]
                 if edit and edit.is_extra_rank:
                     saved = saved._replace(logs=[])
-                self._files.roll_back(saved, self._step, is_from_store=self.is_from_store)
+                self._files.roll_back(saved, self._step, Places() if self.is_from_store else None)
             self.say(f"the state of step {label.step} comes from {self.source}")
             self._review.apply(self._subject, label.step)
             self._review.close()

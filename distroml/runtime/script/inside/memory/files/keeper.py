@@ -27,6 +27,7 @@ from distroml.runtime.script.inside.injected.workdir.undo.verdicts import Reques
 from distroml.runtime.script.inside.memory.files import logs
 from distroml.runtime.script.inside.memory.files.cutting import Cutter
 from distroml.runtime.script.inside.memory.files.logs import Log, RankLogs
+from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
 
 if TYPE_CHECKING:
@@ -82,6 +83,8 @@ class Files:
         """The numbers of the last attempt at a snapshot, and of the last one that was taken."""
         self._is_settled = False
         self._kept_tallies = ""
+        self.trial_generation = 0
+        """The generation of an earlier start that ended at its loop only to be compared with this one, or 0."""
 
     def keep_tallies_in(self, state_directory: str) -> None:
         """Keep the proof of what this run appends to logs beside its states, for a run that continues from one."""
@@ -152,18 +155,21 @@ class Files:
             self._logs.flush()
             recorder.vouch_for(logs.Descriptors(recorder.outputs.includes).paths)
             recorder.begin_interval(None)
-            since = recorder.generation, segments.SETUP
-            undo = Rollback(recorder.run, self._chosen(self._roots()), recorder.aside, since)
+            roots = self._chosen(self._roots())
+            undo = Rollback(recorder.run, roots, recorder.aside, self._first_setup)
             self._say(undo.carry_out(undo.decide(Request())))
 
-    def roll_back(self, saved: Saved, step: int, *, is_from_store: bool = False) -> None:
+    def roll_back(self, saved: Saved, step: int, places: Places | None = None) -> None:
         """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it.
 
         The undo log does not reach back to a kept state, so only this start's changes and the logs go back for one.
+
+        Args:
+            places: how this start differs from the one that kept the state, or None for a snapshot in memory.
         """
-        recorder = self._recorder
+        recorder, is_from_store = self._recorder, places is not None
         if is_from_store:
-            saved = saved._replace(moment=(recorder.generation, segments.SETUP), roots=[])
+            saved = saved._replace(moment=self._first_setup, roots=[])
         with recorder.unseen():
             _, paths, _ = self._logs.flush()
             descriptors, directory = (
@@ -312,6 +318,10 @@ class Files:
             if found == staying:
                 return decided
             staying = found
+
+    @property
+    def _first_setup(self) -> tuple[int, int]:
+        return self.trial_generation or self._recorder.generation, segments.SETUP
 
     @property
     def _run_id(self) -> str:

@@ -22,6 +22,7 @@ from distroml.runtime.script.inside.memory.notes import Notes
 from distroml.runtime.script.inside.memory.plans import Seat
 from distroml.runtime.script.inside.memory.training import Reports, Training, begin, report
 from distroml.runtime.script.inside.shared import timeouts
+from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
@@ -130,8 +131,8 @@ class _SetupFiles(Files):
         self._recorder.begin_interval(None)
         return saved
 
-    def roll_back(self, saved: Saved, step: int, *, is_from_store: bool = False) -> None:
-        super().roll_back(saved, step, is_from_store=True)
+    def roll_back(self, saved: Saved, step: int, places: Places | None = None) -> None:
+        super().roll_back(saved, step, places or Places())
 
 
 class Beside(Training):

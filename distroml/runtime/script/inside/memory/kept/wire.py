@@ -75,6 +75,8 @@ class Terms(Struct, frozen=True, tag=True, kw_only=True):
     """Whether ranks that recover in place take no snapshot before a ``Request``, since they need none themselves."""
     accepts_changes: bool = False
     """Whether the user has confirmed that the run differs from the one that kept the state."""
+    branched_run: int | None = None
+    """The run number of the state that was copied here from another directory, if there is one."""
     must_fetch: bool = False
     """Whether the state is stored elsewhere, and is brought to ``place`` only for ranks that need it."""
     failure: Failure | None = None

@@ -19,6 +19,7 @@ from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 from distroml.runtime.script.inside.memory.files.keeper import Files
+from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 
@@ -60,7 +61,7 @@ class Start:
                 if isinstance(own, str):
                     adopted_names.append((own, variables[name]))
             vars(self.variables).update(variables)
-            files.roll_back(saved, first, is_from_store=self._run.is_from_store)
+            files.roll_back(saved, first, Places() if self._run.is_from_store else None)
             self._take(files, first)
             posix.close(posix.open(self._run.directory / "resumed", os.O_CREAT))
             self.may_die("resumed")
