@@ -20,6 +20,9 @@ from pathlib import Path
 import msgspec
 
 from chaos import leftovers, machine, mutants, run, schedule
+from chaos.changes import mutants as changes_mutants
+from chaos.changes import plans as changes_plans
+from chaos.changes import runs as changes_runs
 from chaos.cluster import CannotStart
 from chaos.files import mutants as files_mutants
 from chaos.files import plans as files_plans
@@ -32,7 +35,7 @@ from chaos.launcher import schedule as launcher_schedule
 from chaos.network import NetworkUnusable
 from chaos.objects import NoObjects, missing_for_objects
 from chaos.pools.admin import Refused
-from chaos.records import JobEnded, Violation, read_history
+from chaos.records import JobEnded, Judged, Violation, read_history
 from chaos.specs import DATASET, SCRIPTS, TRAINED, WATCHED, WITH_TORCH
 from chaos.tally import Tally
 
@@ -43,7 +46,7 @@ SOAK_RUN_S = 90.0
 MAX_HOURS = 24 * 14
 SHOWN_VIOLATIONS = 20
 FRESH = "fresh"
-LAUNCHER_JOBS, FILES_JOBS, MAX_SCHEDULES = 4, 3, 10_000
+LAUNCHER_JOBS, FILES_JOBS, CHANGES_JOBS, MAX_SCHEDULES = 4, 3, 1, 10_000
 _UNUSABLE = (
     CannotStart,
     NetworkUnusable,
@@ -122,6 +125,14 @@ def _parser() -> argparse.ArgumentParser:
     files.add_argument("--list", action="store_true", help="only print the plans")
     _keep(files)
     files.set_defaults(do=_files)
+
+    changes = commands.add_parser("changes", help="runs with --state-dir that end, and continue after the user has changed things")  # fmt: skip
+    changes.add_argument("--seed", type=_seeds, default=FRESH, help=f"of script, endings and changes, or several, such as 7,{FRESH} (default: a fresh one, printed)")  # fmt: skip
+    changes.add_argument("--count", type=_count, default=1, metavar="N", help="chains from each seed on (default: 1)")  # fmt: skip
+    changes.add_argument("--jobs", type=_jobs, default=CHANGES_JOBS, metavar="N", help=f"chains side by side (default: {CHANGES_JOBS})")  # fmt: skip
+    changes.add_argument("--list", action="store_true", help="only print the plans")
+    _keep(changes)
+    changes.set_defaults(do=_changes)
 
     listing = commands.add_parser("list-faults", help="all kinds of faults, and what they need")
     listing.set_defaults(do=_list_faults)
@@ -202,7 +213,20 @@ def _files(args: argparse.Namespace) -> int:
     return _play_files(folders, args.keep, args.jobs, args.programs.absolute(), args.torchrun)
 
 
+def _changes(args: argparse.Namespace) -> int:
+    plans = [changes_plans.draw(first + offset) for first in args.seed for offset in range(args.count)]  # fmt: skip
+    if args.list:
+        print(*(f"seed {plan.seed}: {plan}" for plan in plans), sep="\n")
+        return HELD
+    folders = {_folder(args.keep, f"changes-{plan.seed}"): plan for plan in plans}
+    return _play_changes(folders, args.keep, args.jobs)
+
+
 def _replay(args: argparse.Namespace) -> int:
+    if (args.folder / changes_runs.PLAN).exists():
+        chain = changes_runs.read_plan(args.folder)
+        folder = args.keep or _folder(None, f"changes-{chain.seed}-again")
+        return _play_changes({folder: chain}, args.keep)
     if (args.folder / files_runs.PLAN).exists():
         script = files_runs.read_plan(args.folder)
         folder = args.keep or _folder(None, f"files-{script.seed}-again")
@@ -238,6 +262,9 @@ def _trained(kinds: Sequence[Kind]) -> tuple[str, ...]:
 
 
 def _judge(args: argparse.Namespace) -> int:
+    if (args.folder / changes_runs.PLAN).exists():
+        print(of_chain := changes_runs.judge(args.folder))
+        return _status_of([of_chain])
     if (args.folder / files_runs.PLAN).exists():
         print(of_files := files_runs.judge(args.folder))
         return _status_of([of_files])
@@ -291,10 +318,13 @@ def _soak(args: argparse.Namespace) -> int:
 
 
 def _mutants(args: argparse.Namespace) -> int:
-    known: list[mutants.Mutant | launcher_mutants.Mutant | files_mutants.Mutant] = [
+    known: list[
+        mutants.Mutant | launcher_mutants.Mutant | files_mutants.Mutant | changes_mutants.Mutant
+    ] = [
         *mutants.MUTANTS,
         *launcher_mutants.MUTANTS,
         *files_mutants.MUTANTS,
+        *changes_mutants.MUTANTS,
     ]
     if unknown := sorted(set(args.names) - {mutant.name for mutant in known}):
         raise run.Invalid(f"there is no mutant {', '.join(unknown)}; see 'mutants --list'")
@@ -314,6 +344,8 @@ def _mutants(args: argparse.Namespace) -> int:
             verdict = asyncio.run(mutants.play(mutant, folder))
         elif isinstance(mutant, files_mutants.Mutant):
             verdict = files_mutants.play(mutant, folder)
+        elif isinstance(mutant, changes_mutants.Mutant):
+            verdict = changes_mutants.play(mutant, folder)
         else:
             verdict = asyncio.run(launcher_mutants.play(mutant, folder))
         survivors += not verdict.caught
@@ -408,7 +440,17 @@ def _play_files(
     return _status_of(verdicts)
 
 
-def _status_of(verdicts: Sequence[launcher_runs.Verdict | files_runs.Verdict | None]) -> int:
+def _play_changes(
+    plans: Mapping[Path, changes_plans.Plan], keep: Path | None, jobs: int = 1
+) -> int:
+    """Play the chains of plans in their folders, print the results and return the exit status."""
+    asyncio.run(leftovers.remove_of_dead_harnesses())
+    verdicts = changes_runs.run_all(plans, jobs=jobs, keeps_all=keep is not None)
+    print(changes_runs.summary(verdicts))
+    return _status_of(verdicts)
+
+
+def _status_of(verdicts: Sequence[Judged | None]) -> int:
     if any(verdict and verdict.is_broken for verdict in verdicts):
         return BROKEN
     return HELD if all(verdict and not verdict.violations for verdict in verdicts) else NOTHING

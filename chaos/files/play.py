@@ -2,51 +2,30 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import subprocess
 import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import NamedTuple
 
-from chaos.files import composer, site
+from chaos.files import composer, launching, site
+from chaos.files.launching import PACKAGES, POLL_S, PRODUCT, SILENCE_S, TERMINAL, Hold, Interrupted
 from chaos.files.neighbor import Neighbor
 from chaos.files.plans import READY_STEP, STEPS, Kill, Loop, Place, Plan
 from chaos.files.records import FOLDER, Exited, Looked, Readied, Record, Said, Saved, Struck, When
 from chaos.files.scripts import pace
 from chaos.launcher.schedule import OURS
 from chaos.launcher.site import Tail
-from chaos.processes import MARK, NODE, marked, own_mark
+from chaos.processes import marked, own_mark
 from distroml.common.host.process_tree import descendants_of, read_proc, state_of
 from distroml.runtime.script.worker.processes.descendants import cpu_time_s
 
-PACKAGES, PRODUCT, TERMINAL = "site-packages", "product", "terminal.txt"
-"""The installed package and a mutant's copy of DistroML in a run's folder, and the output in a play's."""
-SILENCE_S = 180.0
-"""The longest wait for the script's next point, or for standby processes."""
 QUIET_S, NO_STANDBY_S = 0.4, 15.0
 """The time without any use of the CPU after which standby processes count as ready, and as absent."""
-POLL_S, SLOW_POLL_S = 0.005, 0.1
+SLOW_POLL_S = 0.1
 MAX_VISITS = 40
 """The limit on the second program's visits during one recovery."""
 _REHEARSED = re.compile("are warm|no standby process")
-
-
-class Interrupted(Exception):
-    """The harness is ending."""
-
-
-class Hold(NamedTuple):
-    """A line of ``pace.hold``."""
-
-    rank: int
-    pid: int
-    step: int
-    point: str
-    path: str
 
 
 class Play:
@@ -61,8 +40,7 @@ class Play:
         self._plan, self._launcher, self._folder, self._ending = plan, launcher, folder, ending
         self._own, self._site = folder / launcher.name, folder / "site"
         self._own.mkdir()
-        self._output, self._ticket = Tail(self._own / TERMINAL), self._own / "ticket"
-        self._ticket.touch()
+        self._output = Tail(self._own / TERMINAL)
         self._neighbor = Neighbor(plan, self._site)
         self._kills, self._visits = list(plan.kills), set(plan.visits)
         self._holds: list[Hold] = []
@@ -84,7 +62,7 @@ class Play:
                 code = self._follow()
                 self._look(When.END, STEPS - 1)
             finally:
-                self._end_processes()
+                launching.kill_all(self._process, self._own)
         return [*self._history, Exited(code=code)]
 
     def _launch(self) -> None:
@@ -93,36 +71,14 @@ class Play:
         if self._launcher.name == OURS:
             words += ["--in-place"] * (plan.loop is Loop.IN_PLACE)
             words += [f"--state-dir={self._own / 'state'}"] * plan.keeps_state
-        inherited = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.startswith(("DISTROML_", "PET_", "PYTHON", "XDG_"))
-        }
-        environ = inherited | {
-            MARK: own_mark(),
-            NODE: str(self._own),
+        variables = {
             composer.SITE: str(self._site),
-            pace.TERMINAL: str(self._own / TERMINAL),
-            pace.TICKET: str(self._ticket),
             "PYTHONPATH": f"{self._folder / PRODUCT}:{self._folder / PACKAGES}",
-            "HOME": str(self._own / "home"),
             "TMPDIR": self._temporary,
             "DISTROML_REHEARSE_AFTER": "0" if plan.rehearses else "never",
-            "GLOO_SOCKET_IFNAME": "lo",
-            "OMP_NUM_THREADS": "1",
-            "HF_HUB_OFFLINE": "1",
         }
-        (self._own / "home").mkdir(exist_ok=True)
-        with (self._own / TERMINAL).open("ab") as terminal:
-            self._process = subprocess.Popen(
-                [self._launcher, *words, f"--nproc-per-node={plan.ranks}", site.SCRIPT],
-                cwd=self._site / Place.WORK,
-                env=environ,
-                stdin=subprocess.DEVNULL,
-                stdout=terminal,
-                stderr=terminal,
-                start_new_session=True,
-            )
+        command = [str(self._launcher), *words, f"--nproc-per-node={plan.ranks}", site.SCRIPT]
+        self._process = launching.launch(command, self._site / Place.WORK, self._own, variables)
 
     def _follow(self) -> int | None:
         """Serve the script's points until the launcher ends. Return its exit code, or None if nothing happens any more."""
@@ -153,13 +109,12 @@ class Play:
     def _listen(self) -> None:
         for line in filter(None, self._output.lines()):
             text = line.decode(errors="replace")
-            if not text.startswith(f"{pace.WORD} "):
+            if (hold := launching.hold_in(text)) is None:
                 self._history.append(Said(text=text))
                 continue
-            _, rank, pid, step, point, path = text.split(" ", 5)
-            self._pids[int(rank)] = int(pid)
-            if rank == "0":
-                self._holds.append(Hold(0, int(pid), int(step), point, path))
+            self._pids[hold.rank] = hold.pid
+            if hold.rank == 0:
+                self._holds.append(hold)
 
     def _serve(self, hold: Hold) -> None:
         if hold.point == pace.SETUP and self._repeats:
@@ -179,8 +134,7 @@ class Play:
             self._strike(kill)
             if not (kill.rank or kill.ends_run):
                 return
-        with self._ticket.open("ab") as ticket:
-            ticket.write(b".")
+        launching.release(self._own)
 
     def _before_step(self, step: int) -> None:
         if self._failure:
@@ -246,15 +200,6 @@ class Play:
     def _sleep(self, seconds: float) -> None:
         if self._ending.wait(seconds):
             raise Interrupted
-
-    def _end_processes(self) -> None:
-        self._process.send_signal(signal.SIGKILL)
-        self._process.wait()
-        ends_s = time.monotonic() + SILENCE_S
-        while time.monotonic() < ends_s and [
-            process.kill() for process in marked(own_mark()) if process.node == str(self._own)
-        ]:
-            time.sleep(POLL_S)
 
 
 def _runs_script(pid: int) -> bool:

@@ -6,16 +6,18 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
 
 from chaos.files import checkers, play, site
 from chaos.files.catalog import WRITERS
+from chaos.files.launching import PACKAGES, PRODUCT
 from chaos.files.plans import Plan
 from chaos.files.records import Readied, Record, Struck
 from chaos.launcher.schedule import OURS, TORCHRUN
@@ -30,6 +32,7 @@ LIBRARIES = ("accelerate", "h5py", "lmdb", "pyarrow")
 SHOWN_VIOLATIONS = 6
 _SEEN = {"warm rehearsals": "are warm", "ended rehearsals": "no standby process rehearses", "resumes from memory": "comes from memory"}  # fmt: skip
 """What the summary counts, by the terminal's words. No verdict depends on them."""
+_V = TypeVar("_V", bound=Judged)
 
 
 class Verdict(Struct, Judged, frozen=True):
@@ -41,10 +44,27 @@ class Verdict(Struct, Judged, frozen=True):
     """What has happened in it, for the summary."""
 
     def __str__(self) -> str:
-        lines = [f"VIOLATION {found.checker}: {found.what}" for found in self.violations]
-        if (more := len(lines) - SHOWN_VIOLATIONS) > 0:
-            lines[SHOWN_VIOLATIONS:] = [f"and {more} more"]
-        return "\n  ".join([f"{self.word}, {self.plan}", *lines])
+        return described(self, self.plan)
+
+
+def described(verdict: Judged, plan: object) -> str:
+    """Return a verdict's word with its plan, and a line for each of its first violations."""
+    lines = [f"VIOLATION {found.checker}: {found.what}" for found in verdict.violations]
+    if (more := len(lines) - SHOWN_VIOLATIONS) > 0:
+        lines[SHOWN_VIOLATIONS:] = [f"and {more} more"]
+    return "\n  ".join([f"{verdict.word}, {plan}", *lines])
+
+
+def made_for(plan: Struct, folder: Path, name: str) -> Path:
+    """Create a run's folder with its plan in the file ``name``, and return its real path.
+
+    Raises:
+        FileExistsError: the folder holds another run.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / name).open("xb") as file:
+        file.write(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
+    return folder.resolve()
 
 
 def read_plan(folder: Path) -> Plan:
@@ -91,13 +111,10 @@ def run(
     """
     if missing := [name for name in LIBRARIES if not find_spec(name)]:
         raise Invalid(f"the scripts need {', '.join(missing)}; install the extra 'frameworks'")
-    folder.mkdir(parents=True, exist_ok=True)
-    folder = folder.resolve()
-    with (folder / PLAN).open("xb") as file:
-        file.write(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
-    site.install_package(plan, folder / play.PACKAGES)
+    folder = made_for(plan, folder, PLAN)
+    site.install_package(plan, folder / PACKAGES)
     if edits:
-        copy_edited(folder / play.PRODUCT, edits)
+        copy_edited(folder / PRODUCT, edits)
 
     def play_under(launcher: str) -> None:
         history = play.Play(plan, programs / launcher, folder, ending or threading.Event()).run()
@@ -106,7 +123,7 @@ def run(
     try:
         play_under(OURS)
     finally:
-        shutil.rmtree(folder / play.PRODUCT, ignore_errors=True)
+        shutil.rmtree(folder / PRODUCT, ignore_errors=True)
     if not plan.kills or torchrun or (torchrun is None and judge(folder).is_broken):
         play_under(TORCHRUN)
     return judge(folder)
@@ -116,18 +133,32 @@ def run_all(
     plans: Mapping[Path, Plan], *, jobs: int, programs: Path, torchrun: bool | None, keeps_all: bool
 ) -> list[Verdict | None]:
     """Run plans in their folders, and print each verdict as it comes. A run that the harness spoiled has None."""
+
+    def run_in(folder: Path, ending: threading.Event) -> Verdict:
+        return run(plans[folder], folder, programs=programs, torchrun=torchrun, ending=ending)
+
+    seeds = {folder: plan.seed for folder, plan in plans.items()}
+    return side_by_side(seeds, run_in, jobs=jobs, keeps_all=keeps_all)
+
+
+def side_by_side(
+    seeds: Mapping[Path, int],
+    run_in: Callable[[Path, threading.Event], _V],
+    *,
+    jobs: int,
+    keeps_all: bool,
+) -> list[_V | None]:
+    """Call ``run_in`` with each seed's folder and an event that interrupts it, and print each verdict as it comes."""
     ending = threading.Event()
 
-    def run_and_tell(folder: Path) -> Verdict | None:
+    def run_and_tell(folder: Path) -> _V | None:
         began_s = time.monotonic()
         try:
-            verdict = run(
-                plans[folder], folder, programs=programs, torchrun=torchrun, ending=ending
-            )
+            verdict = run_in(folder, ending)
         except (Invalid, OSError) as error:
-            print(f"seed {plans[folder].seed}: could not run: {error}\n", end="", flush=True)
+            print(f"seed {seeds[folder]}: could not run: {error}\n", end="", flush=True)
             return None
-        text = f"seed {verdict.plan.seed}, {time.monotonic() - began_s:.0f} s: {verdict}\n"
+        text = f"seed {seeds[folder]}, {time.monotonic() - began_s:.0f} s: {verdict}\n"
         if verdict.violations or keeps_all:
             text += f"  see {folder}\n"
         else:
@@ -137,7 +168,7 @@ def run_all(
 
     with ThreadPoolExecutor(jobs) as pool:
         try:
-            return list(pool.map(run_and_tell, plans))
+            return list(pool.map(run_and_tell, seeds))
         finally:
             ending.set()
 

@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from chaos import storage
 from chaos.files import catalog, composer
+from chaos.files.launching import FASTER_STARTS
 from chaos.files.plans import STEPS, Link, Place, Plan
 from chaos.files.records import FOLDER, LINK, Entry, Files
 from chaos.processes import own_mark
@@ -22,8 +23,6 @@ from chaos.run import Invalid
 SCRIPT = "train.py"
 MAX_TEXT_BYTES = 2**16
 ROOMY_MIB = 512
-_FASTER_STARTS = "import atexit, gc\ngc.set_threshold(200_000)\natexit.register(gc.freeze)\n"
-"""Most of a play's time goes into starting and ending Python with torch, and a quarter of that into collecting garbage."""
 _MODULES = Path(__file__).with_name("scripts")
 
 
@@ -69,7 +68,7 @@ def _disk(path: Path, size_mib: int) -> Iterator[None]:
 
 def install_package(plan: Plan, packages: Path) -> None:
     (packages / composer.PACKAGE).mkdir(parents=True)
-    (packages / "sitecustomize.py").write_text(_FASTER_STARTS)
+    (packages / "sitecustomize.py").write_text(FASTER_STARTS)
     _copy_modules(packages / composer.PACKAGE)
     (packages / composer.PACKAGE / "__init__.py").write_text(composer.package(plan))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import secrets
 import shutil
 import subprocess
@@ -18,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from chaos.cluster import CannotStart
+from chaos.launcher import states
 from chaos.launcher.hosts import TEMPORARY, Machine
 from chaos.launcher.records import Exited, Launched, Listed, Record, Said, Saved, Searched
 from chaos.launcher.schedule import BALLAST_MIB, OURS, STATE_DIR, Kind, Schedule
@@ -28,7 +28,6 @@ from chaos.scripts.witness import DIRECTORY
 from chaos.storage import Disk
 
 _JOINED = "dashboard at"
-_RANK_FILE = re.compile(r"rank-\d+-of-(\d+)")
 _DECODER = msgspec.json.Decoder(Record)
 
 
@@ -173,17 +172,12 @@ class Site:
             self.list_states()
 
     def list_states(self) -> None:
-        """Record a change in the state directory. It is read by the names of its files, without the product."""
-        whole, unfinished = set(), set()
-        for path in self.state_folder.glob("*/*-step-*"):
-            with contextlib.suppress(FileNotFoundError):
-                step, names = int(path.name.rpartition("-")[2]), os.listdir(path)
-                counts = [int(match[1]) for match in map(_RANK_FILE.fullmatch, names) if match]
-                if counts and len(counts) == counts[0]:
-                    whole.add(step)
-                elif counts or any(name.startswith(".") for name in names):
-                    unfinished.add(step)
-        listed = Listed(at_s=0, whole=tuple(sorted(whole)), unfinished=tuple(sorted(unfinished)))
+        """Record a change in the state directory."""
+        whole, unfinished = (
+            tuple(sorted(set(map(states.step_of, found))))
+            for found in states.list_states(self.state_folder)
+        )
+        listed = Listed(at_s=0, whole=whole, unfinished=unfinished)
         if listed != self._listed:
             self._listed = listed
             self.history.append(replace(listed, at_s=self.now()))
