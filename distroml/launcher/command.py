@@ -119,7 +119,7 @@ def _launch(
                 directory,
             )
 
-            admitted = admission.admit(line)
+            admitted = admission.admit(line, host)
         cluster = held.enter_context(closing(_cluster_for(line, host, after)))
         if admitted is not None:
             state = directory.StateDirectory(line, host, cluster, admitted)

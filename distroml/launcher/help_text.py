@@ -56,7 +56,10 @@ Beyond torchrun:
   --state-dir DIR         keep the state in this folder or bucket when the run ends early,
                           so that the same command continues from it
   --state-every TIME      also write it this often (default: 5m, or more if that is slow)
-  --accept-changes        continue from it despite changed arguments, values or ranks
+  --keep-every-n-steps N  besides the two newest states, keep one for every N steps
+  --state-from DIR[@STEP] begin a new --state-dir with a copy of that state (default: newest)
+  --accept-changes        continue despite changed arguments, values or ranks, or from a
+                          state that is another task's or that other users can write
   --requeue               requeue the Slurm job once the state is kept before its time limit
   --spares N              under srun, keep N of the hosts back to replace lost ones
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save

@@ -45,7 +45,11 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
         raise InvalidSpec(f"{OPT_IN} must be 0 or 1, not {opt_in!r}.")
     if "state_dir" in line.given and not line.extra["state_dir"].strip():
         raise InvalidSpec(f"{line.given['state_dir']} is empty; name a folder or a bucket.")
-    for dest in ("state_every", "accept_changes", "requeue"):
+    if "state_from" in line.given and not state_from(line)[0].strip():
+        raise InvalidSpec(f"{line.given['state_from']} names no directory; write DIR or DIR@STEP.")
+    if line.extra.get("keep_every_n_steps") == 0:
+        raise InvalidSpec(f"{line.given['keep_every_n_steps']} must be 1 or more.")
+    for dest in ("state_every", "state_from", "keep_every_n_steps", "accept_changes", "requeue"):
         if line.extra.get(dest) and "state_dir" not in line.given:
             raise InvalidSpec(f"{line.given[dest]} has no effect without --state-dir.")
     _check_hooks(line)
@@ -168,6 +172,12 @@ def duration_s(line: Line, dest: str) -> float | None:
     """Return the value of one of the launcher's own options that takes a time, if it was given."""
     text = line.extra.get(dest)
     return None if text is None else parse_duration(text, line.given[dest])
+
+
+def state_from(line: Line) -> tuple[str, int | None]:
+    """Return the directory that ``--state-from`` names, and its step if it has one."""
+    place, at, step = line.extra["state_from"].rpartition("@")
+    return (place, int(step)) if at and step.isdecimal() else (line.extra["state_from"], None)
 
 
 def shutdown_timeout_s(line: Line) -> int:

@@ -59,7 +59,10 @@ class Run:
     ) -> None:
         self._line, self._host, self._cluster, self._node = line, host, cluster, node
         self._state, has_state = state, state is not None and state.has_state
-        greeting = greeting_for(line, host, cluster, sys.executable, has_state=has_state)
+        root = state.folder.root if state else None
+        greeting = greeting_for(
+            line, host, cluster, sys.executable, has_state=has_state, state_root=root
+        )
         self._logs = Logs(line, host, cluster.run_id)
         self._teller, self._suspension = (
             Teller(line.script, cluster.has_other_narrator),

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 from cyclopts import Parameter
 
+from distroml.cli.commands import states
 from distroml.cli.commands.cursors import cursor_lines, show_places
 from distroml.cli.context import (
     Ctx,
@@ -40,11 +41,21 @@ _NONE = "No checkpoint is committed yet. For what a script saves, see 'distroml 
 checkpoint = with_subcommands("checkpoint")
 
 Step = Annotated[int | None, Parameter(name="--step")]
+RequiredStep = Annotated[int, Parameter(name="--step")]
+JobOrDirectory = Annotated[
+    str,
+    Parameter(
+        name="ID", help="job id, a unique prefix of one, a name, or a --state-dir of distroml-run"
+    ),
+]
+Directory = Annotated[str, Parameter(name="DIR", help="a --state-dir of distroml-run")]
 
 
 @checkpoint.command(name="list", sort_key=0)
-def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """List a job's retained, committed checkpoints."""
+def list_(job_id: JobOrDirectory, /, *, ctx: Ctx) -> int:
+    """List a job's retained, committed checkpoints, or the states in a state directory."""
+    if states.is_directory(job_id):
+        return states.show(ctx, job_id)
 
     async def work(client: AsyncClient) -> types.CheckpointList:
         owner, _ = await find_file_owner(client, job_id)
@@ -95,13 +106,14 @@ def show_checkpoints(page: types.CheckpointList) -> None:
 
 
 @checkpoint.command(sort_key=1)
-def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
+def show(job_id: JobOrDirectory, /, step: Step = None, *, ctx: Ctx) -> int:
     """Show a checkpoint's position in the data, its files and its tensors.
 
     Args:
         step: the checkpoint's step; default: the newest committed one.
     """
-
+    if states.is_directory(job_id):
+        return states.show(ctx, job_id, step)
     detail = ctx.run(_with_step(job_id, step, AsyncClient.checkpoint))
     if ctx.json:
         print_json(detail)
@@ -144,12 +156,14 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
 
 
 @checkpoint.command(sort_key=2)
-def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
-    """Have a node read every byte and compare it with what was committed; exits 74 if something differs.
+def verify(job_id: JobOrDirectory, /, step: Step = None, *, ctx: Ctx) -> int:
+    """Read every byte and compare it with what was committed; exits 74 if something differs.
 
     Args:
         step: verify only this step; default: all listed checkpoints, except those known to be corrupt.
     """
+    if states.is_directory(job_id):
+        return states.verify(ctx, job_id, step)
 
     async def work(client: AsyncClient) -> list[types.VerificationView]:
         owner, _ = await find_file_owner(client, job_id)
@@ -222,13 +236,7 @@ def now(
 
 @checkpoint.command(sort_key=4)
 def export(
-    job_id: Annotated[
-        str,
-        Parameter(
-            name="ID",
-            help="job id, a unique prefix of one, a name, or a --state-dir of distroml-run",
-        ),
-    ],
+    job_id: JobOrDirectory,
     /,
     step: Step = None,
     *,
@@ -260,7 +268,7 @@ def export(
         raise InvalidRequest(f"{option} is for a folder, not for plain weights.", field=option)
     if all and not is_plain:
         raise InvalidRequest(f"--all is for {SAFETENSORS} and {TORCH}.", field="--all")
-    is_kept = _is_state_directory(job_id)
+    is_kept = states.is_directory(job_id)
     if is_kept and (all or not is_plain):
         raise InvalidRequest(
             f"A state directory gives only its models' weights, as FILE{SAFETENSORS} or FILE{TORCH}.",
@@ -280,11 +288,6 @@ def export(
         f"Wrote {output}: step {result['step']} of job {result['job_id']}, {size(result['size_bytes'])}.",
     )
     return 0
-
-
-def _is_state_directory(reference: str) -> bool:
-    """Return whether the user has named a folder or a bucket, and not a job, whose name has no slash."""
-    return "/" in reference or any(Path(reference).glob("states/*-step-*/rank-*"))
 
 
 def _export_kept(ctx: Ctx, place: str, step: int | None, output: Path, *, force: bool) -> int:
@@ -507,18 +510,14 @@ def free(
 
 
 @checkpoint.command(sort_key=6)
-def rm(
-    job_id: JobReference,
-    /,
-    step: Annotated[int, Parameter(name="--step")],
-    *,
-    ctx: Ctx,
-) -> int:
+def rm(job_id: JobOrDirectory, /, step: RequiredStep, *, ctx: Ctx) -> int:
     """Delete a checkpoint and its files.
 
     Args:
         step: the checkpoint's step. An active job's newest checkpoint, and any that other jobs need, cannot be deleted.
     """
+    if states.is_directory(job_id):
+        return states.remove(ctx, job_id, step)
 
     async def work(client: AsyncClient) -> Json:
         job = await find_job(client, job_id, Use.DELETE)
@@ -531,6 +530,26 @@ def rm(
         f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files are marked for deletion.",
     )
     return 0
+
+
+@checkpoint.command(sort_key=9)
+def pin(directory: Directory, /, step: RequiredStep, *, ctx: Ctx) -> int:
+    """Keep a state of distroml-run from being deleted, also while a run saves newer ones.
+
+    Args:
+        step: the state's step.
+    """
+    return states.pin(ctx, directory, step)
+
+
+@checkpoint.command(sort_key=10)
+def unpin(directory: Directory, /, step: RequiredStep, *, ctx: Ctx) -> int:
+    """Let a run delete a pinned state again.
+
+    Args:
+        step: the state's step.
+    """
+    return states.unpin(ctx, directory, step)
 
 
 def _newest_step(job_id: str, page: types.CheckpointList) -> int:

@@ -7,6 +7,7 @@ import re
 import signal
 import zlib
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from string import Template
 
 from distroml.errors import InvalidSpec
@@ -30,9 +31,18 @@ from distroml.spec.gpus import VISIBLE_GPUS
 
 
 def greeting_for(
-    line: Line, host: Host, cluster: Cluster, python: str, *, has_state: bool = False
+    line: Line,
+    host: Host,
+    cluster: Cluster,
+    python: str,
+    *,
+    has_state: bool = False,
+    state_root: Path | None = None,
 ) -> Greeting:
     """Return the commands and environment with which the workers start this host's ranks.
+
+    Args:
+        state_root: the state directory, if it is a folder.
 
     Raises:
         InvalidSpec: ``--virtual-local-rank`` is set, and there are fewer visible GPUs than ranks.
@@ -50,6 +60,8 @@ def greeting_for(
     }
     if "state_dir" in line.given:
         common[wire.SOCKET_VARIABLE] = str(host.directory / wire.SOCKET)
+    if state_root is not None:
+        common["DISTROML_STATE_DIR"] = str(state_root)
     if options.is_alone_in_place(line, host.ranks):
         common[IN_PLACE] = "1"
     if "hooks_off" in line.given:
@@ -61,8 +73,8 @@ def greeting_for(
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to
         common["TORCHELASTIC_TIMER_FILE"] = os.devnull
     program, *words = line.command(python)
-    # The socket may be that of a run around this one.
-    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE
+    # The socket and the directory may be those of a run around this one.
+    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE, "DISTROML_STATE_DIR"
     of_tasks = host.allotment.variables
     ranks = [
         LocalRank(

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from distroml import __version__
@@ -16,7 +17,15 @@ from distroml.launcher import options
 from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.console import FAILED_EXIT, say
 from distroml.launcher.signals import Signalled
-from distroml.launcher.state import admission, failures, requeue, scheduler, timing
+from distroml.launcher.state import (
+    admission,
+    arguments,
+    failures,
+    requeue,
+    retention,
+    scheduler,
+    timing,
+)
 from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
@@ -28,6 +37,7 @@ from distroml.runtime.script.inside.memory.kept import wire
 from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.listener import Listener
 from distroml.runtime.script.worker.memory.writing import Destination
+from distroml.security.secret_values import Secrets, values_in
 from distroml.spec.frameworks.torchrun import Line
 
 TICK_S: Final = 0.25
@@ -48,16 +58,24 @@ class StateDirectory:
     """
 
     def __init__(self, line: Line, host: Host, cluster: Cluster, admitted: Admitted) -> None:
-        folder = self.folder = admitted.folder
+        folder = self.folder = admitted.directory.folder
         admission.check_ranks(line, admitted, cluster.rank_counts or range(host.ranks, host.ranks + 1))  # fmt: skip
+        admission.prepare(folder)
+        # Another task may have used the directory since this one was admitted.
+        check_task = partial(admission.check_task, line, host.environ, admitted.directory)
         try:
-            self._lease = lease = Lease(folder.store, cluster.key, say)
+            self._lease = lease = Lease(folder.store, cluster.key, say, check_task, self._cleared)
         except Conflict as error:
             text = f"--state-dir {folder.place} cannot be used: {error.detail} End that run, or name another directory."
             raise Ended(FAILED_EXIT, text) from None
-        self._failure_before = lease.failure_before()
-        self.has_state = admitted.state is not None
-        self._admitted_step = admitted.state.name.step if admitted.state else None
+        if task := scheduler.array_task(host.environ):
+            folder.ledger.note_task(lease.number, task.number)
+        retention.take_over(admitted.directory, admitted.found)
+        self._failure_before, self._finish = lease.failure_before(), admission.finish_for(line)
+        state = admitted.found.usable
+        self.has_state, self._admitted_step = state is not None, state.name.step if state else None
+        self._secrets = Secrets(values_in(host.environ, line.script_args))
+        self._keep_every: int | None = line.extra.get("keep_every_n_steps")
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
@@ -69,7 +87,7 @@ class StateDirectory:
         self._is_near_deadline = self._has_last_write = self._is_suspect = False
         self._is_warned = self._is_closing = self._has_said_not_held = False
         self._said_step: int | None = None
-        origin = Origin(version=__version__, arguments=admission.arguments_of(line))
+        origin = Origin(version=__version__, arguments=arguments.of_line(line))
         destination = Destination(folder, lease.number, origin, lease.check)
         self._writer = Writer(destination, self._written, timing.others_s(self._grace_s))
         terms = wire.Terms(
@@ -79,6 +97,7 @@ class StateDirectory:
             patience_s=timing.patience_s(self._grace_s, None),
             holds_signals=True,
             accepts_changes=line.extra.get("accept_changes", False),
+            branched_run=admitted.branched_run,
             failure=self._failure_before,
         )
         self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
@@ -113,7 +132,7 @@ class StateDirectory:
         """Record that the run has failed after ``step``, before its ranks are shut down."""
         if (resumed := self._listener.resumed) is None or error == REFUSES:
             return
-        failure = failures.judge(self._failure_before, error, step, resumed)
+        failure = failures.judge(self._failure_before, self._secrets.within(error), step, resumed)
         # Its newest state would push out the one that the next run should try.
         self._is_suspect = failure.suspect_step is not None
         with suppress(DistroMLError):  # the next run would only try the same state once more
@@ -135,7 +154,7 @@ class StateDirectory:
         _despite_signals(self._writer.wait)
         if has_completed and not self._listener.is_ending:
             try:
-                self._lease.finish()
+                self._lease.finish(self._finish)
             except DistroMLError as error:
                 say(f"the end of the run could not be recorded, so the same command would continue it. {error.detail}")  # fmt: skip
         elif self._is_suspect:
@@ -152,16 +171,25 @@ class StateDirectory:
         if not self._is_suspect:
             self._writer.write()
 
+    def _cleared(self) -> None:
+        say(
+            f"--state-dir {self.folder.place} was deleted while this run used it, with all its states. New ones are still "
+            "saved there. If the script clears a folder that holds it, its next start deletes them too: move the "
+            "directory out of that folder first"
+        )
+        admission.prepare(self.folder)
+
     def _written(self, written: Written) -> None:
+        retention.note_whole(self.folder, written.name, self._keep_every)
         is_first, self._written_s = self._cost is None, time.monotonic()
         self._cost = Cost(written.size_bytes, self._waiting_s, written.writing_s)
-        cost = Writing(size_bytes=written.size_bytes, took_s=self._cost.total_s, grace_s=self._grace_s, step=written.step)  # fmt: skip
+        cost = Writing(size_bytes=written.size_bytes, took_s=self._cost.total_s, grace_s=self._grace_s, step=written.name.step)  # fmt: skip
         costs.announce(self._directory, cost)
         if self._is_closing or self._listener.is_ending:
-            self._say_step(written.step)
+            self._say_step(written.name.step)
         elif is_first:
             outlook = timing.outlook(self._cost, self._grace_s, has_deadline=self._left_s is not None)  # fmt: skip
-            say(f"the state of step {written.step} is in {self.folder.place}; {outlook}")
+            say(f"the state of step {written.name.step} is in {self.folder.place}; {outlook}")
 
     def _say_step(self, step: int) -> None:
         if step != self._said_step:

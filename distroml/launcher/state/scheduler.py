@@ -1,4 +1,4 @@
-"""What the scheduler around a run says about its end."""
+"""What the scheduler around a run says about its end, and about its place in a job array."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from distroml.common.host import slurm
 from distroml.errors import Unavailable
@@ -16,6 +16,30 @@ from distroml.runtime.script.inside import deadline
 
 COMMAND_TIMEOUT_S: Final = 20.0
 _TIME_LEFT: Final = r"(?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)"
+_ARRAY_VARIABLES: Final = (
+    "SLURM_ARRAY_TASK_ID",
+    "PBS_ARRAY_INDEX",
+    "PBS_ARRAYID",
+    "SGE_TASK_ID",
+    "LSB_JOBINDEX",
+    "AWS_BATCH_JOB_ARRAY_INDEX",
+)
+
+
+class Task(NamedTuple):
+    """A task of a job array. It keeps its number when it is requeued, or when the array is submitted again."""
+
+    variable: str
+    number: int
+
+
+def array_task(environ: Mapping[str, str]) -> Task | None:
+    """Return the task of a job array that this run is, if any. Outside of one, LSF says 0 and SGE 'undefined'."""
+    for name in _ARRAY_VARIABLES:
+        value = environ.get(name, "")
+        if value.isdecimal() and (name, value) != ("LSB_JOBINDEX", "0"):
+            return Task(name, int(value))
+    return None
 
 
 def time_left_s(environ: Mapping[str, str]) -> float | None:

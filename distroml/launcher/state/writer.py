@@ -25,7 +25,7 @@ MAX_NAMED: Final = 8
 class Written(NamedTuple):
     """A state that has become whole."""
 
-    step: int
+    name: StateName
     size_bytes: int
     """The size of this host's part."""
     writing_s: float
@@ -97,7 +97,7 @@ class Writer:
                 if len(node.ranks) < label.rank_count:
                     say(f"the state of step {label.step} lacks the part of rank {ranks} so far; {self.kept()}")  # fmt: skip
                 return False
-            self._on_written(Written(label.step, size_bytes, writing_s))
+            self._on_written(Written(name, size_bytes, writing_s))
             to.check()
             to.folder.prune()
         except writing.Dropped:

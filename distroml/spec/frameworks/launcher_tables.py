@@ -83,7 +83,7 @@ _DISTROML_RUN: Final = _TORCHRUN | _options(
     ("--on-restart=", Effect.SETTING, "on_restart"),
     ("--hang-limit= --spares=", Effect.REFUSED, "give it to 'distroml submit'"),
     (
-        "--state-dir= --state-every= --accept-changes --requeue",
+        "--state-dir= --state-every= --state-from= --keep-every-n-steps= --accept-changes --requeue",
         Effect.REFUSED,
         "leave it out, since the cluster stores the state with the job when that is stopped or moved",
     ),

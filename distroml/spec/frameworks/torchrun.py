@@ -238,6 +238,8 @@ OWN_OPTIONS: Final = (
     Option("in-place"),
     Option("state-dir", str),
     Option("state-every", str),
+    Option("state-from", str),
+    Option("keep-every-n-steps", _count, "a number of steps"),
     Option("accept-changes"),
     Option("requeue"),
     Option("spares", _count, "an integer of 0 or more"),

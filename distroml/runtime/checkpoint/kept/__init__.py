@@ -1,7 +1,7 @@
 """A run's kept state: the memory snapshots of a script, stored so that a later run can continue from them.
 
-``format`` defines the files, ``folder`` reads, writes and deletes them, and ``lease`` keeps other runs out. Nothing here
-needs torch.
+``format`` defines the files, ``folder`` reads, writes and deletes them, and ``lease`` keeps other runs out. ``survey`` and
+``verifying`` check states, and ``ledger`` holds the notes about them. Nothing here needs torch.
 
 A state directory has these files, where ``NAME`` consists of the run's number, the generation, the snapshot's number
 and the step:
@@ -9,6 +9,10 @@ and the step:
 - ``states/NAME/rank-R-of-N``: the rank's index with a checksum, its outline, and its small blobs.
 - ``packs/NAME/DIGEST``: larger blobs.
 - ``runs/N.json``, ``runs/N.finished`` and ``runs/N.failed``: the run that has taken number N, and how it ended.
+- ``runs/N.task-T``: run N was task T of a job array.
+- ``runs/saved.json``: the last state that has been whole, which tells a lost state from a first write that was killed.
+- ``runs/NAME.pinned`` and ``runs/NAME.doomed``: the state must stay, or is being deleted.
+- ``runs/branch.json``: the state that was copied here from another directory.
 - ``runs/hosts/``: a file that each live host keeps rewriting.
 
 Each file is written under a temporary name, synced, and then published. A host that holds the copy of a missing host's

@@ -5,7 +5,7 @@ Each blob is verified and then written to its places in the files, so only a few
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Sequence
 from math import prod
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -18,12 +18,11 @@ from distroml.runtime.checkpoint.export import header_of, write_region
 from distroml.runtime.checkpoint.format.regions import Region, check_cover
 from distroml.runtime.checkpoint.format.shard_file import ITEM_BYTES
 from distroml.runtime.checkpoint.kept import weights
-from distroml.runtime.checkpoint.kept.folder import DAMAGE, RankFile, StateFolder
+from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
 from distroml.runtime.checkpoint.kept.format import State
+from distroml.runtime.checkpoint.kept.verifying import read_verified
 from distroml.runtime.checkpoint.kept.weights import Entry, Model
 
-BATCH_BYTES: Final = 128 * 2**20
-"""The size of the blobs that are read together. A larger blob is read alone."""
 MAX_TRIES: Final = 8
 """The number of states that are tried. A directory keeps fewer, but a run may add some meanwhile."""
 MAX_NAMED: Final = 4
@@ -157,7 +156,7 @@ class _Reader:
         self._files = [folder.open(state, rank) for rank in range(state.rank_count)]
         joined: dict[str, _WholeModel] = {}
         for rank, file in enumerate(self._files):
-            ((_, outline),) = self._read(file, {file.header.outline})
+            ((_, outline),) = read_verified(folder, file, {file.header.outline})
             models, digests = weights.decode(outline)
             for model in models:
                 joined.setdefault(model.name, _WholeModel(model.name)).add(rank, model, digests)
@@ -180,23 +179,9 @@ class _Reader:
                     of_rank = targets.setdefault(rank, {})
                     of_rank.setdefault(digest, []).append(_Target(*place, region, within))
             for rank, of_rank in targets.items():
-                for digest, blob in self._read(self._files[rank], of_rank.keys()):
+                for digest, blob in read_verified(self._folder, self._files[rank], of_rank.keys()):
                     for target in of_rank[digest]:
                         _copy(blob, target)
-
-    def _read(self, file: RankFile, digests: Set[bytes]) -> Iterator[tuple[bytes, memoryview]]:
-        """Yield some verified blobs of a rank."""
-        sizes = {blob.digest: blob.size_bytes for blob in file.header.blobs if blob.digest in digests}  # fmt: skip
-        if len(sizes) < len(digests):
-            raise CorruptCheckpoint(f"{file.path} lacks a tensor.")
-        for batch in _batches(sizes):
-            buffers = {digest: np.empty(sizes[digest], np.uint8).data for digest in batch}
-            self._folder.read_into(file, buffers)
-            while buffers:
-                digest, blob = buffers.popitem()
-                if weights.digest_of(blob) != digest:
-                    raise CorruptCheckpoint(f"a tensor of {file.path} does not match its digest.")
-                yield digest, blob
 
 
 def _write_all(
@@ -226,17 +211,6 @@ def _is_covered(key: str, tensor: _Joined) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _batches(sizes: Mapping[bytes, int]) -> Iterator[list[bytes]]:
-    batch, batch_bytes = list[bytes](), 0
-    for digest, size_bytes in sizes.items():
-        if batch and batch_bytes + size_bytes > BATCH_BYTES:
-            yield batch
-            batch, batch_bytes = [], 0
-        batch.append(digest)
-        batch_bytes += size_bytes
-    yield batch
 
 
 def _copy(blob: memoryview, target: _Target) -> None:

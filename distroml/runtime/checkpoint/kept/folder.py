@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.runtime.checkpoint.kept import format
 from distroml.runtime.checkpoint.kept.format import PACKS, STATES, Header, State, StateName
+from distroml.runtime.checkpoint.kept.ledger import Ledger
+from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.interface import Buffer, MissingFile, StagingStore, exists
 from distroml.runtime.storage.stores.opening import open_place
 
@@ -33,12 +37,23 @@ class RankFile(NamedTuple):
     blobs_at: int
     """The offset of the blobs that follow the header."""
 
+    def path_of(self, blob: format.Blob) -> str:
+        return self.path if blob.pack is None else self.header.packs[blob.pack].path
+
 
 class StateFolder:
     """The states at ``place``, a path or a URL. Each method raises ``StoreError`` if the store fails."""
 
     def __init__(self, place: str) -> None:
         self.place, self.store = place, open_place(place)
+        self.ledger = Ledger(self.store)
+        self._packs: dict[StateName, set[str]] = {}
+        """The packs of the whole states that stay, since there may be many, and every save prunes."""
+
+    @property
+    def root(self) -> Path | None:
+        """The folder, or None for a bucket."""
+        return self.store.root if isinstance(self.store, FileStore) else None
 
     def states(self) -> list[State]:
         """Return all states, newest first."""
@@ -60,13 +75,11 @@ class StateFolder:
         """Fill a buffer for each of some digests, or raise one of ``DAMAGE``. The caller must verify the digests."""
 
         def read(blob: format.Blob) -> None:
-            path, offset = file.path, file.blobs_at + blob.offset
-            if blob.pack is not None:
-                path, offset = file.header.packs[blob.pack].path, blob.offset
+            path, offset = file.path_of(blob), blob.offset + file.blobs_at * (blob.pack is None)
             if self.store.read_into(path, targets[blob.digest], offset) != blob.size_bytes:
                 raise CorruptCheckpoint(f"{path} is too short.")
 
-        _in_parallel(read, [blob for blob in file.header.blobs if blob.digest in targets])
+        in_parallel(read, [blob for blob in file.header.blobs if blob.digest in targets])
 
     def create(self, files: Mapping[str, Sequence[Buffer]], check: Callable[[], None]) -> None:
         """Durably create the files that do not exist yet, in about their order.
@@ -74,45 +87,88 @@ class StateFolder:
         Args:
             check: is called before each file is written, and again before it gets its name. It may raise.
         """
-        _in_parallel(lambda path: self._create(path, files[path], check), list(files))
+
+        def create(path: str) -> None:
+            self._create(path, sum(map(len, files[path])), files[path], check)
+
+        in_parallel(create, list(files))
+
+    def copy_from(
+        self, source: StateFolder, paths: Sequence[str], check: Callable[[], None]
+    ) -> None:
+        """Do as ``create`` does, with files of another directory."""
+
+        def copy(path: str) -> None:
+            size_bytes = source.store.size(path)
+            offsets = range(0, size_bytes, CHUNK_BYTES)
+            parts = (source.store.read(path, offset, CHUNK_BYTES) for offset in offsets)
+            self._create(path, size_bytes, parts, check)
+
+        in_parallel(copy, paths)
 
     def prune(self) -> None:
-        """Delete the superseded states, and the packs that only they or unfinished writes have used."""
+        """Delete the superseded states that are not pinned, and the packs that only they or unfinished writes have used."""
         states = self.states()
-        if (newest := next((state for state in states if not state.missing), None)) is None:
-            return
-        for state in (superseded := format.superseded(states)):
-            self.store.delete(f"{STATES}/{state.name}")
-        staying = [state for state in states if state not in superseded]
-        self._delete_unused(staying, lambda name: name <= newest.name)
+        if newest := next((state for state in states if not state.missing), None):
+            self._delete(states, format.superseded(states), newest.name)
+
+    def remove(self, state: State) -> None:
+        """Delete one state unless it is pinned, and the packs that no other uses."""
+        self._delete(self.states(), [state], state.name)
 
     def discard_packs(self, name: StateName) -> None:
         """Free the space of a state that could not be written, except for what other hosts' rank files use."""
         self._delete_unused([state for state in self.states() if state.name == name], name.__eq__)
 
-    def _delete_unused(self, states: list[State], may_go: Callable[[StateName], bool]) -> None:
+    def _delete(self, states: list[State], unwanted: list[State], last: StateName) -> None:
+        """Delete some of the states, and the unused packs that were written for ``last`` or before it."""
+        pins, staying = self.ledger.pins(), list(states)
+        for state in (state for state in unwanted if state.name not in pins):
+            with self.ledger.dooming(state.name) as may_go:
+                if may_go:
+                    self.store.delete(f"{STATES}/{state.name}")
+                    self._packs.pop(state.name, None)
+                    staying = [other for other in staying if other.name != state.name]
+        self._delete_unused(staying, lambda name: name <= last, pins)
+
+    def _delete_unused(
+        self,
+        states: list[State],
+        may_go: Callable[[StateName], bool],
+        pins: Collection[StateName] = (),
+    ) -> None:
         used = {path for state in states for path in self._packs_of(state)}
+        # Rank files that have yet to arrive may name any pack that is not newer than they are.
+        awaited = max((name for name in pins if name not in self._packs), default=None)
         packs: dict[StateName, list[str]] = {}
         for path in self.store.list(PACKS):
-            if (name := format.first_user_of(path)) and may_go(name):
+            name = format.first_user_of(path)
+            if name and may_go(name) and (awaited is None or name > awaited):
                 packs.setdefault(name, []).append(path)
         for name, paths in packs.items():
             unused = [path for path in paths if path not in used]
             for path in [f"{PACKS}/{name}"] if unused == paths else unused:
                 self.store.delete(path)
 
-    def _packs_of(self, state: State) -> Iterable[str]:
+    def _packs_of(self, state: State) -> set[str]:
+        if state.name in self._packs:
+            return self._packs[state.name]
         ranks = sorted(set(range(state.rank_count)) - set(state.missing))
-        for packs in _in_parallel(partial(self._packs_of_rank, state), ranks):
-            yield from packs
+        found = in_parallel(partial(self._packs_of_rank, state), ranks)
+        packs = {path for paths in found for path in paths or ()}
+        if not state.missing and None not in found:
+            self._packs[state.name] = packs
+        return packs
 
-    def _packs_of_rank(self, state: State, rank: int) -> list[str]:
+    def _packs_of_rank(self, state: State, rank: int) -> list[str] | None:
         with suppress(*DAMAGE):  # nothing can be loaded through such a file
             return [pack.path for pack in self.open(state, rank).header.packs]
-        return []
+        return None
 
-    def _create(self, path: str, parts: Sequence[Buffer], check: Callable[[], None]) -> None:
-        store, size_bytes = self.store, sum(map(len, parts))
+    def _create(
+        self, path: str, size_bytes: int, parts: Iterable[Buffer], check: Callable[[], None]
+    ) -> None:
+        store = self.store
         if exists(store, path):
             return
         check()
@@ -137,6 +193,12 @@ class StateFolder:
             raise StoreError(f"{path} has {found_bytes:,} bytes instead of {size_bytes:,}.")
 
 
-def _in_parallel(work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+def folder_at(given: str) -> StateFolder:
+    """Open the state directory that a user has named, or raise ``StoreError`` for a bad URL."""
+    return StateFolder(given if "://" in given else os.path.abspath(os.path.expanduser(given)))
+
+
+def in_parallel(work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Return the results of ``work`` for some files, of which it gets ``THREADS`` at a time."""
     with ThreadPoolExecutor(THREADS, "distroml-state") as threads:
         return list(threads.map(work, items))

@@ -23,7 +23,7 @@ from distroml.common.decoders import decode_json
 from distroml.errors import CorruptCheckpoint, StoreError
 
 FORMAT: Final = 1
-STATES, PACKS = "states", "packs"
+STATES, PACKS, RUNS = "states", "packs", "runs"
 PACK_BYTES: Final = 128 * 2**20
 """The average size of a pack."""
 SMALL_BYTES: Final = 16 * 2**10
@@ -79,7 +79,7 @@ class Origin(Struct, frozen=True, kw_only=True):
     version: str
     """The release of DistroML."""
     arguments: list[str] = []
-    """The script and its arguments."""
+    """The script and its arguments. Release 0.5.0 has left their secrets in them."""
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -104,6 +104,12 @@ class Layout(NamedTuple):
 
 def rank_path(name: StateName, rank: int, rank_count: int) -> str:
     return f"{STATES}/{name}/rank-{rank:05}-of-{rank_count:05}"
+
+
+def name_in(text: str) -> StateName | None:
+    """Return the name of which ``text`` is the written form, if it is one."""
+    match = re.fullmatch(_NAME, text)
+    return StateName(*map(int, match.groups())) if match else None
 
 
 def states_in(paths: Iterable[str]) -> list[State]:

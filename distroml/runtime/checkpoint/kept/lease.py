@@ -22,10 +22,9 @@ from msgspec import Struct
 from distroml.common.decoders import decode_json
 from distroml.common.host.process_tree import pid_space, state_of
 from distroml.errors import UNDECODABLE, Conflict, StoreError
-from distroml.runtime.checkpoint.kept.format import PACKS, STATES
+from distroml.runtime.checkpoint.kept.format import PACKS, RUNS, STATES, states_in
 from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, exists
 
-RUNS: Final = "runs"
 HEARTBEAT_S: Final = 3.0
 EXPIRY_S: Final = 15.0
 """How long a new run watches the files of another machine's run before it takes over."""
@@ -66,20 +65,40 @@ class Failure(Struct, frozen=True, kw_only=True):
     """Whether that state could not be loaded at all."""
 
 
+class Finish(Struct, frozen=True, kw_only=True):
+    """The file that a finished run leaves. That of release 0.5.0 says nothing."""
+
+    script: str = ""
+    """A digest of the script's file."""
+    arguments: list[str] = []
+
+
 class Lease:
     """One host's share in a run's use of a state directory. ``close`` gives it up.
 
     Args:
         run: an identifier that all hosts of the run have, and no other run.
         say: prints why taking the lease takes long.
+        before_claim: is called with the number of the last run once that has ended. It may raise.
+        on_cleared: is called in any thread if the directory has been emptied, before this run claims it again.
 
     Raises:
         Conflict: another run uses the directory.
         StoreError: the store has failed.
     """
 
-    def __init__(self, store: CheckpointStore, run: str, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        store: CheckpointStore,
+        run: str,
+        say: Callable[[str], None],
+        before_claim: Callable[[int], None] = lambda last: None,
+        on_cleared: Callable[[], None] = lambda: None,
+    ) -> None:
         self._store, self._run, self._say = store, run, say
+        self._before_claim, self._on_cleared = before_claim, on_cleared
+        self._claiming = threading.Lock()
+        self.number, self.token = 0, ""
         self._path, self._count = f"{_HOSTS}/{secrets.token_hex(8)}.json", 0
         self._is_closed = threading.Event()
         self._beat()  # before the claim, or a rival would take this run for dead
@@ -95,13 +114,13 @@ class Lease:
         """Raise ``Conflict`` if another run has taken over, as after a long suspension of this one."""
         if self._is_closed.is_set():
             raise Conflict("This host has given up the directory.")
-        if exists(self._store, _claim_path(self.number + 1)):
+        if exists(self._store, _claim_path(self.number + 1)) or not self._holds_claim():
             raise Conflict("Another run has taken over the directory.")
 
-    def finish(self) -> None:
+    def finish(self, finish: Finish) -> None:
         """Record that the run has finished."""
         self.check()
-        self._store.put_if_absent(_finished_path(self.number), [b"This run has finished.\n"])
+        self._store.put_if_absent(_finished_path(self.number), [msgspec.json.encode(finish)])
 
     def fail(self, failure: Failure) -> None:
         """Record that the run has failed."""
@@ -121,14 +140,32 @@ class Lease:
         with suppress(StoreError):  # it expires
             self._store.delete(self._path)
 
+    def _holds_claim(self) -> bool:
+        """Return whether the run's number is still its own, after taking it again if its file has been deleted."""
+        with self._claiming:
+            if not exists(self._store, path := _claim_path(self.number)):
+                if last_number(self._store) not in (0, self.number):
+                    return False  # another run has begun in the emptied directory
+                self._on_cleared()
+                own = Claim(run=self._run, token=self.token)
+                self._store.put_if_absent(path, [msgspec.json.encode(own)])
+            claim = _claim(self._store, self.number)
+        return claim is None or claim.run == self._run
+
     def _take(self) -> tuple[int, str]:
         store = self._store
         while True:
-            number = _last_number(store)
+            states = states_in(
+                store.list(STATES)
+            )  # first, so that it has none of a rival that wins
+            number = last_number(store)
             claim = _claim(store, number) if number else None
             if claim is not None and claim.run == self._run:
                 return number, claim.token
             gone = self._await_end(claim.run) if claim else []
+            self._before_claim(number)
+            # A state may have come without its run's files, and this run's states must sort higher.
+            number = max([number, *(state.name.run for state in states)])
             own = Claim(run=self._run, token=secrets.token_hex(16))
             if store.put_if_absent(_claim_path(number + 1), [msgspec.json.encode(own)]).created:
                 for path in gone:
@@ -164,6 +201,8 @@ class Lease:
     def _keep_beating(self) -> None:
         while not self._is_closed.wait(HEARTBEAT_S):
             with suppress(StoreError):  # the next write of a state reports it
+                if self.token:
+                    self._holds_claim()
                 self._beat()
 
     def _beat(self) -> None:
@@ -178,12 +217,18 @@ class Lease:
         self._store.put_latest(self._path, msgspec.json.encode(beat))
 
 
-def has_finished(store: CheckpointStore) -> bool:
-    """Return whether the last run in the directory has finished."""
-    return exists(store, _finished_path(_last_number(store)))
+def finish_of(store: CheckpointStore) -> Finish | None:
+    """Return how the last run in the directory has finished, if it has."""
+    try:
+        return decode_json(store.read(_finished_path(last_number(store))), type=Finish)
+    except MissingFile:
+        return None
+    except UNDECODABLE:
+        return Finish()
 
 
-def _last_number(store: CheckpointStore) -> int:
+def last_number(store: CheckpointStore) -> int:
+    """Return the number of the last run in the directory, or 0."""
     matches = filter(None, map(_CLAIM.fullmatch, store.list(RUNS)))
     return max((int(match[1]) for match in matches), default=0)
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from distroml.cli.main import run
-from distroml.runtime.checkpoint.kept import export, weights
+from distroml.runtime.checkpoint.kept import export, verifying, weights
 from distroml.runtime.script.inside.shared.snapshots.digests import digests_of
 from tests.runtime.checkpoint.kept.states import keep, state_of
 from tests.runtime.storage.stores.conftest import BUCKET, aws, s3_server  # noqa: F401
@@ -203,9 +203,9 @@ def test_blobs_are_read_a_few_at_a_time(command, monkeypatch):
         read_into(folder, file, targets)
 
     monkeypatch.setattr(export.StateFolder, "read_into", measured)
-    monkeypatch.setattr(export, "BATCH_BYTES", 2 * model[0].weight.nbytes)
+    monkeypatch.setattr(verifying, "BATCH_BYTES", 2 * model[0].weight.nbytes)
     command()
-    assert max(sizes) == export.BATCH_BYTES
+    assert max(sizes) == verifying.BATCH_BYTES
     assert_same(load_file("out.safetensors"), model.state_dict())
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from distroml.errors import Conflict
 from distroml.runtime.checkpoint.kept import lease
-from distroml.runtime.checkpoint.kept.lease import Lease, has_finished
+from distroml.runtime.checkpoint.kept.lease import Finish, Lease, finish_of
 from distroml.runtime.storage.stores.file import FileStore
 
 
@@ -56,7 +56,7 @@ def test_a_frozen_run_loses_the_directory_and_learns_of_it(take, monkeypatch):
     freeze(frozen := take("a"))
     successor = take("b")
     with pytest.raises(Conflict, match="taken over"):
-        frozen.finish()
-    assert not has_finished(take.store)
-    successor.finish()
-    assert has_finished(take.store)
+        frozen.finish(Finish())
+    assert not finish_of(take.store)
+    successor.finish(Finish())
+    assert finish_of(take.store)
